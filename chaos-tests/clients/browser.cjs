@@ -1,4 +1,5 @@
-// Playwright with the machine's Chromium. As a program it takes a line of JSON, [code, values], runs the code on one page, and answers with a line.
+// Drives the system's Chromium with Playwright. When run as a program, it reads lines of JSON ([code, values]), runs each
+// piece of code on the same page, and prints the result as a line of JSON.
 'use strict';
 
 const { execSync } = require('node:child_process');
@@ -39,7 +40,7 @@ async function serve() {
   const complaints = [];
   page.on('pageerror', (error) => complaints.push(`${error}`));
   page.on('console', (line) => {
-    // That a form was refused, or a node is gone, is an answer like others.
+    // Failed requests are expected: the tests submit invalid forms and kill nodes.
     if (line.type() === 'error' && !line.text().startsWith('Failed to load resource')) complaints.push(line.text());
   });
   for await (const line of createInterface({ input: process.stdin })) {

@@ -1,4 +1,4 @@
-//! The unmodified command line of Cloudify.
+//! Runs the unmodified Cloudify CLI, `cfy`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -57,21 +57,22 @@ impl Drop for Launcher {
     }
 }
 
-/// One user of the command line.
+/// A `cfy` user with a separate home directory and profile.
 pub struct Cfy {
     launchers: Arc<Launchers>,
     home: PathBuf,
 }
 
 impl Cfy {
-    /// A user of this name, who goes to a node of the cluster with `credentials`: the options of `cfy profiles use`.
+    /// Creates a home directory called `name` and connects its profile to a node. `credentials` are options for
+    /// `cfy profiles use`.
     ///
     /// # Panics
-    /// When the node does not let the user in.
+    /// If the node rejects the login.
     #[must_use]
     pub fn connect(test: &TestCluster, name: &str, node: u8, credentials: &[&str]) -> Self {
         let home = test.dir().join(name);
-        std::fs::create_dir(&home).expect("a folder for the user");
+        std::fs::create_dir(&home).expect("failed to create the user's home directory");
         let cfy = Self {
             launchers: Arc::clone(&test.launchers),
             home,
@@ -80,29 +81,29 @@ impl Cfy {
         let ca = test.cluster.ca_file().display().to_string();
         let server = ["-t", &test.tenant, "--ssl", "-c", &ca, "--rest-port", &port];
         let nodes = test.cluster.nodes();
-        let mut shown: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
-        shown.push("Using manager");
-        cfy.shows(
+        let mut expected: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
+        expected.push("Using manager");
+        cfy.assert_output(
             &[&["profiles", "use", &address], &server[..], credentials].concat(),
-            &shown,
+            &expected,
         );
         cfy
     }
 
-    /// The first administrator at a node.
+    /// Connects to a node as the initial administrator.
     ///
     /// # Panics
-    /// As [`Self::connect`].
+    /// See [`Self::connect`].
     #[must_use]
     pub fn admin(test: &TestCluster, name: &str, node: u8) -> Self {
         let admin = test.cluster.admin();
         Self::connect(test, name, node, &["-u", &admin.username, "-p", &admin.password])
     }
 
-    /// Runs a command: whether it succeeded, and what it wrote.
+    /// Runs a command. Returns whether it succeeded, and its output.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// If the command cannot be started.
     #[must_use]
     pub fn run(&self, arguments: &[&str]) -> (bool, String) {
         let idle = || self.launchers.lock().expect("another thread panicked");
@@ -113,29 +114,29 @@ impl Cfy {
         (response.success, response.output)
     }
 
-    /// A command that must succeed and show each of `shown`.
+    /// Runs a command and asserts that it succeeds.
     ///
     /// # Panics
-    /// When it does not.
-    pub fn shows(&self, arguments: &[&str], shown: &[&str]) {
+    /// If it fails, or its output lacks one of the `expected` strings.
+    pub fn assert_output(&self, arguments: &[&str], expected: &[&str]) {
         let (success, text) = self.run(arguments);
-        let missing: Vec<_> = shown.iter().filter(|part| !text.contains(**part)).collect();
+        let missing: Vec<_> = expected.iter().filter(|part| !text.contains(**part)).collect();
         assert!(
             success && missing.is_empty(),
-            "cfy {}: success {success}, not shown {missing:?}:\n{text}",
+            "cfy {}: success {success}, missing from the output {missing:?}:\n{text}",
             arguments.join(" ")
         );
     }
 
-    /// A command that must fail and say `said`.
+    /// Runs a command and asserts that it fails.
     ///
     /// # Panics
-    /// When it does not.
-    pub fn refuses(&self, arguments: &[&str], said: &str) {
+    /// If it succeeds, or its output does not contain `expected`.
+    pub fn assert_fails(&self, arguments: &[&str], expected: &str) {
         let (success, text) = self.run(arguments);
         assert!(
-            !success && text.contains(said),
-            "cfy {}: success {success}, expected {said:?}:\n{text}",
+            !success && text.contains(expected),
+            "cfy {}: success {success}, expected {expected:?}:\n{text}",
             arguments.join(" ")
         );
     }

@@ -1,5 +1,7 @@
-//! Clocks of nodes that the test sets, by Debian's libfaketime: managers, and the PostgreSQL servers that they start, read the time of
-//! day through it. Time that only passes (timers, timeouts) stays the machine's, as it does when an operator sets a clock.
+//! Per-node clock skew, using Debian's libfaketime.
+//!
+//! Managers and the PostgreSQL servers that they start read the wall clock through the library. The monotonic clock
+//! (timers, timeouts) is unaffected, as it is when an operator sets the system time.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -7,67 +9,72 @@ use std::process::Command;
 
 use conclave_runtime::process::Process;
 
-/// In a node's folder: how far its clock is from the machine's.
-const FILE: &str = "clock";
-/// The library looks at the file no more often than that.
+/// Name of the file in a node's directory that holds the node's clock offset.
+const OFFSET_FILE: &str = "clock";
+/// Time for which libfaketime caches the offset file.
 const CACHED_SECONDS: u32 = 1;
 
-/// A program that starts managers with clocks that can be set; `None` without the library.
+/// Writes a wrapper script that runs managers under libfaketime, and returns its path. Returns `None` if the library is
+/// not installed.
 ///
 /// # Panics
-/// When it cannot be written.
+/// If the script cannot be written.
 #[must_use]
-pub fn starter(program: &Path, folder: &Path) -> Option<PathBuf> {
-    let Some(library) = library() else {
-        eprintln!("clocks stay as they are: there is no libfaketime");
+pub fn write_wrapper(program: &Path, dir: &Path) -> Option<PathBuf> {
+    let Some(library) = find_libfaketime() else {
+        eprintln!("libfaketime is not installed; clocks will not be skewed");
         return None;
     };
-    remove_what_the_killed_have_left();
+    remove_stale_faketime_files();
     let text = format!(
         "#!/bin/sh\n\
-         # A manager is started in its node's folder.\n\
+         # A manager is started in its node's directory.\n\
          if [ \"$1\" = manager ]; then\n\
-         \x20   export FAKETIME_TIMESTAMP_FILE=\"$PWD/{FILE}\" FAKETIME_CACHE_DURATION={CACHED_SECONDS}\n\
+         \x20   export FAKETIME_TIMESTAMP_FILE=\"$PWD/{OFFSET_FILE}\" FAKETIME_CACHE_DURATION={CACHED_SECONDS}\n\
          \x20   export FAKETIME_DONT_FAKE_MONOTONIC=1 DONT_FAKE_MONOTONIC=1 LD_PRELOAD={library}\n\
          fi\n\
          exec {program} \"$@\"\n",
         library = library.display(),
         program = program.display(),
     );
-    let starter = folder.join("conclave-with-clock");
-    std::fs::write(&starter, text).expect("the starter can be written");
-    std::fs::set_permissions(&starter, std::fs::Permissions::from_mode(0o755)).expect("its mode");
-    Some(starter)
+    let wrapper = dir.join("conclave-with-clock");
+    std::fs::write(&wrapper, text).expect("failed to write the wrapper script");
+    std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755))
+        .expect("failed to make the wrapper script executable");
+    Some(wrapper)
 }
 
-/// Sets the clock of the node in that folder so many seconds ahead of the machine's, or behind it.
+/// Sets the clock offset, in seconds, of the node in the given directory. A negative offset sets the clock back.
 ///
 /// # Errors
-/// When the file cannot be written.
-pub fn set(node: &Path, seconds: i64) -> std::io::Result<()> {
+/// If the file cannot be written.
+pub fn set_offset(node: &Path, seconds: i64) -> std::io::Result<()> {
     let new = node.join("clock.new");
     std::fs::write(&new, format!("{seconds:+}\n"))?;
-    // Whole or absent: every process of the node reads it.
-    std::fs::rename(new, node.join(FILE))
+    // The file is replaced atomically because every process of the node reads it.
+    std::fs::rename(new, node.join(OFFSET_FILE))
 }
 
-/// The library keeps two files by the number of a process, which stay when that is killed. A later process with this number, under
-/// another account than its parent, ends with status 1.
-fn remove_what_the_killed_have_left() {
-    for entry in std::fs::read_dir("/dev/shm").expect("shared memory").flatten() {
+/// Removes the two shared-memory files that libfaketime leaves behind for each killed process. They are named after the
+/// PID. A later process with the same PID would exit with status 1 if it runs as a different user than its parent.
+fn remove_stale_faketime_files() {
+    for entry in std::fs::read_dir("/dev/shm")
+        .expect("failed to list /dev/shm")
+        .flatten()
+    {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let number = |prefix| name.strip_prefix(prefix)?.parse().ok();
-        let pid = ["sem.faketime_sem_", "faketime_shm_"].into_iter().find_map(number);
+        let parse_pid = |prefix| name.strip_prefix(prefix)?.parse().ok();
+        let pid = ["sem.faketime_sem_", "faketime_shm_"].into_iter().find_map(parse_pid);
         if pid.is_some_and(|pid| Process::running(pid).is_none())
             && let Err(error) = std::fs::remove_file(entry.path())
         {
-            eprintln!("{} is left: {error}", entry.path().display());
+            eprintln!("failed to remove {}: {error}", entry.path().display());
         }
     }
 }
 
-/// Where Debian puts it, on this kind of machine.
-fn library() -> Option<PathBuf> {
+/// Returns the path of libfaketime for this architecture, according to `dpkg-query`.
+fn find_libfaketime() -> Option<PathBuf> {
     let listed = Command::new("dpkg-query").args(["-L", "libfaketime"]).output().ok()?;
     let files = String::from_utf8_lossy(&listed.stdout).into_owned();
     let found = files.lines().find(|line| line.ends_with("libfaketimeMT.so.1"))?;

@@ -5,19 +5,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_localcluster::{FIRST_ADDRESS, Layout, LocalCluster, RestClient, Signal, Spec, UpError};
+use conclave_localcluster::{ClusterSpec, FIRST_ADDRESS, Layout, LocalCluster, RestClient, Signal, UpError};
 use conclave_runtime::process::kill_all;
 use serde_json::{Map, Value, json};
 
 use crate::cfy::Launchers;
 use crate::hosts::{self, FIRST_HOST, Hosts};
 use crate::in_process::InProcessNodes;
-use crate::{AddressLock, ConsulClient, DatabaseClient, Quiet, clocks, program, within};
+use crate::{AddressLock, ConsulClient, DatabaseClient, Quiet, clocks, poll_until, program};
 
-/// How much of each log a failed test shows.
-const LOG_LINES_SHOWN: usize = 60;
-/// How long the ports of the test before may stay taken: by a killed process that waits for the disk, or by a closed connection.
-const PORTS_LIMIT: Duration = Duration::from_secs(70);
+/// Number of lines that a failed test prints from the end of each log.
+const LOG_TAIL_LINES: usize = 60;
+/// Timeout for the previous test's ports to become free. A killed process that is waiting for the disk, or a closed
+/// connection, can still hold one.
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Returns the configuration for nodes without RabbitMQ and InfluxDB.
 #[must_use]
@@ -30,7 +31,6 @@ pub fn database_only() -> Map<String, Value> {
 /// Use the cheapest constructor that fits: [`Self::in_process`] for API behaviour, [`Self::shared`] for real nodes that the test
 /// does not harm, and the others to inject faults.
 pub struct TestCluster {
-    /// The nodes.
     pub cluster: LocalCluster,
     /// The tenant that [`Self::client`] and [`crate::Cfy`] use.
     pub(crate) tenant: String,
@@ -40,7 +40,7 @@ pub struct TestCluster {
     dir: tempfile::TempDir,
 }
 
-/// How the nodes run, which decides how they are stopped.
+/// The way in which the nodes run, which determines how they are stopped.
 pub(crate) enum Nodes {
     /// Processes that only this test uses, with the small disks that were mounted for them.
     Own {
@@ -67,58 +67,58 @@ impl TestCluster {
     /// Starts three nodes and waits until all of them are healthy.
     ///
     /// # Panics
-    /// When they do not come up.
+    /// If the cluster does not start.
     pub async fn three() -> Self {
         Self::three_with(Map::new()).await
     }
 
-    /// The same, with these keys in their configuration.
+    /// Like [`Self::three`], with additional configuration keys.
     ///
     /// # Panics
-    /// When they do not come up.
+    /// If the cluster does not start.
     pub async fn three_with(config: Map<String, Value>) -> Self {
         Self::start(&program(), 3, FIRST_ADDRESS, &[], None, config).await
     }
 
-    /// Three nodes of another program than this build's.
+    /// Starts three nodes that run the given executable instead of this build's.
     ///
     /// # Panics
-    /// When they do not come up.
-    pub async fn three_of(program: &Path) -> Self {
+    /// If the cluster does not start.
+    pub async fn three_with_program(program: &Path) -> Self {
         Self::start(program, 3, FIRST_ADDRESS, &[], None, Map::new()).await
     }
 
-    /// A node by itself.
+    /// Starts a single node.
     ///
     /// # Panics
-    /// When it does not come up.
+    /// If the node does not start.
     pub async fn one() -> Self {
         Self::start(&program(), 1, FIRST_ADDRESS, &[], None, Map::new()).await
     }
 
-    /// Starts this many nodes without RabbitMQ and InfluxDB, for faults that involve neither. This saves about five seconds of
-    /// CPU time for each start of a node.
+    /// Starts this many nodes without RabbitMQ and InfluxDB, for faults that involve neither. This saves about five
+    /// seconds of CPU time for each start of a node.
     ///
     /// # Panics
-    /// When they do not come up.
+    /// If the cluster does not start.
     pub async fn minimal(nodes: u8) -> Self {
         Self::start(&program(), nodes, FIRST_ADDRESS, &[], None, database_only()).await
     }
 
-    /// Starts a node on each of the machines, with a disk of `disk` MiB and additional configuration keys.
+    /// Starts a node on each host, with a disk of `disk` MiB and additional configuration keys.
     ///
     /// # Panics
-    /// When they do not come up.
-    pub async fn on(hosts: &Hosts, disk: u32, config: Map<String, Value>) -> Self {
+    /// If the cluster does not start.
+    pub async fn on_hosts(hosts: &Hosts, disk: u32, config: Map<String, Value>) -> Self {
         let namespaces = hosts.namespaces();
         Self::start(&program(), hosts.count(), FIRST_HOST, &namespaces, Some(disk), config).await
     }
 
-    /// So many nodes on the first of the machines.
+    /// Starts a node on each of the first `nodes` hosts.
     ///
     /// # Panics
-    /// When they do not come up.
-    pub async fn among(hosts: &Hosts, nodes: u8) -> Self {
+    /// If the cluster does not start.
+    pub async fn on_first_hosts(hosts: &Hosts, nodes: u8) -> Self {
         Self::start(
             &program(),
             nodes,
@@ -130,23 +130,24 @@ impl TestCluster {
         .await
     }
 
-    /// A second cluster, of one node, on one of the machines.
+    /// Starts a second, single-node cluster on the given host.
     ///
     /// # Panics
-    /// When it does not come up.
-    pub async fn another(&self, hosts: &Hosts, number: u8) -> Self {
-        let dir = open_folder();
-        let spec = Spec {
+    /// If the node does not start.
+    pub async fn start_second_cluster(&self, hosts: &Hosts, number: u8) -> Self {
+        let dir = accessible_tempdir();
+        let spec = ClusterSpec {
             nodes: 1,
             dir: dir.path().join("cluster"),
             program: program(),
             config: Map::new(),
         };
-        let started = LocalCluster::up_in(&spec, hosts::address(number), &[hosts.namespace(number)], &Quiet).await;
+        let started =
+            LocalCluster::up_in_namespaces(&spec, hosts::address(number), &[hosts.namespace(number)], &Quiet).await;
         let Nodes::Own { addresses, .. } = &self.nodes else {
             panic!("only a test with its own cluster can start a second one");
         };
-        Self::healthy(started, dir, Vec::new(), addresses.clone()).await
+        Self::adopt_and_wait(started, dir, Vec::new(), addresses.clone()).await
     }
 
     async fn start(
@@ -159,10 +160,10 @@ impl TestCluster {
     ) -> Self {
         let addresses = AddressLock::wait().await;
         conclave_net::install_crypto_provider();
-        let dir = open_folder();
-        // Nodes on machines of their own have clocks of their own.
-        let own_clocks = (!namespaces.is_empty()).then(|| clocks::starter(program, dir.path()));
-        let spec = Spec {
+        let dir = accessible_tempdir();
+        // Nodes in separate network namespaces also get separate clocks.
+        let own_clocks = (!namespaces.is_empty()).then(|| clocks::write_wrapper(program, dir.path()));
+        let spec = ClusterSpec {
             nodes,
             dir: dir.path().join("cluster"),
             program: own_clocks.flatten().unwrap_or_else(|| program.to_owned()),
@@ -173,23 +174,25 @@ impl TestCluster {
         let disks: Vec<PathBuf> = data_dirs.filter(|_| disk.is_some()).collect();
         for number in (1..=spec.nodes).filter(|_| !namespaces.is_empty()) {
             let node = layout.node(number).dir;
-            std::fs::create_dir_all(&node).expect("the node's folder");
-            clocks::set(&node, 0).expect("the node's clock");
+            std::fs::create_dir_all(&node).expect("failed to create the node's directory");
+            clocks::set_offset(&node, 0).expect("failed to set the node's clock");
         }
-        for folder in &disks {
-            hosts::mount_small_disk(folder, disk.unwrap_or_default());
+        for cluster_dir in &disks {
+            hosts::mount_small_disk(cluster_dir, disk.unwrap_or_default());
         }
-        let up = || LocalCluster::up_in(&spec, first_address, namespaces, &Quiet);
-        let once_free = || async { Some(up().await).filter(|up| !matches!(up, Err(UpError::PortInUse { .. }))) };
-        let started = match within(PORTS_LIMIT, once_free).await {
+        let up = || LocalCluster::up_in_namespaces(&spec, first_address, namespaces, &Quiet);
+        let start_if_ports_free =
+            || async { Some(up().await).filter(|up| !matches!(up, Err(UpError::PortInUse { .. }))) };
+        let started = match poll_until(PORT_RELEASE_TIMEOUT, start_if_ports_free).await {
             Some(started) => started,
             None => up().await,
         };
-        Self::healthy(started, dir, disks, addresses).await
+        Self::adopt_and_wait(started, dir, disks, addresses).await
     }
 
-    /// Guards what was started below `dir`, and waits until it is healthy.
-    pub(crate) async fn healthy(
+    /// Takes ownership of the cluster that was started in `dir`, so that it is cleaned up, and waits until it is
+    /// healthy.
+    pub(crate) async fn adopt_and_wait(
         started: Result<LocalCluster, UpError>,
         dir: tempfile::TempDir,
         disks: Vec<PathBuf>,
@@ -198,10 +201,13 @@ impl TestCluster {
         let cluster = match started {
             Ok(cluster) => cluster,
             Err(error) => {
-                if let Ok(half) = LocalCluster::load(&dir.path().join("cluster")) {
-                    half.down(false, &Quiet).await.expect("what was started can be stopped");
+                if let Ok(partial) = LocalCluster::load(&dir.path().join("cluster")) {
+                    partial
+                        .down(false, &Quiet)
+                        .await
+                        .expect("failed to stop the partly started cluster");
                 }
-                panic!("the cluster does not start: {error}");
+                panic!("failed to start the cluster: {error}");
             }
         };
         let test = Self::new(cluster, Nodes::Own { disks, addresses }, dir);
@@ -212,33 +218,34 @@ impl TestCluster {
         test
     }
 
-    /// A folder for the test's own files.
+    /// Returns a directory for the test's own files.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Ends the test with what the nodes said last. All that they said is copied to the folder that `CONCLAVE_TEST_LOGS` names.
+    /// Fails the test and prints the end of each node's logs. If `CONCLAVE_TEST_LOGS` names a directory, the complete
+    /// logs are copied there.
     ///
     /// # Panics
     /// Always.
-    pub fn fail(&self, why: &dyn std::fmt::Display) -> ! {
-        // Also before the logs: long output is often cut.
-        eprintln!("failed: {why}");
+    pub fn fail(&self, reason: &dyn std::fmt::Display) -> ! {
+        // The reason is also printed before the logs, because long output is often truncated.
+        eprintln!("failed: {reason}");
         for number in (1..).take(self.cluster.nodes().len()) {
             let node = self.cluster.layout().node(number);
             for file in [node.log_file(), node.data_dir().join("postgres/postgres.log")] {
                 let log = std::fs::read_to_string(&file).unwrap_or_default();
-                if let (Some(folder), Some(name)) = (std::env::var_os("CONCLAVE_TEST_LOGS"), file.file_name()) {
-                    let copy = Path::new(&folder).join(format!("node{number}-{}", name.display()));
+                if let (Some(cluster_dir), Some(name)) = (std::env::var_os("CONCLAVE_TEST_LOGS"), file.file_name()) {
+                    let copy = Path::new(&cluster_dir).join(format!("node{number}-{}", name.display()));
                     std::fs::write(&copy, &log).unwrap_or_else(|error| eprintln!("{}: {error}", copy.display()));
                 }
                 let lines: Vec<&str> = log.lines().collect();
-                let last = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
+                let last = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
                 eprintln!("--- node{number}: {}\n{}", file.display(), last.join("\n"));
             }
         }
-        panic!("{why}");
+        panic!("{reason}");
     }
 
     /// Returns a manager's log. In-process managers share one log.
@@ -253,23 +260,23 @@ impl TestCluster {
         std::fs::read_to_string(self.cluster.layout().node(number).log_file()).expect("failed to read the manager log")
     }
 
-    /// A node's client.
+    /// Returns a REST client for a node.
     ///
     /// # Panics
-    /// When the cluster's CA cannot be read.
+    /// If the cluster's CA cannot be read.
     #[must_use]
     pub fn client(&self, number: u8) -> RestClient {
         let client = self.cluster.client(number).expect("failed to read the cluster's CA");
         client.in_tenant(&self.tenant)
     }
 
-    /// `conclave ARGUMENTS --json` on a node: what it printed, or what it complained of.
+    /// Runs `conclave ARGUMENTS --json` on a node and returns the parsed output.
     ///
     /// # Errors
-    /// What it wrote to standard error, when it failed.
+    /// The command's standard error if it fails.
     ///
     /// # Panics
-    /// When the program cannot be started, or prints no JSON.
+    /// If the command cannot be started or does not print JSON.
     pub fn conclave(&self, number: u8, arguments: &[&str]) -> Result<Value, String> {
         let output = self
             .cluster
@@ -279,76 +286,76 @@ impl TestCluster {
             .arg("--config")
             .arg(self.cluster.layout().node(number).config_file())
             .output()
-            .expect("the program starts");
+            .expect("failed to run conclave");
         if output.status.success() {
-            return Ok(serde_json::from_slice(&output.stdout).expect("JSON is printed"));
+            return Ok(serde_json::from_slice(&output.stdout).expect("the output is not JSON"));
         }
         Err(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    /// Adds to the configuration of a node, which takes it at its next start.
+    /// Appends text to a node's configuration file. The change takes effect when the node next starts.
     ///
     /// # Panics
-    /// When the file cannot be written.
-    pub fn configure(&self, number: u8, more: &str) {
+    /// If the file cannot be written.
+    pub fn configure(&self, number: u8, extra_config: &str) {
         use std::io::Write;
         let file = self.cluster.layout().node(number).config_file();
         let mut file = std::fs::OpenOptions::new()
             .append(true)
             .open(file)
-            .expect("the configuration is there");
-        file.write_all(more.as_bytes())
-            .expect("the configuration can be written");
+            .expect("failed to open the configuration file");
+        file.write_all(extra_config.as_bytes())
+            .expect("failed to write the configuration file");
     }
 
-    /// Stops the manager of a node, and with it all that it supervises.
+    /// Stops a node's manager, which also stops the processes that it supervises.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If the manager is not running.
     pub async fn stop(&self, number: u8) {
-        let manager = self.cluster.manager(number).expect("the manager runs");
-        let ended = manager.end(Signal::SIGTERM, Duration::from_secs(40)).await;
-        ended.expect("a killed manager ends");
+        let manager = self.cluster.manager(number).expect("the manager is not running");
+        let stopped = manager.terminate(Signal::SIGTERM, Duration::from_secs(40)).await;
+        stopped.expect("failed to stop the manager");
     }
 
-    /// A client of the database, through a node's proxy.
+    /// Returns a database client that connects through a node's proxy, or directly for in-process nodes.
     ///
     /// # Panics
-    /// When the node has no identity.
+    /// If the node has no identity.
     #[must_use]
     pub fn database(&self, number: u8) -> DatabaseClient {
         if let Nodes::InProcess(nodes) = &self.nodes {
             return DatabaseClient::direct(&nodes.database);
         }
-        let facts = self.cluster.node(number);
-        DatabaseClient::of(&facts.data_dir, &facts.address)
+        let node = self.cluster.node(number);
+        DatabaseClient::for_node(&node.data_dir, &node.address)
     }
 
-    /// The token that opens the Consul API.
+    /// Returns the access token for the Consul API.
     ///
     /// # Panics
-    /// When it cannot be had.
+    /// If `conclave consul token` fails.
     #[must_use]
     pub fn consul_token(&self) -> String {
-        let shown = self
+        let output = self
             .conclave(1, &["consul", "token"])
             .unwrap_or_else(|error| self.fail(&error));
-        shown["token"].as_str().expect("a token").to_owned()
+        output["token"].as_str().expect("the output has no token").to_owned()
     }
 
-    /// A client of a node's Consul API.
+    /// Returns a client for a node's Consul API.
     ///
     /// # Panics
-    /// When the cluster's CA cannot be read.
+    /// If the cluster's CA cannot be read.
     #[must_use]
     pub fn consul(&self, number: u8) -> ConsulClient {
         let address = self.cluster.node(number).status;
         ConsulClient::new(&address, &self.cluster.ca_file(), &self.consul_token())
     }
 
-    /// The number of the node that a status field names, as node `asked` sees it: `leader`, or the database's primary.
-    pub async fn leader(&self, asked: u8) -> Option<u8> {
-        let status = self.client(asked).get_status("/v1/cluster/status").await.ok()?;
+    /// Returns the number of the Raft leader, as reported by node `via_node`.
+    pub async fn leader(&self, via_node: u8) -> Option<u8> {
+        let status = self.client(via_node).get_status("/v1/cluster/status").await.ok()?;
         status["leader"]["name"].as_str()?.strip_prefix("node")?.parse().ok()
     }
 }
@@ -357,9 +364,14 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         let Nodes::Own { disks, .. } = &self.nodes else { return };
         let cluster = self.cluster.clone();
-        // A broker takes seconds to put in order what is about to be wiped.
+        // The processes are killed because RabbitMQ takes seconds to shut down cleanly, and its data is about to be
+        // deleted.
         for number in (1..).take(cluster.nodes().len()) {
-            for process in [cluster.manager(number), cluster.broker(number)].into_iter().flatten() {
+            for process in [cluster.manager(number), cluster.broker(number)]
+                .into_iter()
+                .flatten()
+                .chain(cluster.workers(number))
+            {
                 process.signal(Signal::SIGKILL);
             }
             cluster
@@ -367,10 +379,10 @@ impl Drop for TestCluster {
                 .iter()
                 .for_each(|server| server.signal(Signal::SIGQUIT));
         }
-        // The test's runtime may be going down: the clean-up has one of its own.
+        // The cleanup uses a separate runtime because the test's runtime may be shutting down.
         let cleanup = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.map(|runtime| runtime.block_on(end_all(&cluster)))
+            runtime.map(|runtime| runtime.block_on(stop_all_processes(&cluster)))
         });
         match cleanup.join() {
             Ok(Ok(Ok(()))) => {}
@@ -383,19 +395,21 @@ impl Drop for TestCluster {
     }
 }
 
-/// Also a server that its manager had just started when it was killed, which no file names yet.
-async fn end_all(cluster: &LocalCluster) -> Result<(), UpError> {
+/// Stops the cluster and kills any other process that runs in its directory. This catches a server that was started
+/// just before its manager was killed and is not yet recorded in a PID file.
+async fn stop_all_processes(cluster: &LocalCluster) -> Result<(), UpError> {
     cluster.down(false, &Quiet).await?;
-    let folder = cluster.layout().dir();
-    Ok(kill_all(|process| process.working_dir().is_some_and(|dir| dir.starts_with(folder))).await?)
+    let cluster_dir = cluster.layout().dir();
+    Ok(kill_all(|process| process.working_dir().is_some_and(|dir| dir.starts_with(cluster_dir))).await?)
 }
 
-/// A new folder that the servers' accounts may pass through.
-pub(crate) fn open_folder() -> tempfile::TempDir {
+/// Creates a temporary directory that the servers' system users can access.
+pub(crate) fn accessible_tempdir() -> tempfile::TempDir {
     use std::os::unix::fs::PermissionsExt;
-    let made = tempfile::Builder::new().prefix("conclave").tempdir();
-    let dir = made.expect("a temporary folder");
-    let open = std::fs::Permissions::from_mode(0o1777);
-    std::fs::set_permissions(dir.path(), open).expect("the servers pass through, and operations write into it");
+    let created = tempfile::Builder::new().prefix("conclave").tempdir();
+    let dir = created.expect("failed to create a temporary directory");
+    let permissions = std::fs::Permissions::from_mode(0o1777);
+    std::fs::set_permissions(dir.path(), permissions)
+        .expect("failed to make the directory accessible to servers and operations");
     dir
 }

@@ -1,4 +1,4 @@
-//! A client of the Consul API, for what tests look at themselves.
+//! A minimal Consul API client for tests that query the API directly.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use http::Request;
 use http_body_util::{BodyExt, Full};
 use serde_json::Value;
 
-/// Only ends a request that would otherwise hang.
+/// Request timeout. It only exists to stop a request that would otherwise hang.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks one node.
+/// A client for one node's Consul API.
 #[derive(Clone)]
 pub struct ConsulClient {
     https: HttpsClient,
@@ -23,7 +23,7 @@ pub struct ConsulClient {
 impl ConsulClient {
     pub(crate) fn new(base: &str, ca_file: &Path, token: &str) -> Self {
         Self {
-            https: HttpsClient::trusting_file(ca_file).expect("the CA of the cluster is there"),
+            https: HttpsClient::trusting_file(ca_file).expect("failed to read the cluster's CA"),
             base: base.to_owned(),
             token: token.to_owned(),
         }
@@ -33,76 +33,81 @@ impl ConsulClient {
         Request::get(format!("{}{path}", self.base))
             .header("x-consul-token", &self.token)
             .body(Full::default())
-            .expect("a path of a test can be asked for")
+            .expect("the request path is invalid")
     }
 
-    /// Status and body of a GET; `None` when there is no answer.
+    /// Sends a GET request and returns the status and body, or `None` if there is no response.
     pub async fn get(&self, path: &str) -> Option<(u16, String)> {
-        let answer = self.https.send(self.request(path), TIMEOUT).await.ok()?;
-        Some((answer.status, String::from_utf8_lossy(&answer.body).into_owned()))
+        let response = self.https.send(self.request(path), TIMEOUT).await.ok()?;
+        Some((response.status, String::from_utf8_lossy(&response.body).into_owned()))
     }
 
-    /// A GET whose answer is JSON; `None` for any other.
+    /// Sends a GET request and parses the body. Returns `None` unless the response is a 200 with a JSON body.
     pub async fn json(&self, path: &str) -> Option<Value> {
         let (status, text) = self.get(path).await?;
         (status == 200).then(|| serde_json::from_str(&text).ok()).flatten()
     }
 
-    /// Writes a key; `None` when that failed.
+    /// Writes a key. Returns `None` if the write fails.
     ///
     /// # Panics
-    /// When the key is no path.
+    /// If the key is not valid in a URL path.
     pub async fn put(&self, key: &str, value: &'static str) -> Option<()> {
         let request = Request::put(format!("{}/v1/kv/{key}", self.base))
             .header("x-consul-token", &self.token)
             .body(Full::from(value))
-            .expect("a key of a test is a path");
-        let answer = self.https.send(request, TIMEOUT).await.ok()?;
-        (answer.status == 200 && &*answer.body == b"true").then_some(())
+            .expect("the key is not valid in a URL path");
+        let response = self.https.send(request, TIMEOUT).await.ok()?;
+        (response.status == 200 && &*response.body == b"true").then_some(())
     }
 
-    /// The one entry of a key.
+    /// Returns the KV entry for a key.
     pub async fn entry(&self, key: &str) -> Option<Value> {
         Some(self.json(&format!("/v1/kv/{key}")).await?[0].clone())
     }
 
-    /// Reads a stream until it has said all of `wanted`; what it said, and an error when it did not within `limit`.
+    /// Reads a streaming response until it contains all `expected` strings, and returns the text received.
     ///
     /// # Errors
-    /// What it said until then.
-    pub async fn listen(&self, path: &str, wanted: &[&str], limit: Duration) -> Result<String, String> {
-        self.read(self.request(path), wanted, limit).await
+    /// If the stream fails or ends, or `timeout` expires. The error includes the text received so far.
+    pub async fn listen(&self, path: &str, expected: &[&str], timeout: Duration) -> Result<String, String> {
+        self.read(self.request(path), expected, timeout).await
     }
 
-    /// The same for a reader of events that has seen those up to `seen`.
+    /// Like [`Self::listen`], but resumes an event stream after the event `last_event_id`.
     ///
     /// # Errors
-    /// What it said until then.
+    /// See [`Self::listen`].
     ///
     /// # Panics
-    /// When `seen` is no header's value.
+    /// If `last_event_id` is not a valid header value.
     pub async fn listen_after(
         &self,
         path: &str,
-        seen: &str,
-        wanted: &[&str],
-        limit: Duration,
+        last_event_id: &str,
+        expected: &[&str],
+        timeout: Duration,
     ) -> Result<String, String> {
         let mut request = self.request(path);
-        let seen = seen.parse().expect("a number");
-        request.headers_mut().insert("last-event-id", seen);
-        self.read(request, wanted, limit).await
+        let last_event_id = last_event_id.parse().expect("the event ID is not a valid header value");
+        request.headers_mut().insert("last-event-id", last_event_id);
+        self.read(request, expected, timeout).await
     }
 
-    async fn read(&self, request: Request<Full<Bytes>>, wanted: &[&str], limit: Duration) -> Result<String, String> {
-        let opened = self.https.open(request, TIMEOUT).await;
+    async fn read(
+        &self,
+        request: Request<Full<Bytes>>,
+        expected: &[&str],
+        timeout: Duration,
+    ) -> Result<String, String> {
+        let opened = self.https.send_streaming(request, TIMEOUT).await;
         let mut body = opened.map_err(|error| error.to_string())?.into_body();
-        let mut said = String::new();
+        let mut received = String::new();
         let reading = async {
-            while !wanted.iter().all(|text| said.contains(text)) {
+            while !expected.iter().all(|text| received.contains(text)) {
                 match body.frame().await {
                     Some(Ok(frame)) => {
-                        said += &String::from_utf8_lossy(frame.data_ref().map_or(b"".as_slice(), |data| data));
+                        received += &String::from_utf8_lossy(frame.data_ref().map_or(b"".as_slice(), |data| data));
                     }
                     Some(Err(error)) => return Err(error.to_string()),
                     None => return Err("the stream has ended".to_owned()),
@@ -110,13 +115,13 @@ impl ConsulClient {
             }
             Ok(())
         };
-        let outcome = tokio::time::timeout(limit, reading).await;
+        let outcome = tokio::time::timeout(timeout, reading).await;
         match outcome {
-            Ok(Ok(())) => Ok(said),
-            Ok(Err(error)) => Err(format!("{error} after\n{said}")),
+            Ok(Ok(())) => Ok(received),
+            Ok(Err(error)) => Err(format!("{error} after\n{received}")),
             Err(_) => Err(format!(
-                "{wanted:?} was not said within {} s, but\n{said}",
-                limit.as_secs()
+                "{expected:?} was not received within {} s; received:\n{received}",
+                timeout.as_secs()
             )),
         }
     }

@@ -1,4 +1,5 @@
-//! A client of the database, through a node's proxy: a connection of its own for each statement, as an application without a pool.
+//! A database client that connects through a node's proxy. Like an application without a pool, it opens a new
+//! connection for each statement.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,25 +9,25 @@ use conclave_net::NodeIdentity;
 use conclave_testkit::TestDatabase;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-/// The proxy's standard port.
+/// The proxy's default port.
 const PORT: u16 = 5432;
 const NOT_CONNECTED: &str = "no connection: ";
-/// Longer than the proxy lets a client wait for a primary.
-const LIMIT: Duration = Duration::from_secs(30);
+/// Timeout for connecting and running the statements. It is longer than the proxy makes a client wait for a primary.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Says what the database says.
+/// Runs SQL statements as the database superuser.
 #[derive(Debug, Clone)]
 pub struct DatabaseClient {
     config: tokio_postgres::Config,
 }
 
 impl DatabaseClient {
-    /// A client of the node that keeps its data in `data_dir`.
+    /// Creates a client for the node whose data directory is `data_dir`.
     ///
     /// # Panics
-    /// When the node has no identity.
+    /// If the node has no identity.
     #[must_use]
-    pub fn of(data_dir: &Path, address: &str) -> Self {
+    pub fn for_node(data_dir: &Path, address: &str) -> Self {
         let identity = NodeIdentity::load(&identity_dir(data_dir)).expect("the node has an identity");
         let mut config = tokio_postgres::Config::new();
         config
@@ -46,46 +47,50 @@ impl DatabaseClient {
         }
     }
 
-    /// Runs statements on a connection of their own; the first column of all rows.
+    /// Runs statements on a new connection, and returns the first column of all rows.
     ///
     /// # Errors
-    /// What the server or the proxy said; the outcome is unknown then, unless [`not_begun`] knows it.
+    /// The error from the server or the proxy. The outcome is then unknown, unless [`was_not_started`] returns `true`.
     pub async fn run(&self, statements: &str) -> Result<Vec<String>, String> {
         let work = async {
             let (client, connection) = self
                 .config
                 .connect(NoTls)
                 .await
-                .map_err(|error| format!("{NOT_CONNECTED}{}", shown(&error)))?;
-            let asking = async {
-                let messages = client.simple_query(statements).await.map_err(|error| shown(&error))?;
-                let first = |message: &SimpleQueryMessage| match message {
+                .map_err(|error| format!("{NOT_CONNECTED}{}", format_error(&error)))?;
+            let query = async {
+                let messages = client
+                    .simple_query(statements)
+                    .await
+                    .map_err(|error| format_error(&error))?;
+                let first_column = |message: &SimpleQueryMessage| match message {
                     SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
                     _ => None,
                 };
-                Ok(messages.iter().filter_map(first).collect())
+                Ok(messages.iter().filter_map(first_column).collect())
             };
-            tokio::pin!(asking);
+            tokio::pin!(query);
             tokio::select! {
-                result = &mut asking => result,
-                // The answer may have come with the end, and stands then: without one, this says so at once.
-                _ended = connection => asking.await,
+                result = &mut query => result,
+                // The response may have arrived just before the connection closed, and is then still valid. Otherwise
+                // the query fails immediately.
+                _ended = connection => query.await,
             }
         };
-        tokio::time::timeout(LIMIT, work)
+        tokio::time::timeout(TIMEOUT, work)
             .await
-            .unwrap_or_else(|_| Err("no answer".to_owned()))
+            .unwrap_or_else(|_| Err("the statement timed out".to_owned()))
     }
 }
 
-/// Whether a failed statement is known not to have been begun: nobody was there to ask, or a node whose manager is being stopped
-/// said so. It can be asked of another.
+/// Returns whether a failed statement is known not to have started, so that it can be retried on another node. This is
+/// the case if the connection failed, or if a node that is shutting down rejected the statement.
 #[must_use]
-pub fn not_begun(error: &str) -> bool {
+pub fn was_not_started(error: &str) -> bool {
     error.starts_with(NOT_CONNECTED) || error.contains("use another node")
 }
 
-fn shown(error: &tokio_postgres::Error) -> String {
+fn format_error(error: &tokio_postgres::Error) -> String {
     error
         .as_db_error()
         .map_or_else(|| format!("{error:?}"), ToString::to_string)

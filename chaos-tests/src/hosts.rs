@@ -1,10 +1,10 @@
-//! Machines as network namespaces, with a router between them that the test owns and can break.
+//! Simulates hosts with network namespaces, connected by a router in which the test can inject network partitions.
 //!
-//! The test's thread becomes the router: [`Hosts::new`] moves it, and whatever it starts from then on, into a network and a
-//! mount namespace of its own. Nothing of it is seen outside, and nothing of it is left when its processes have ended.
+//! The test's thread acts as the router: [`Hosts::new`] moves it, and everything that it starts afterwards, into new
+//! network and mount namespaces. These are invisible from outside and disappear when their processes have exited.
 //!
-//! Packets from one node to another are dropped in the router, in either direction by itself and without a word to the sender;
-//! the test reaches every node all the time, as a client on its side of a partition would.
+//! The router drops packets between nodes silently, and separately for each direction. The test can always reach every
+//! node, like a client on that node's side of the partition.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,188 +17,200 @@ use std::sync::{Mutex, PoisonError};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// The address of `node1`; the others' follow it.
+/// The address of `node1`. The other hosts use the following addresses.
 pub const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
 
-/// The machines. Dropping them changes nothing: their networks end with the processes in them.
+/// The simulated hosts. Dropping this value does not stop them: each namespace lasts until its processes have exited.
 pub struct Hosts {
     namespaces: Vec<File>,
     cuts: Mutex<BTreeSet<(u8, u8)>>,
 }
 
 impl Hosts {
-    /// So many machines; `None` when this account may not make them. The calling thread becomes their router: call it before
-    /// the runtime is made, so that its threads are there as well.
+    /// Creates `count` hosts, or returns `None` if the process is not running as root. The calling thread becomes their
+    /// router. Call this before creating the runtime, so that the runtime's threads are in the router's namespace too.
     ///
     /// # Panics
-    /// When the kernel lacks namespaces, virtual links or rules.
+    /// If the kernel does not support namespaces, veth devices or routing rules.
     #[must_use]
     pub fn new(count: u8) -> Option<Self> {
         if !nix::unistd::Uid::effective().is_root() {
             eprintln!("skipped: network namespaces need root");
             return None;
         }
-        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("namespaces for the router");
-        let nowhere = None::<&Path>;
-        mount(nowhere, "/", nowhere, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nowhere).expect("mounts of our own");
+        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("failed to create the router's namespaces");
+        let no_path = None::<&Path>;
+        mount(no_path, "/", no_path, MsFlags::MS_REC | MsFlags::MS_PRIVATE, no_path)
+            .expect("failed to make the mounts private");
         run("ip", &["link", "set", "lo", "up"]);
-        std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("forwarding");
+        std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("failed to enable IP forwarding");
         let hosts = Self {
             namespaces: (1..=count).map(|_| new_namespace()).collect(),
             cuts: Mutex::default(),
         };
         for number in 1..=count {
-            hosts.wire(number);
+            hosts.connect_to_router(number);
         }
         Some(hosts)
     }
 
-    fn wire(&self, number: u8) {
+    fn connect_to_router(&self, number: u8) {
         let (namespace, address) = (self.namespace(number), address(number).to_string());
-        let (near, far) = (format!("host{number}"), format!("far{number}"));
-        let (gateway, leg) = (format!("10.77.{number}.1"), format!("10.77.{number}.2"));
-        run("ip", &["link", "add", &near, "type", "veth", "peer", "name", &far]);
-        run("ip", &["link", "set", &far, "netns", &namespace.to_string_lossy()]);
-        run("ip", &["address", "add", &format!("{gateway}/24"), "dev", &near]);
-        let within = |arguments: &[&str]| {
+        let (router_interface, host_interface) = (format!("host{number}"), format!("far{number}"));
+        let (gateway, link_address) = (format!("10.77.{number}.1"), format!("10.77.{number}.2"));
+        run(
+            "ip",
+            &[
+                "link",
+                "add",
+                &router_interface,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                &host_interface,
+            ],
+        );
+        run(
+            "ip",
+            &["link", "set", &host_interface, "netns", &namespace.to_string_lossy()],
+        );
+        run(
+            "ip",
+            &["address", "add", &format!("{gateway}/24"), "dev", &router_interface],
+        );
+        let ip_on_host = |arguments: &[&str]| {
             let net = format!("--net={}", namespace.display());
             run("nsenter", &[&[net.as_str(), "ip"], arguments].concat());
         };
-        within(&["link", "set", "lo", "up"]);
-        within(&["link", "set", &far, "name", "eth0"]);
-        within(&["address", "add", &format!("{leg}/24"), "dev", "eth0"]);
-        within(&["address", "add", &format!("{address}/32"), "dev", "eth0"]);
-        within(&["link", "set", "eth0", "up"]);
+        ip_on_host(&["link", "set", "lo", "up"]);
+        ip_on_host(&["link", "set", &host_interface, "name", "eth0"]);
+        ip_on_host(&["address", "add", &format!("{link_address}/24"), "dev", "eth0"]);
+        ip_on_host(&["address", "add", &format!("{address}/32"), "dev", "eth0"]);
+        ip_on_host(&["link", "set", "eth0", "up"]);
         self.plug(number);
-        within(&["route", "add", "default", "via", &gateway, "src", &address]);
+        ip_on_host(&["route", "add", "default", "via", &gateway, "src", &address]);
     }
 
-    /// The file of a machine's network namespace.
+    /// Returns the path of a host's network namespace file.
     #[must_use]
     pub fn namespace(&self, number: u8) -> PathBuf {
         let file = &self.namespaces[usize::from(number) - 1];
         PathBuf::from(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()))
     }
 
-    /// All of them.
+    /// Returns the paths of all hosts' network namespace files.
     #[must_use]
     pub fn namespaces(&self) -> Vec<PathBuf> {
         (1..=self.count()).map(|number| self.namespace(number)).collect()
     }
 
-    /// Moves the calling thread to a machine, by the file of its network: the sockets that it opens from then on are that
-    /// machine's.
+    /// Moves the calling thread into a host's network namespace. Sockets that the thread opens afterwards belong to
+    /// that host.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the file cannot be opened or `setns` fails.
     pub fn enter(namespace: &Path) -> std::io::Result<()> {
         Ok(setns(File::open(namespace)?, CloneFlags::CLONE_NEWNET)?)
     }
 
-    /// How many there are.
+    /// Returns the number of hosts.
     #[must_use]
     pub fn count(&self) -> u8 {
         u8::try_from(self.namespaces.len()).unwrap_or(u8::MAX)
     }
 
-    /// From now on nothing that `from` sends comes to `to`.
+    /// Drops all packets from host `from` to host `to`.
     pub fn cut(&self, from: u8, to: u8) {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         if cuts.insert((from, to)) {
-            rule("add", from, to);
+            blackhole_rule("add", from, to);
         }
     }
 
-    /// The two do not hear each other any more.
+    /// Drops all packets between two hosts, in both directions.
     pub fn cut_both(&self, a: u8, b: u8) {
         self.cut(a, b);
         self.cut(b, a);
     }
 
-    /// The node hears no other, and no other hears it.
+    /// Partitions a host from all other hosts, in both directions.
     pub fn isolate(&self, number: u8) {
         for other in (1..=self.count()).filter(|other| *other != number) {
             self.cut_both(number, other);
         }
     }
 
-    /// Everybody hears everybody.
-    pub fn mend(&self) {
+    /// Heals all partitions.
+    pub fn heal(&self) {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         for (from, to) in std::mem::take(&mut *cuts) {
-            rule("del", from, to);
+            blackhole_rule("del", from, to);
         }
     }
 
-    /// Pulls a machine's cable: the test does not reach it either.
+    /// Takes a host's link down, so that the test cannot reach the host either.
     pub fn unplug(&self, number: u8) {
         run("ip", &["link", "set", &format!("host{number}"), "down"]);
     }
 
-    /// Puts it back.
+    /// Brings a host's link up and restores its route.
     pub fn plug(&self, number: u8) {
         run("ip", &["link", "set", &format!("host{number}"), "up"]);
-        let (address, leg) = (format!("{}/32", address(number)), format!("10.77.{number}.2"));
-        run("ip", &["route", "replace", &address, "via", &leg]);
+        let (address, link_address) = (format!("{}/32", address(number)), format!("10.77.{number}.2"));
+        run("ip", &["route", "replace", &address, "via", &link_address]);
     }
 }
 
-/// A machine's address.
+/// Returns a host's IP address.
 #[must_use]
 pub fn address(number: u8) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_HOST.to_bits() + u32::from(number) - 1)
 }
 
-/// A disk of limited size at `folder`, which is made.
+/// Creates a directory and mounts a tmpfs of the given size on it.
 ///
 /// # Panics
-/// When it cannot be mounted.
-pub fn mount_small_disk(folder: &Path, mebibytes: u32) {
-    std::fs::create_dir_all(folder).expect("a place for the disk");
+/// If the mount fails.
+pub fn mount_small_disk(dir: &Path, mebibytes: u32) {
+    std::fs::create_dir_all(dir).expect("failed to create the mount point");
     let options = format!("size={mebibytes}m,mode=755");
     let none = MsFlags::empty();
-    mount(
-        Some("conclave-test"),
-        folder,
-        Some("tmpfs"),
-        none,
-        Some(options.as_str()),
-    )
-    .expect("a small disk");
+    mount(Some("conclave-test"), dir, Some("tmpfs"), none, Some(options.as_str())).expect("failed to mount the tmpfs");
 }
 
-/// Takes it away, once nothing uses it any more.
+/// Unmounts a disk lazily: the kernel removes it once it is no longer in use.
 ///
 /// # Panics
-/// When it is not there.
-pub fn unmount(folder: &Path) {
-    umount2(folder, MntFlags::MNT_DETACH).expect("the disk is there");
+/// If nothing is mounted there.
+pub fn unmount(dir: &Path) {
+    umount2(dir, MntFlags::MNT_DETACH).expect("failed to unmount the disk");
 }
 
-/// Blackholes drop without an answer: the sender sees what it would see of a broken network.
-fn rule(what: &str, from: u8, to: u8) {
+/// Adds or deletes a blackhole routing rule. The rule drops packets silently, so the sender sees a broken network.
+fn blackhole_rule(action: &str, from: u8, to: u8) {
     let (from, to) = (address(from).to_string(), address(to).to_string());
-    run("ip", &["rule", what, "from", &from, "to", &to, "blackhole"]);
+    run("ip", &["rule", action, "from", &from, "to", &to, "blackhole"]);
 }
 
 fn new_namespace() -> File {
-    let maker = std::thread::spawn(|| {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
-        File::open("/proc/thread-self/ns/net").expect("its file")
+    let creator = std::thread::spawn(|| {
+        unshare(CloneFlags::CLONE_NEWNET).expect("failed to create a network namespace");
+        File::open("/proc/thread-self/ns/net").expect("failed to open the namespace file")
     });
-    maker.join().expect("the thread that makes a namespace")
+    creator.join().expect("the thread that creates the namespace panicked")
 }
 
 fn run(program: &str, arguments: &[&str]) {
     let output = Command::new(program)
         .args(arguments)
         .output()
-        .expect("the program starts");
-    let said = String::from_utf8_lossy(&output.stderr);
+        .expect("failed to start the command");
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
         "{program} {}: {}",
         arguments.join(" "),
-        said.trim()
+        stderr.trim()
     );
 }

@@ -5,13 +5,13 @@ use std::sync::{Mutex, Once, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use conclave_localcluster::{LocalCluster, Spec};
+use conclave_localcluster::{ClusterSpec, LocalCluster};
 use conclave_runtime::ShutdownTrigger;
 use conclave_testkit::{TestDatabase, TestPostgres};
 use serde_json::{Map, Value, json};
 
 use crate::addresses::reserve_range;
-use crate::cluster::{Nodes, database_only, open_folder};
+use crate::cluster::{Nodes, accessible_tempdir, database_only};
 use crate::{Quiet, TestCluster, program, wait_for};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -48,7 +48,7 @@ pub(crate) fn log() -> String {
 /// The threads of the nodes. Dropping this value stops them.
 pub(crate) struct InProcessNodes {
     pub(crate) database: TestDatabase,
-    threads: Vec<JoinHandle<anyhow::Result<conclave_node::Ended>>>,
+    threads: Vec<JoinHandle<anyhow::Result<conclave_node::ExitReason>>>,
     stop: ShutdownTrigger,
 }
 
@@ -100,7 +100,7 @@ impl TestCluster {
     pub async fn in_process_with(count: u8, mut config: Map<String, Value>) -> Self {
         conclave_net::install_crypto_provider();
         capture_log();
-        let (dir, database) = (open_folder(), TestDatabase::create().await);
+        let (dir, database) = (accessible_tempdir(), TestDatabase::create().await);
         let password_file = dir.path().join("database-password");
         std::fs::write(&password_file, TestPostgres::PASSWORD).expect("failed to write the database password");
         let external = json!({
@@ -109,7 +109,7 @@ impl TestCluster {
         });
         config.insert("external_database".into(), external);
         config.extend(database_only());
-        let spec = Spec {
+        let spec = ClusterSpec {
             nodes: count,
             dir: dir.path().join("cluster"),
             program: program(),

@@ -1,8 +1,8 @@
-//! Clients that write all the time through the nodes' proxies, and what must be true of what they were told.
+//! A continuous write workload through the nodes' database proxies, and a checker for its consistency invariants.
 //!
-//! Each node has a client that adds rows and one that moves money. A statement whose answer did not come is an unknown outcome:
-//! it may be there at the end or not. The clients open a new connection after each failure, and never ask for the same thing
-//! twice.
+//! Each node has one client that inserts rows and one that transfers money between accounts. A statement without a
+//! response has an unknown outcome: it may or may not have been committed. Clients reconnect after each failure and
+//! never retry a statement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,38 +17,38 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::within;
+use crate::poll_until;
 
 const ACCOUNTS: i64 = 10;
 const START_BALANCE: i64 = 1000;
-/// Between two statements of one client.
-const PACE: Duration = Duration::from_millis(20);
-/// A statement that takes longer is an unknown outcome.
-const STATEMENT_LIMIT: Duration = Duration::from_secs(4);
-/// Longer than the proxy lets a client wait for a primary.
-const CONNECT_LIMIT: Duration = Duration::from_secs(20);
-/// For whoever looks at the end, when all is well.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Pause between two statements of one client.
+const STATEMENT_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for one statement. After a timeout, the statement's outcome is unknown.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for connecting. It is longer than the proxy makes a client wait for a primary.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for the setup and the final checks, which run against a healthy cluster.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The nodes are other machines, which the cluster's own logins don't open.
+/// Database role of the clients. The nodes run on other hosts, and the cluster's internal roles cannot log in remotely.
 const USER: &str = "ledger";
 
-/// How a cluster's database is reached.
+/// Connection settings for a cluster's database.
 #[derive(Clone)]
-pub struct Access {
+pub struct DatabaseAccess {
     config: Config,
     tls: MakeRustlsConnect,
     nodes: BTreeMap<u8, (String, PathBuf)>,
 }
 
-impl Access {
-    /// To a cluster, which has to be healthy.
+impl DatabaseAccess {
+    /// Creates the clients' role in the cluster, which must be healthy, and returns the connection settings.
     ///
     /// # Panics
-    /// When the first node's identity cannot be read, or no node takes a login.
+    /// If the first node's identity cannot be read, or the role cannot be created on any node.
     pub async fn new(cluster: &LocalCluster) -> Self {
         let identity = conclave_consensus::identity_dir(&cluster.node(1).data_dir);
-        let identity = NodeIdentity::load(&identity).expect("the identity of node1");
+        let identity = NodeIdentity::load(&identity).expect("failed to load the identity of node1");
         let mut config = Config::new();
         config
             .user(conclave_postgres::SUPERUSER)
@@ -60,187 +60,191 @@ impl Access {
         let nodes = nodes.map(|(number, node)| (number, (node.address, node.data_dir.join("postgres/run"))));
         let access = Self {
             config,
-            tls: MakeRustlsConnect::new(user_client(&identity.authorities).expect("TLS")),
+            tls: MakeRustlsConnect::new(user_client(&identity.ca_bundle).expect("TLS")),
             nodes: nodes.collect(),
         };
-        let login = format!("CREATE ROLE {USER} LOGIN SUPERUSER PASSWORD '{}'", access.password());
-        let made = within(PATIENCE, || async {
-            for number in access.numbers() {
-                let server = access.locally(number).await.ok()?;
-                // Standbys refuse it.
-                if server.batch_execute(&login).await.is_ok() {
+        let create_role = format!("CREATE ROLE {USER} LOGIN SUPERUSER PASSWORD '{}'", access.password());
+        let created = poll_until(CHECK_TIMEOUT, || async {
+            for number in access.node_numbers() {
+                let server = access.connect_directly(number).await.ok()?;
+                // Standbys reject the statement.
+                if server.batch_execute(&create_role).await.is_ok() {
                     return Some(());
                 }
             }
             None
         });
-        made.await.expect("the primary takes a login");
+        created.await.expect("failed to create the role on the primary");
         access
     }
 
-    /// The nodes.
+    /// Returns the node numbers.
     #[must_use]
-    pub fn numbers(&self) -> Vec<u8> {
+    pub fn node_numbers(&self) -> Vec<u8> {
         self.nodes.keys().copied().collect()
     }
 
-    /// A connection through a node's proxy.
+    /// Connects through a node's proxy.
     ///
     /// # Errors
-    /// What the proxy or the server said.
-    pub async fn through(&self, number: u8) -> Result<Client, tokio_postgres::Error> {
-        Ok(Link::through(self, number).await?.client)
+    /// The error from the proxy or the server.
+    pub async fn connect_via_proxy(&self, number: u8) -> Result<Client, tokio_postgres::Error> {
+        Ok(TrackedConnection::connect_via_proxy(self, number).await?.client)
     }
 
-    /// The way through a node's proxy.
+    /// Returns the settings for connecting through a node's proxy.
     #[must_use]
-    pub fn way_through(&self, number: u8) -> Config {
+    pub fn proxy_config(&self, number: u8) -> Config {
         let mut config = self.config.clone();
         config.user(USER).host(&self.nodes[&number].0);
         config
     }
 
-    /// A connection to a node's own server, whatever that is.
+    /// Connects directly to a node's PostgreSQL server, whether it is the primary or a standby.
     ///
     /// # Errors
-    /// What the server said.
-    pub async fn locally(&self, number: u8) -> Result<Client, tokio_postgres::Error> {
-        open(&self.way_to(number)).await
+    /// The error from the server.
+    pub async fn connect_directly(&self, number: u8) -> Result<Client, tokio_postgres::Error> {
+        open(&self.direct_config(number)).await
     }
 
-    /// The way to a node's own server.
+    /// Returns the settings for connecting directly to a node's PostgreSQL server.
     #[must_use]
-    pub fn way_to(&self, number: u8) -> Config {
+    pub fn direct_config(&self, number: u8) -> Config {
         let mut config = self.config.clone();
         config.host_path(&self.nodes[&number].1);
         config
     }
 
-    /// The settings of a connection through a node's proxy, for other programs: address, user and password.
+    /// Returns the user name with which external programs can connect through a node's proxy.
     #[must_use]
     pub fn user(&self) -> &str {
         USER
     }
 
-    /// The node's address.
+    /// Returns a node's address.
     #[must_use]
     pub fn address(&self, number: u8) -> &str {
         &self.nodes[&number].0
     }
 
-    /// The password of that user.
+    /// Returns the password of [`Self::user`].
     #[must_use]
     pub fn password(&self) -> String {
         String::from_utf8_lossy(self.config.get_password().unwrap_or_default()).into_owned()
     }
 }
 
-/// Opens a connection, which ends with the client.
+/// Opens a connection, which closes when the client is dropped.
 ///
 /// # Errors
-/// What the other side said.
+/// If the connection fails.
 pub async fn open(config: &Config) -> Result<Client, tokio_postgres::Error> {
-    Ok(Link::open(config).await?.client)
+    Ok(TrackedConnection::open(config).await?.client)
 }
 
-/// A connection of which it is known how it ended.
-struct Link {
+/// A database connection that records the error with which it closed.
+struct TrackedConnection {
     client: Client,
-    /// What the server said at the end, if it said anything.
-    end: TaskHandle<Option<SqlState>>,
+    /// The connection's task. It returns the SQLSTATE that the server sent when it closed the connection, if any.
+    task: TaskHandle<Option<SqlState>>,
 }
 
-impl Link {
+impl TrackedConnection {
     async fn open(config: &Config) -> Result<Self, tokio_postgres::Error> {
         let (client, connection) = config.connect(NoTls).await?;
-        Ok(Self::of(client, connection))
+        Ok(Self::spawn(client, connection))
     }
 
-    /// Through a node's proxy.
-    async fn through(access: &Access, number: u8) -> Result<Self, tokio_postgres::Error> {
-        let (client, connection) = access.way_through(number).connect(access.tls.clone()).await?;
-        Ok(Self::of(client, connection))
+    /// Connects through a node's proxy.
+    async fn connect_via_proxy(access: &DatabaseAccess, number: u8) -> Result<Self, tokio_postgres::Error> {
+        let (client, connection) = access.proxy_config(number).connect(access.tls.clone()).await?;
+        Ok(Self::spawn(client, connection))
     }
 
-    fn of(
+    fn spawn(
         client: Client,
         connection: impl Future<Output = Result<(), tokio_postgres::Error>> + Send + 'static,
     ) -> Self {
-        let end = Tasks::new("ledger").spawn("connection", async move {
+        let task = Tasks::new("ledger").spawn("connection", async move {
             let ended = connection.await;
             ended.err().and_then(|error| error.code().cloned())
         });
-        Self { client, end }
+        Self { client, task }
     }
 
-    /// Whether a statement that failed with `error` is known not to have been done. A server that says that it ends the
-    /// connection has done nothing of what it had not answered before; one that just ends may have.
-    async fn knows(self, error: &tokio_postgres::Error) -> bool {
+    /// Returns whether a statement that failed with `error` is known not to have been committed. A server that
+    /// announces its shutdown has not committed any statement that was still awaiting a response. A server that just
+    /// disconnects may have.
+    async fn confirm_uncommitted(self, error: &tokio_postgres::Error) -> bool {
         if let Some(code) = error.code() {
             return *code == SqlState::ADMIN_SHUTDOWN;
         }
         drop(self.client);
-        let end = tokio::time::timeout(STATEMENT_LIMIT, self.end.join()).await;
-        matches!(end, Ok(Ok(Some(code))) if code == SqlState::ADMIN_SHUTDOWN)
+        let close_code = tokio::time::timeout(STATEMENT_TIMEOUT, self.task.join()).await;
+        matches!(close_code, Ok(Ok(Some(code))) if code == SqlState::ADMIN_SHUTDOWN)
     }
 }
 
 /// An acknowledged row.
 #[derive(Debug, Clone)]
-struct Acknowledged {
+struct AcknowledgedRow {
     id: i64,
-    through: u8,
-    /// The epoch that the server proved last.
+    via_node: u8,
+    /// The epoch of the server's latest quorum probe commit.
     epoch: i64,
-    /// Where the server's data lies: which server it was.
+    /// The server's data directory, which identifies the server.
     server: String,
-    asked: Instant,
-    answered: Instant,
+    sent_at: Instant,
+    acknowledged_at: Instant,
 }
 
 #[derive(Default)]
-struct Book {
+struct History {
     attempted: BTreeSet<i64>,
-    rows: Vec<Acknowledged>,
+    rows: Vec<AcknowledgedRow>,
     transfers: Vec<i64>,
-    wrong: Vec<String>,
+    violations: Vec<String>,
     unknown: u64,
     last_unknown: String,
 }
 
-/// The clients.
+/// The running workload: two clients per node, and the history of their writes.
 pub struct Ledger {
-    access: Access,
-    shared: Arc<Shared>,
+    access: DatabaseAccess,
+    shared: Arc<WorkloadState>,
     clients: Vec<TaskHandle<()>>,
 }
 
-struct Shared {
-    access: Access,
+struct WorkloadState {
+    access: DatabaseAccess,
     stop: AtomicBool,
-    next: AtomicI64,
-    book: Mutex<Book>,
+    next_id: AtomicI64,
+    history: Mutex<History>,
 }
 
-impl Shared {
-    fn book(&self) -> std::sync::MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+impl WorkloadState {
+    fn history(&self) -> std::sync::MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn next(&self) -> i64 {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        self.book().attempted.insert(id);
+    fn next_id(&self) -> i64 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.history().attempted.insert(id);
         id
     }
 }
 
 impl Ledger {
-    /// Makes the tables and starts the clients.
+    /// Creates the tables and starts the clients.
     ///
     /// # Panics
-    /// When a healthy cluster does not take that.
-    pub async fn open(access: Access) -> Self {
-        let client = access.through(1).await.expect("a healthy cluster lets clients in");
+    /// If connecting or creating the tables fails.
+    pub async fn open(access: DatabaseAccess) -> Self {
+        let client = access
+            .connect_via_proxy(1)
+            .await
+            .expect("failed to connect to the database");
         let tables = format!(
             "CREATE SCHEMA ledger;
              CREATE TABLE ledger.rows (id bigint PRIMARY KEY);
@@ -251,19 +255,22 @@ impl Ledger {
         client
             .batch_execute(&tables)
             .await
-            .expect("a healthy cluster takes tables");
-        let shared = Arc::new(Shared {
+            .expect("failed to create the tables");
+        let shared = Arc::new(WorkloadState {
             access: access.clone(),
             stop: AtomicBool::new(false),
-            next: AtomicI64::new(1),
-            book: Mutex::default(),
+            next_id: AtomicI64::new(1),
+            history: Mutex::default(),
         });
         let tasks = Tasks::new("ledger");
-        let clients = access.numbers().into_iter().flat_map(|number| {
+        let clients = access.node_numbers().into_iter().flat_map(|number| {
             let (rows, money) = (Arc::clone(&shared), Arc::clone(&shared));
             [
-                tasks.spawn("rows", async move { work(&rows, number, Kind::Rows).await }),
-                tasks.spawn("money", async move { work(&money, number, Kind::Money).await }),
+                tasks.spawn("rows", async move { run_client(&rows, number, ClientKind::Rows).await }),
+                tasks.spawn(
+                    "money",
+                    async move { run_client(&money, number, ClientKind::Money).await },
+                ),
             ]
         });
         let clients = clients.collect();
@@ -274,46 +281,46 @@ impl Ledger {
         }
     }
 
-    /// How the database is reached.
+    /// Returns the database connection settings.
     #[must_use]
-    pub fn access(&self) -> &Access {
+    pub fn access(&self) -> &DatabaseAccess {
         &self.access
     }
 
-    /// Waits until each of these nodes' clients was given an acknowledgement for what it asked for after `since`.
+    /// Waits until a write that was sent after `since` has been acknowledged through each of the given nodes.
     ///
     /// # Errors
-    /// When that takes longer than `limit`.
-    pub async fn wait_for_writes(&self, nodes: &[u8], since: Instant, limit: Duration) -> Result<(), String> {
-        let seen = within(limit, || async {
-            let book = self.shared.book();
-            let late: BTreeSet<u8> = book
+    /// If `timeout` expires first.
+    pub async fn wait_for_writes(&self, nodes: &[u8], since: Instant, timeout: Duration) -> Result<(), String> {
+        let seen = poll_until(timeout, || async {
+            let history = self.shared.history();
+            let late: BTreeSet<u8> = history
                 .rows
                 .iter()
                 .rev()
-                .take_while(|row| row.answered >= since)
-                .filter(|row| row.asked >= since)
-                .map(|row| row.through)
+                .take_while(|row| row.acknowledged_at >= since)
+                .filter(|row| row.sent_at >= since)
+                .map(|row| row.via_node)
                 .collect();
             nodes.iter().all(|node| late.contains(node)).then_some(())
         });
         let late = || {
             format!(
                 "no acknowledged write through each of {nodes:?} within {} s",
-                limit.as_secs()
+                timeout.as_secs()
             )
         };
         seen.await.ok_or_else(late)
     }
 
-    /// The longest time since then in which no client got a row acknowledged.
+    /// Returns the longest interval after `since` in which no insert was acknowledged.
     #[must_use]
     pub fn longest_gap(&self, since: Instant) -> Duration {
-        let book = self.shared.book();
-        let mut times: Vec<Instant> = book
+        let history = self.shared.history();
+        let mut times: Vec<Instant> = history
             .rows
             .iter()
-            .map(|row| row.answered)
+            .map(|row| row.acknowledged_at)
             .filter(|at| *at > since)
             .collect();
         times.sort_unstable();
@@ -322,50 +329,51 @@ impl Ledger {
         gaps.max().unwrap_or_default()
     }
 
-    /// How many statements have had no answer so far, and what their client saw of the last one.
+    /// Returns the number of statements with an unknown outcome so far, and the client's error for the last of them.
     #[must_use]
     pub fn unknown(&self) -> (u64, String) {
-        let book = self.shared.book();
-        (book.unknown, book.last_unknown.clone())
+        let history = self.shared.history();
+        (history.unknown, history.last_unknown.clone())
     }
 
-    /// What the clients have come to: rows and transfers acknowledged, statements without an answer.
+    /// Returns a summary of the acknowledged rows and transfers and the statements with an unknown outcome.
     #[must_use]
     pub fn summary(&self) -> String {
-        let book = self.shared.book();
+        let history = self.shared.history();
         format!(
-            "{} rows and {} transfers acknowledged, {} without an answer",
-            book.rows.len(),
-            book.transfers.len(),
-            book.unknown
+            "{} rows and {} transfers acknowledged, {} without a response",
+            history.rows.len(),
+            history.transfers.len(),
+            history.unknown
         )
     }
 
-    /// Looks whether all that was acknowledged so far is there, and nothing that nobody asked for.
+    /// Checks that every acknowledged write is stored, that every stored write was attempted, and that the balances
+    /// match the transfers.
     ///
     /// # Errors
-    /// What is not as it should be.
+    /// A description of the first violation.
     pub async fn check(&self) -> Result<(), String> {
         let (rows, transfers) = {
-            let book = self.shared.book();
-            judge(&book)?;
-            let rows: Vec<i64> = book.rows.iter().map(|row| row.id).collect();
-            (rows, book.transfers.clone())
+            let history = self.shared.history();
+            check_history(&history)?;
+            let rows: Vec<i64> = history.rows.iter().map(|row| row.id).collect();
+            (rows, history.transfers.clone())
         };
-        let client = within(PATIENCE, || async { self.access.through(1).await.ok() })
+        let client = poll_until(CHECK_TIMEOUT, || async { self.access.connect_via_proxy(1).await.ok() })
             .await
-            .ok_or("the checker gets no connection")?;
-        let stored = numbers(&client, "SELECT id FROM ledger.rows").await?;
-        let moved = numbers(&client, "SELECT id FROM ledger.transfers").await?;
-        let attempted = self.shared.book().attempted.clone();
-        for (what, acknowledged, stored) in [("rows", rows, &stored), ("transfers", transfers, &moved)] {
+            .ok_or("the checker failed to connect")?;
+        let stored = query_ids(&client, "SELECT id FROM ledger.rows").await?;
+        let stored_transfers = query_ids(&client, "SELECT id FROM ledger.transfers").await?;
+        let attempted = self.shared.history().attempted.clone();
+        for (table, acknowledged, stored) in [("rows", rows, &stored), ("transfers", transfers, &stored_transfers)] {
             let lost: Vec<i64> = acknowledged.into_iter().filter(|id| !stored.contains(id)).collect();
             if !lost.is_empty() {
-                return Err(format!("{} {what} were acknowledged and lost: {lost:?}", lost.len()));
+                return Err(format!("{} {table} were acknowledged and lost: {lost:?}", lost.len()));
             }
             let phantom: Vec<&i64> = stored.difference(&attempted).collect();
             if !phantom.is_empty() {
-                return Err(format!("{what} that nobody wrote: {phantom:?}"));
+                return Err(format!("{table} that no client wrote: {phantom:?}"));
             }
         }
         let sql = "SELECT count(*) FROM ledger.accounts a WHERE a.balance <> $1
@@ -377,14 +385,14 @@ impl Ledger {
             .map_err(|error| error.to_string())?;
         match row.get::<_, i64>(0) {
             0 => Ok(()),
-            wrong => Err(format!("{wrong} balances are not what the transfers make them")),
+            mismatches => Err(format!("{mismatches} balances do not match the transfers")),
         }
     }
 
-    /// Ends the clients, then looks at everything once more, on every node's own server too.
+    /// Stops the clients, runs [`Self::check`], and waits until all nodes' servers hold the same data.
     ///
     /// # Errors
-    /// What is not as it should be.
+    /// A description of the first violation.
     pub async fn close(&mut self) -> Result<(), String> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
@@ -394,24 +402,25 @@ impl Ledger {
         let access = &self.access;
         let equal = || async {
             let mut seen = BTreeSet::new();
-            for number in access.numbers() {
+            for number in access.node_numbers() {
                 seen.insert(fingerprint(access, number).await.ok()?);
             }
             (seen.len() == 1).then_some(())
         };
-        within(PATIENCE, equal)
+        poll_until(CHECK_TIMEOUT, equal)
             .await
-            .ok_or_else(|| "the nodes' servers do not come to hold the same".to_owned())
+            .ok_or_else(|| "the nodes' databases did not converge".to_owned())
     }
 }
 
-/// What no moment of the history may show: see the messages.
-fn judge(book: &Book) -> Result<(), String> {
-    if let Some(wrong) = book.wrong.first() {
-        return Err(wrong.clone());
+/// Checks the history's invariants: no transfer saw inconsistent balances, only one server acknowledged writes in each
+/// epoch, and no write was acknowledged in an older epoch than one that had been observed before the write was sent.
+fn check_history(history: &History) -> Result<(), String> {
+    if let Some(violation) = history.violations.first() {
+        return Err(violation.clone());
     }
     let mut owners: BTreeMap<i64, &str> = BTreeMap::new();
-    for row in &book.rows {
+    for row in &history.rows {
         let owner = owners.entry(row.epoch).or_insert(&row.server);
         if *owner != row.server {
             return Err(format!(
@@ -420,19 +429,23 @@ fn judge(book: &Book) -> Result<(), String> {
             ));
         }
     }
-    let mut answers: Vec<(Instant, i64)> = book.rows.iter().map(|row| (row.answered, row.epoch)).collect();
-    answers.sort_unstable();
+    let mut acknowledgements: Vec<(Instant, i64)> = history
+        .rows
+        .iter()
+        .map(|row| (row.acknowledged_at, row.epoch))
+        .collect();
+    acknowledgements.sort_unstable();
     let mut highest = 0;
-    for answer in &mut answers {
-        highest = highest.max(answer.1);
-        answer.1 = highest;
+    for acknowledgement in &mut acknowledgements {
+        highest = highest.max(acknowledgement.1);
+        acknowledgement.1 = highest;
     }
-    for row in &book.rows {
-        let before = answers.partition_point(|(at, _)| *at < row.asked);
-        let known = before.checked_sub(1).map_or(0, |last| answers[last].1);
+    for row in &history.rows {
+        let before = acknowledgements.partition_point(|(at, _)| *at < row.sent_at);
+        let known = before.checked_sub(1).map_or(0, |last| acknowledgements[last].1);
         if row.epoch < known {
             return Err(format!(
-                "row {} was asked for after an answer in epoch {known}, and acknowledged in {} by {}",
+                "row {} was sent after an acknowledgement in epoch {known}, and acknowledged in {} by {}",
                 row.id, row.epoch, row.server
             ));
         }
@@ -440,79 +453,82 @@ fn judge(book: &Book) -> Result<(), String> {
     Ok(())
 }
 
-async fn numbers(client: &Client, sql: &str) -> Result<BTreeSet<i64>, String> {
+async fn query_ids(client: &Client, sql: &str) -> Result<BTreeSet<i64>, String> {
     let rows = client.query(sql, &[]).await.map_err(|error| error.to_string())?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
-async fn fingerprint(access: &Access, number: u8) -> Result<String, tokio_postgres::Error> {
+async fn fingerprint(access: &DatabaseAccess, number: u8) -> Result<String, tokio_postgres::Error> {
     let sql = "SELECT md5(concat(
         (SELECT string_agg(id::text, ',' ORDER BY id) FROM ledger.rows), '/',
         (SELECT string_agg(t::text, ',' ORDER BY id) FROM ledger.transfers t), '/',
         (SELECT string_agg(a::text, ',' ORDER BY id) FROM ledger.accounts a)))";
-    let row = access.locally(number).await?.query_one(sql, &[]).await?;
+    let row = access.connect_directly(number).await?.query_one(sql, &[]).await?;
     Ok(row.get(0))
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum ClientKind {
     Rows,
     Money,
 }
 
-async fn work(shared: &Shared, number: u8, kind: Kind) {
-    let mut link: Option<Link> = None;
+async fn run_client(shared: &WorkloadState, number: u8, kind: ClientKind) {
+    let mut link: Option<TrackedConnection> = None;
     while !shared.stop.load(Ordering::Relaxed) {
-        tokio::time::sleep(PACE).await;
-        // One that was cut while nothing was asked has failed nobody.
+        tokio::time::sleep(STATEMENT_INTERVAL).await;
+        // A connection that was closed while idle does not count as a failed statement.
         let Some(mut open) = link.take().filter(|link| !link.client.is_closed()) else {
-            let connecting = tokio::time::timeout(CONNECT_LIMIT, Link::through(&shared.access, number));
+            let connecting = tokio::time::timeout(
+                CONNECT_TIMEOUT,
+                TrackedConnection::connect_via_proxy(&shared.access, number),
+            );
             link = connecting.await.ok().and_then(Result::ok);
             continue;
         };
-        let done = match kind {
-            Kind::Rows => tokio::time::timeout(STATEMENT_LIMIT, add(shared, &open.client, number)).await,
-            Kind::Money => tokio::time::timeout(STATEMENT_LIMIT, transfer(shared, &mut open.client)).await,
+        let result = match kind {
+            ClientKind::Rows => tokio::time::timeout(STATEMENT_TIMEOUT, insert_row(shared, &open.client, number)).await,
+            ClientKind::Money => tokio::time::timeout(STATEMENT_TIMEOUT, transfer(shared, &mut open.client)).await,
         };
-        let why = match done {
+        let reason = match result {
             Ok(Ok(())) => {
                 link = Some(open);
                 continue;
             }
-            Ok(Err(error)) if open.knows(&error).await => continue,
+            Ok(Err(error)) if open.confirm_uncommitted(&error).await => continue,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "the statement timed out".to_owned(),
         };
-        let mut book = shared.book();
-        book.unknown += 1;
-        book.last_unknown = why;
+        let mut history = shared.history();
+        history.unknown += 1;
+        history.last_unknown = reason;
     }
 }
 
-async fn add(shared: &Shared, client: &Client, through: u8) -> Result<(), tokio_postgres::Error> {
-    let id = shared.next();
-    let asked = Instant::now();
+async fn insert_row(shared: &WorkloadState, client: &Client, via_node: u8) -> Result<(), tokio_postgres::Error> {
+    let id = shared.next_id();
+    let sent_at = Instant::now();
     let sql = "INSERT INTO ledger.rows VALUES ($1)
         RETURNING (SELECT epoch FROM conclave_ha.marker), current_setting('data_directory')";
     let row = client.query_one(sql, &[&id]).await?;
-    let acknowledged = Acknowledged {
+    let acknowledged = AcknowledgedRow {
         id,
-        through,
+        via_node,
         epoch: row.get(0),
         server: row.get(1),
-        asked,
-        answered: Instant::now(),
+        sent_at,
+        acknowledged_at: Instant::now(),
     };
-    shared.book().rows.push(acknowledged);
+    shared.history().rows.push(acknowledged);
     Ok(())
 }
 
-async fn transfer(shared: &Shared, client: &mut Client) -> Result<(), tokio_postgres::Error> {
-    let id = shared.next();
+async fn transfer(shared: &WorkloadState, client: &mut Client) -> Result<(), tokio_postgres::Error> {
+    let id = shared.next_id();
     let (source, target) = (id % ACCOUNTS + 1, (id / 7) % ACCOUNTS + 1);
     let amount = id % 97 + 1;
     let transaction = client.transaction().await?;
-    // In one order, or they would wait for each other.
+    // Both accounts are locked in ID order to avoid deadlocks.
     let lock = "SELECT FROM ledger.accounts WHERE id IN ($1, $2) ORDER BY id FOR UPDATE";
     transaction.execute(lock, &[&source, &target]).await?;
     let sql = "UPDATE ledger.accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1";
@@ -525,15 +541,15 @@ async fn transfer(shared: &Shared, client: &mut Client) -> Result<(), tokio_post
     }
     let sum = "SELECT sum(balance)::bigint, min(balance), count(*) FROM ledger.accounts";
     let row = transaction.query_one(sum, &[]).await?;
-    let (sum, least, count): (i64, i64, i64) = (row.get(0), row.get(1), row.get(2));
+    let (sum, min_balance, count): (i64, i64, i64) = (row.get(0), row.get(1), row.get(2));
     transaction.commit().await?;
-    let mut book = shared.book();
+    let mut history = shared.history();
     if paid == 1 {
-        book.transfers.push(id);
+        history.transfers.push(id);
     }
-    if (sum, count) != (ACCOUNTS * START_BALANCE, ACCOUNTS) || least < 0 {
-        book.wrong.push(format!(
-            "transfer {id} saw {count} accounts with {sum} in all, the least {least}"
+    if (sum, count) != (ACCOUNTS * START_BALANCE, ACCOUNTS) || min_balance < 0 {
+        history.violations.push(format!(
+            "transfer {id} saw {count} accounts with a total of {sum} and a minimum of {min_balance}"
         ));
     }
     Ok(())
@@ -543,31 +559,34 @@ async fn transfer(shared: &Shared, client: &mut Client) -> Result<(), tokio_post
 mod tests {
     use super::*;
 
-    fn row(id: i64, epoch: i64, server: &str, asked: Instant, answered_after: u64) -> Acknowledged {
-        Acknowledged {
+    fn row(id: i64, epoch: i64, server: &str, sent_at: Instant, latency_ms: u64) -> AcknowledgedRow {
+        AcknowledgedRow {
             id,
-            through: 1,
+            via_node: 1,
             epoch,
             server: server.into(),
-            asked,
-            answered: asked + Duration::from_millis(answered_after),
+            sent_at,
+            acknowledged_at: sent_at + Duration::from_millis(latency_ms),
         }
     }
 
     #[test]
-    fn two_primaries_in_one_epoch_and_answers_from_the_past_are_found() {
+    fn history_check_detects_split_brain_and_stale_epochs() {
         let zero = Instant::now();
         let later = zero + Duration::from_millis(100);
-        let book = |rows: Vec<Acknowledged>| Book {
+        let history = |rows: Vec<AcknowledgedRow>| History {
             rows,
-            ..Book::default()
+            ..History::default()
         };
-        assert!(judge(&book(vec![row(1, 1, "a", zero, 5), row(2, 2, "b", later, 5)])).is_ok());
-        let twice = judge(&book(vec![row(1, 1, "a", zero, 5), row(2, 1, "b", later, 5)]));
+        assert!(check_history(&history(vec![row(1, 1, "a", zero, 5), row(2, 2, "b", later, 5)])).is_ok());
+        let twice = check_history(&history(vec![row(1, 1, "a", zero, 5), row(2, 1, "b", later, 5)]));
         assert!(twice.unwrap_err().contains("in epoch 1"));
-        let past = judge(&book(vec![row(1, 2, "b", zero, 5), row(2, 1, "a", later, 5)]));
-        assert!(past.unwrap_err().contains("asked for after an answer in epoch 2"));
-        let overlapping = book(vec![row(1, 2, "b", zero, 5), row(2, 1, "a", zero, 500)]);
-        assert!(judge(&overlapping).is_ok(), "what was under way may end late");
+        let past = check_history(&history(vec![row(1, 2, "b", zero, 5), row(2, 1, "a", later, 5)]));
+        assert!(past.unwrap_err().contains("sent after an acknowledgement in epoch 2"));
+        let overlapping = history(vec![row(1, 2, "b", zero, 5), row(2, 1, "a", zero, 500)]);
+        assert!(
+            check_history(&overlapping).is_ok(),
+            "a write that was already in flight may be acknowledged late"
+        );
     }
 }

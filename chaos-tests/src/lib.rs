@@ -1,27 +1,27 @@
-//! Whole clusters of real processes, and what is done to them.
+//! Harness for end-to-end and fault-injection tests that run clusters of real processes.
 //!
-//! The tests in `tests/` kill nodes and look at what clients see. They go through the programs and the public APIs alone.
+//! The tests in `tests/` kill nodes and check what clients observe. They use only the executables and the public APIs.
 
 mod addresses;
+pub mod agent_host;
 mod cfy;
 pub mod clocks;
 mod cluster;
 mod consul;
 mod database;
 pub mod drill;
-pub mod frozen;
 pub mod hosts;
 mod in_process;
 pub mod ledger;
-pub mod machine;
 pub mod patroni;
 mod plugin;
 mod python;
+mod released_cluster;
 pub mod resources;
-pub mod sample;
-mod scripted;
+mod script_deployment;
 mod shared;
-mod stored;
+pub mod statistics;
+pub mod suspended_processes;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,58 +35,64 @@ pub use addresses::AddressLock;
 pub use cfy::Cfy;
 pub use cluster::{TestCluster, database_only};
 pub use consul::ConsulClient;
-pub use database::{DatabaseClient, not_begun};
+pub use database::{DatabaseClient, was_not_started};
 pub use plugin::pack_plugin;
 pub use python::{cached, python_program, wagon};
-pub use scripted::{ScriptRun, Scripted};
+pub use script_deployment::{ScriptRun, Scripted};
 
-/// Where `cargo` has put the programs of this build: beside the test programs' folder. `CONCLAVE_PROGRAM` names another build's.
+/// Returns the path of this build's `conclave` executable, in the parent of the test binary's directory. Set
+/// `CONCLAVE_PROGRAM` to use another build.
 ///
 /// # Panics
-/// When `conclave` has not been built.
+/// If `conclave` has not been built.
 #[must_use]
 pub fn program() -> PathBuf {
-    let own = std::env::current_exe().expect("a test is a program");
-    let folder = own
+    let test_binary = std::env::current_exe().expect("failed to locate the test binary");
+    let dir = test_binary
         .parent()
         .and_then(Path::parent)
-        .expect("tests lie in target/<profile>/deps");
-    let program = std::env::var_os("CONCLAVE_PROGRAM").map_or_else(|| folder.join("conclave"), PathBuf::from);
+        .expect("test binaries are in target/<profile>/deps");
+    let program = std::env::var_os("CONCLAVE_PROGRAM").map_or_else(|| dir.join("conclave"), PathBuf::from);
     assert!(
         program.exists(),
-        "{} is not there: `cargo build --workspace --bins` first",
+        "{} does not exist: run `cargo build --workspace --bins` first",
         program.display()
     );
     program
 }
 
-/// The program that a benchmark measures: the one that was asked for, or the one beside the benchmark's own.
+/// Returns the executable that a benchmark measures: `requested`, or by default the `conclave` next to the benchmark's
+/// executable.
 ///
 /// # Errors
-/// When it is not there.
-pub fn program_of_bench(asked: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let program = match asked {
+/// If the file does not exist.
+pub fn benchmark_program(requested: Option<&Path>) -> anyhow::Result<PathBuf> {
+    let program = match requested {
         Some(path) => path.to_owned(),
         None => std::env::current_exe()?.with_file_name("conclave"),
     };
-    anyhow::ensure!(program.exists(), "{} is not there: use deploy/bench", program.display());
+    anyhow::ensure!(
+        program.exists(),
+        "{} does not exist: use deploy/bench",
+        program.display()
+    );
     Ok(program)
 }
 
-/// The folder of this package in the clone that is tested.
+/// Returns this package's directory in the checkout under test.
 ///
-/// Asked at run time: clones that share a target folder share the tests' programs.
+/// The path is read at run time because checkouts that share a target directory also share the test binaries.
 ///
 /// # Panics
-/// When cargo does not run the test.
+/// If the test is not run by cargo.
 #[must_use]
 pub fn package_dir() -> PathBuf {
     let dir = std::env::var_os("CARGO_MANIFEST_DIR");
-    dir.expect("cargo says where the package is: run this by cargo test")
+    dir.expect("CARGO_MANIFEST_DIR is not set: run this test with cargo")
         .into()
 }
 
-/// Progress that only shows when a test fails.
+/// Progress reporter that writes to standard error, which the test runner only shows when a test fails.
 pub struct Quiet;
 
 impl Progress for Quiet {
@@ -95,31 +101,31 @@ impl Progress for Quiet {
     }
 }
 
-/// Waits until `look` gives a value, and panics with `what` when it does not within `limit`.
+/// Calls `poll` until it returns a value.
 ///
 /// # Panics
-/// When the time is over.
-pub async fn wait_for<T, F, Fut>(what: &str, limit: Duration, look: F) -> T
+/// If `timeout` expires first. The message includes `description`.
+pub async fn wait_for<T, F, Fut>(description: &str, timeout: Duration, poll: F) -> T
 where
     F: Fn() -> Fut,
     Fut: Future<Output = Option<T>>,
 {
-    let found = within(limit, look).await;
-    found.unwrap_or_else(|| panic!("{what} did not happen within {} s", limit.as_secs()))
+    let found = poll_until(timeout, poll).await;
+    found.unwrap_or_else(|| panic!("{description} did not happen within {} s", timeout.as_secs()))
 }
 
-/// Looks until there is a value: `None` when there is none within `limit`.
-pub async fn within<T, F, Fut>(limit: Duration, look: F) -> Option<T>
+/// Calls `poll` until it returns a value. Returns `None` if `timeout` expires first.
+pub async fn poll_until<T, F, Fut>(timeout: Duration, poll: F) -> Option<T>
 where
     F: Fn() -> Fut,
     Fut: Future<Output = Option<T>>,
 {
     let started = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return Some(found);
         }
-        if started.elapsed() >= limit {
+        if started.elapsed() >= timeout {
             return None;
         }
         // Long waits poll less often, which leaves the CPU to the servers.
@@ -128,10 +134,10 @@ where
     }
 }
 
-/// A request whose answer must be good.
+/// Sends a REST request that is expected to succeed, and returns the response body.
 ///
 /// # Errors
-/// What the API said.
+/// The error message if the request fails.
 pub async fn call(client: &RestClient, method: &str, path: &str, body: Value) -> Result<Value, String> {
     let body = if body.is_null() {
         Bytes::new()
@@ -144,29 +150,30 @@ pub async fn call(client: &RestClient, method: &str, path: &str, body: Value) ->
         .map_err(|error| error.to_string())
 }
 
-/// Uploads a blueprint made of these files.
+/// Uploads a blueprint that consists of the given files.
 ///
 /// # Errors
-/// What the API said.
+/// The error message if packing or uploading fails.
 pub async fn upload(client: &RestClient, id: &str, files: &BTreeMap<&str, String>) -> Result<Value, String> {
-    let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     for (name, content) in files {
-        let path = folder.path().join(name);
-        let made = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-        made.and_then(|()| std::fs::write(&path, content))
+        let path = dir.path().join(name);
+        let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+        created
+            .and_then(|()| std::fs::write(&path, content))
             .map_err(|error| error.to_string())?;
     }
-    let archive = conclave_archive::pack_tar_gz(folder.path(), id).map_err(|error| error.to_string())?;
+    let archive = conclave_archive::pack_tar_gz(dir.path(), id).map_err(|error| error.to_string())?;
     let uploaded = client
         .expect("PUT", &format!("/api/v3.1/blueprints/{id}"), archive.into())
         .await;
     uploaded.map_err(|error| error.to_string())
 }
 
-/// Creates a deployment and starts its install; the execution's id.
+/// Creates a deployment and starts its `install` workflow. Returns the execution ID.
 ///
 /// # Errors
-/// What the API said.
+/// The error message if a request fails.
 pub async fn install(client: &RestClient, blueprint: &str, deployment: &str) -> Result<String, String> {
     let create = json!({"blueprint_id": blueprint, "inputs": {}});
     call(client, "PUT", &format!("/api/v3.1/deployments/{deployment}"), create).await?;

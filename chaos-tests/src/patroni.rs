@@ -1,7 +1,7 @@
-//! Three PostgreSQLs that unmodified Patroni keeps available.
+//! Three PostgreSQL servers managed by unmodified Patroni.
 //!
-//! In the tests the cluster's Consul API is the store of its decisions, and each Patroni asks the node with its own number, as on
-//! machines that run both. Benchmarks give it stores of other kinds.
+//! In tests, Patroni uses the cluster's Consul API as its distributed configuration store (DCS). Each instance connects
+//! to the node with the same number, as it would on a host that runs both. Benchmarks use other kinds of DCS.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
@@ -9,59 +9,60 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use conclave_localcluster::{Process, Signal, holder_of};
+use conclave_localcluster::{Process, Signal, find_port_holder};
 use conclave_runtime::account::Account;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::{TestCluster, python_program};
 
-/// How many instances there are.
+/// Number of Patroni instances.
 pub const INSTANCES: u8 = 3;
 /// Patroni's name for the PostgreSQL cluster.
 pub const SCOPE: &str = "chaos";
 const PORT: u16 = 5432;
 const REST_PORT: u16 = 8008;
-/// A statement that takes longer is lost with its connection.
-const STATEMENT_LIMIT: Duration = Duration::from_secs(5);
-const END_LIMIT: Duration = Duration::from_secs(10);
-/// A takeover takes at most this and a few rounds; the time to live of a session is half of it.
+/// Timeout for one statement. When it expires, the connection is closed.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Patroni's leader TTL. A failover takes at most this long plus a few iterations of Patroni's loop. The session TTL is
+/// half of it.
 pub const TTL_SECONDS: u64 = 20;
 
-/// Far from where clusters of ours are put, by these tests and by people.
+/// Address of the first instance, well away from the addresses that tests and developers use for Conclave clusters.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 54, 1);
 
-/// Where the instances run, and with what.
-pub struct Setup {
-    /// Each instance has a folder below it.
+/// Locations and settings of the Patroni instances.
+pub struct PatroniSetup {
+    /// Parent of the instances' directories.
     pub dir: PathBuf,
-    /// The program.
+    /// The `patroni` executable.
     pub program: PathBuf,
-    /// The address of the first; the others' follow it.
+    /// Address of the first instance. The others use the following addresses.
     pub first_address: Ipv4Addr,
-    /// The files of their network namespaces, or none.
+    /// The instances' network namespace files. If empty, they run in the current namespace.
     pub namespaces: Vec<PathBuf>,
-    /// From where clients need no password.
+    /// The CIDR range from which clients may connect without a password.
     pub trusted: &'static str,
     /// Patroni's dynamic configuration.
     pub dynamic: Value,
-    /// What each of them needs to find its store: `{"consul": {...}}`.
+    /// Each instance's DCS configuration, such as `{"consul": {...}}`.
     pub stores: [Value; INSTANCES as usize],
 }
 
-/// The instances. Dropping them ends what they started, by process.
+/// The Patroni instances. Dropping this value kills them and their PostgreSQL servers by PID.
 pub struct PatroniCluster {
-    setup: Setup,
-    programs: PathBuf,
+    setup: PatroniSetup,
+    postgres_bin_dir: PathBuf,
     account: Account,
     processes: [Option<std::process::Child>; INSTANCES as usize],
 }
 
 impl PatroniCluster {
-    /// Configures instances that ask the Consul API; none of them runs yet.
+    /// Configures instances that use the cluster's Consul API, but does not start them.
     ///
     /// # Panics
-    /// When PostgreSQL or Patroni is not there.
+    /// If PostgreSQL or Patroni is not installed.
     #[must_use]
     pub fn new(test: &TestCluster) -> Self {
         let token = test.consul_token();
@@ -71,7 +72,7 @@ impl PatroniCluster {
                 "register_service": true, "service_check_interval": "1s",
             }})
         };
-        Self::with(Setup {
+        Self::from_setup(PatroniSetup {
             dir: test.dir().to_owned(),
             program: python_program("consul-clients", "patroni"),
             first_address: FIRST_ADDRESS,
@@ -79,7 +80,7 @@ impl PatroniCluster {
             trusted: "127.0.0.0/8",
             dynamic: json!({
                 "ttl": TTL_SECONDS, "loop_wait": 2, "retry_timeout": 5,
-                // What was acknowledged is on the next leader, so that a lost row is somebody's mistake.
+                // The next leader then has every acknowledged write, so a lost row indicates a bug.
                 "synchronous_mode": true,
                 "postgresql": {"use_pg_rewind": true},
             }),
@@ -87,53 +88,55 @@ impl PatroniCluster {
         })
     }
 
-    /// Configures instances of any kind.
+    /// Configures instances from the given setup.
     ///
     /// # Panics
-    /// When PostgreSQL is not there.
+    /// If PostgreSQL is not installed.
     #[must_use]
-    pub fn with(setup: Setup) -> Self {
+    pub fn from_setup(setup: PatroniSetup) -> Self {
         let cluster = Self {
             setup,
-            programs: programs(),
-            account: Account::for_children("postgres").expect("the account of PostgreSQL"),
+            postgres_bin_dir: postgres_bin_dir(),
+            account: Account::for_children("postgres").expect("failed to look up the postgres user"),
             processes: [const { None }; INSTANCES as usize],
         };
         for number in 1..=INSTANCES {
-            let folder = cluster.folder(number);
-            std::fs::create_dir(&folder).expect("a folder for the instance");
-            std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o700)).expect("its mode");
-            std::fs::write(cluster.config_file(number), cluster.config(number).to_string()).expect("its configuration");
-            for path in [folder, cluster.config_file(number)] {
-                cluster.account.own(&path).expect("its owner");
+            let dir = cluster.dir(number);
+            std::fs::create_dir(&dir).expect("failed to create the instance's directory");
+            std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700))
+                .expect("failed to set the directory's permissions");
+            std::fs::write(cluster.config_file(number), cluster.config(number).to_string())
+                .expect("failed to write the instance's configuration");
+            for path in [dir, cluster.config_file(number)] {
+                cluster.account.chown(&path).expect("failed to change the file's owner");
             }
         }
         cluster
     }
 
-    fn folder(&self, number: u8) -> PathBuf {
+    fn dir(&self, number: u8) -> PathBuf {
         self.setup.dir.join(name(number))
     }
 
-    /// The configuration of an instance, for Patroni's other programs.
+    /// Returns the path of an instance's configuration file, for use with Patroni's other tools.
     #[must_use]
     pub fn config_file(&self, number: u8) -> PathBuf {
-        self.folder(number).join("patroni.json")
+        self.dir(number).join("patroni.json")
     }
 
-    fn data(&self, number: u8) -> PathBuf {
-        self.folder(number).join("data")
+    fn data_dir(&self, number: u8) -> PathBuf {
+        self.dir(number).join("data")
     }
 
-    /// Where an instance's PostgreSQL listens.
+    /// Returns the address on which an instance's PostgreSQL listens.
     #[must_use]
     pub fn address(&self, number: u8) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.setup.first_address.to_bits() + u32::from(number) - 1)
     }
 
-    /// JSON is YAML too.
+    /// Builds an instance's configuration. Patroni expects YAML, of which JSON is a subset.
     fn config(&self, number: u8) -> Value {
-        let (address, folder, trusted) = (self.address(number), self.folder(number), self.setup.trusted);
+        let (address, dir, trusted) = (self.address(number), self.dir(number), self.setup.trusted);
         let listen = |port: u16| format!("{address}:{port}");
         let user = |name: &str| json!({"username": name, "password": name});
         let mut config = json!({
@@ -146,11 +149,11 @@ impl PatroniCluster {
             },
             "postgresql": {
                 "listen": listen(PORT), "connect_address": listen(PORT),
-                "data_dir": self.data(number), "bin_dir": self.programs, "pgpass": folder.join("pgpass"),
+                "data_dir": self.data_dir(number), "bin_dir": self.postgres_bin_dir, "pgpass": dir.join("pgpass"),
                 "authentication": {
                     "superuser": user("postgres"), "replication": user("replicator"), "rewind": user("rewinder"),
                 },
-                "parameters": {"unix_socket_directories": folder},
+                "parameters": {"unix_socket_directories": dir},
                 "pg_hba": [format!("host all all {trusted} trust"), format!("host replication all {trusted} trust")],
             },
         });
@@ -164,12 +167,13 @@ impl PatroniCluster {
     /// Starts an instance.
     ///
     /// # Panics
-    /// When Patroni cannot be started, or somebody else has its ports: it would take a stranger's PostgreSQL for its own.
+    /// If Patroni cannot be started, or another process is using its ports. Patroni would mistake an unrelated
+    /// PostgreSQL server for its own.
     pub fn start(&mut self, number: u8) {
         if self.setup.namespaces.is_empty() {
             for port in [PORT, REST_PORT] {
                 let address = SocketAddr::new(self.address(number).into(), port);
-                if let Some(holder) = holder_of(address) {
+                if let Some(holder) = find_port_holder(address) {
                     panic!("{address} is in use by {holder}");
                 }
             }
@@ -177,29 +181,31 @@ impl PatroniCluster {
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
-            .open(self.log(number));
-        let log = log.expect("its log");
+            .open(self.log_file(number));
+        let log = log.expect("failed to open the instance's log");
         let child = self
             .command(number)
             .arg(self.config_file(number))
-            .current_dir(self.folder(number))
+            .current_dir(self.dir(number))
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("its log"))
+            .stdout(log.try_clone().expect("failed to open the instance's log"))
             .stderr(log)
             .spawn()
-            .expect("Patroni starts");
+            .expect("failed to start Patroni");
         self.processes[usize::from(number) - 1] = Some(child);
     }
 
-    /// Patroni where the instance is. What comes before it becomes it: the process stays the same.
+    /// Builds the command that runs Patroni in the instance's namespace. The wrapper commands use `exec`, so the PID
+    /// stays the same.
     fn command(&self, number: u8) -> std::process::Command {
-        let mut words: Vec<String> = Vec::new();
+        let mut argv: Vec<String> = Vec::new();
         if let Some(namespace) = self.setup.namespaces.get(usize::from(number) - 1) {
-            words.extend(["nsenter".into(), format!("--net={}", namespace.display())]);
+            argv.extend(["nsenter".into(), format!("--net={}", namespace.display())]);
         }
-        // PostgreSQL refuses to be root, and its account may not enter the folder of a root's virtual environment.
+        // PostgreSQL does not run as root, and its user needs a capability to read a virtualenv in root's home
+        // directory.
         if nix::unistd::geteuid().is_root() {
-            words.extend([
+            argv.extend([
                 "setpriv".into(),
                 format!("--reuid={}", self.account.name()),
                 format!("--regid={}", self.account.name()),
@@ -208,58 +214,59 @@ impl PatroniCluster {
                 "--ambient-caps=+dac_read_search".into(),
             ]);
         }
-        words.push(self.setup.program.to_string_lossy().into_owned());
-        let mut command = std::process::Command::new(&words[0]);
-        command.args(&words[1..]);
+        argv.push(self.setup.program.to_string_lossy().into_owned());
+        let mut command = std::process::Command::new(&argv[0]);
+        command.args(&argv[1..]);
         command
     }
 
-    /// What an instance's Patroni says.
+    /// Returns the path of an instance's Patroni log.
     #[must_use]
-    pub fn log(&self, number: u8) -> PathBuf {
-        self.folder(number).join("patroni.log")
+    pub fn log_file(&self, number: u8) -> PathBuf {
+        self.dir(number).join("patroni.log")
     }
 
-    /// The postmaster of an instance.
+    /// Returns an instance's postmaster, if it is running.
     #[must_use]
     pub fn postmaster(&self, number: u8) -> Option<Process> {
-        let data = self.data(number);
-        let file = std::fs::read_to_string(data.join("postmaster.pid")).ok()?;
+        let data_dir = self.data_dir(number);
+        let file = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
         let pid: i32 = file.lines().next()?.trim().parse().ok()?;
         let process = Process::running(pid)?;
-        // The file can be older than the process that has the number now.
-        let folder = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
-        (folder == data).then_some(process)
+        // The PID file may be stale, and the PID may have been reused.
+        let dir = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+        (dir == data_dir).then_some(process)
     }
 
-    /// Kills Patroni and its PostgreSQL at once.
+    /// Kills an instance's Patroni and PostgreSQL immediately.
     pub fn kill(&mut self, number: u8) {
         let postmaster = self.postmaster(number);
         if let Some(mut patroni) = self.processes[usize::from(number) - 1].take()
             && let Err(error) = patroni.kill().and_then(|()| patroni.wait().map(drop))
         {
-            eprintln!("{} was not ended: {error}", name(number));
+            eprintln!("failed to kill {}: {error}", name(number));
         }
-        // Patroni may have started one meanwhile.
+        // Patroni may have started a new postmaster in the meantime.
         let found = [postmaster, self.postmaster(number)];
         for postmaster in found.into_iter().flatten() {
             postmaster.signal(Signal::SIGKILL);
         }
-        let end = Instant::now() + END_LIMIT;
-        while found.into_iter().flatten().any(|postmaster| postmaster.is_running()) && Instant::now() < end {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while found.into_iter().flatten().any(|postmaster| postmaster.is_running()) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// A client of one instance.
+    /// Returns a client for one instance.
     #[must_use]
-    pub fn on(&self, number: u8) -> Sql {
+    pub fn client(&self, number: u8) -> PsqlClient {
         self.sql(format!("postgresql://postgres@{}/postgres", self.address(number)))
     }
 
-    /// A client of whichever instance takes writes. Its answer means that they are committed, there and on a standby.
+    /// Returns a client for whichever instance accepts writes. A successful write is committed on that instance and on
+    /// a standby.
     #[must_use]
-    pub fn on_leader(&self) -> Sql {
+    pub fn leader_client(&self) -> PsqlClient {
         let hosts: Vec<String> = (1..=INSTANCES).map(|number| self.address(number).to_string()).collect();
         let hosts = hosts.join(",");
         self.sql(format!(
@@ -267,21 +274,21 @@ impl PatroniCluster {
         ))
     }
 
-    fn sql(&self, target: String) -> Sql {
-        Sql {
-            psql: self.programs.join("psql"),
+    fn sql(&self, target: String) -> PsqlClient {
+        PsqlClient {
+            psql: self.postgres_bin_dir.join("psql"),
             target,
         }
     }
 
-    /// The last words of each instance, for a test that fails.
+    /// Returns the end of each instance's log, for the output of a failed test.
     #[must_use]
-    pub fn last_words(&self) -> String {
-        const SHOWN: usize = 200;
+    pub fn log_tails(&self) -> String {
+        const TAIL_LINES: usize = 200;
         let logs = (1..=INSTANCES).map(|number| {
-            let text = std::fs::read_to_string(self.log(number)).unwrap_or_default();
+            let text = std::fs::read_to_string(self.log_file(number)).unwrap_or_default();
             let lines: Vec<&str> = text.lines().collect();
-            let last = &lines[lines.len().saturating_sub(SHOWN)..];
+            let last = &lines[lines.len().saturating_sub(TAIL_LINES)..];
             format!("--- {}\n{}\n", name(number), last.join("\n"))
         });
         logs.collect()
@@ -294,15 +301,15 @@ impl Drop for PatroniCluster {
     }
 }
 
-/// A client of PostgreSQL, with a connection for each statement.
+/// A `psql` client that opens a new connection for each statement.
 #[derive(Clone)]
-pub struct Sql {
+pub struct PsqlClient {
     psql: PathBuf,
     target: String,
 }
 
-impl Sql {
-    /// What a statement gave; `None` when it was refused, or it is not known what became of it.
+impl PsqlClient {
+    /// Runs a statement and returns its output. Returns `None` if the statement was rejected or its outcome is unknown.
     pub async fn run(&self, statement: &str) -> Option<String> {
         let running = Command::new(&self.psql)
             .args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"])
@@ -311,24 +318,24 @@ impl Sql {
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .output();
-        let output = tokio::time::timeout(STATEMENT_LIMIT, running).await.ok()?.ok()?;
-        // A warning may say that a standby was not waited for.
-        let good = output.status.success() && output.stderr.is_empty();
-        good.then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        let output = tokio::time::timeout(STATEMENT_TIMEOUT, running).await.ok()?.ok()?;
+        // A warning can mean that the commit did not wait for a standby.
+        let succeeded = output.status.success() && output.stderr.is_empty();
+        succeeded.then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 }
 
-/// The name of an instance.
+/// Returns the name of an instance.
 #[must_use]
 pub fn name(number: u8) -> String {
     format!("pg{number}")
 }
 
-/// PostgreSQL's own programs, as Debian puts them.
-fn programs() -> PathBuf {
+/// Returns the directory of PostgreSQL's executables in Debian's layout.
+fn postgres_bin_dir() -> PathBuf {
     let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed");
-    let folders = versions.flatten().map(|version| version.path().join("bin"));
-    let mut found: Vec<PathBuf> = folders.filter(|folder| folder.join("initdb").exists()).collect();
+    let dirs = versions.flatten().map(|version| version.path().join("bin"));
+    let mut found: Vec<PathBuf> = dirs.filter(|dir| dir.join("initdb").exists()).collect();
     found.sort();
     found.pop().expect("PostgreSQL is installed")
 }

@@ -1,4 +1,4 @@
-//! Programs that others have written in Python, as `deploy/test` installs them.
+//! Locates the third-party Python programs that `deploy/test` installs.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -7,37 +7,41 @@ use serde_json::json;
 
 use crate::{TestCluster, package_dir};
 
-/// A program of one of the environments.
+/// Returns the path of an executable in one of the virtualenvs.
 ///
 /// # Panics
-/// When it is not there.
+/// If it does not exist.
 #[must_use]
 pub fn python_program(environment: &str, program: &str) -> PathBuf {
-    let path = cache().join(environment).join("bin").join(program);
-    assert!(path.exists(), "{} is not there: `deploy/test` makes it", path.display());
+    let path = cache_dir().join(environment).join("bin").join(program);
+    assert!(
+        path.exists(),
+        "{} does not exist: run `deploy/test` to create it",
+        path.display()
+    );
     path
 }
 
-/// The wagon in one of the cache's folders.
+/// Returns the path of the wagon in a subdirectory of the cache.
 ///
 /// # Panics
-/// When there is none.
+/// If there is none.
 #[must_use]
-pub fn wagon(folder: &str) -> PathBuf {
-    let folder = cache().join(folder);
-    let mut files = std::fs::read_dir(&folder).into_iter().flatten().flatten();
-    let wagon = files.find(|file| file.path().extension().is_some_and(|ending| ending == "wgn"));
-    let missing = || panic!("there is no wagon in {}: `deploy/test` makes it", folder.display());
+pub fn wagon(dir: &str) -> PathBuf {
+    let dir = cache_dir().join(dir);
+    let mut files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
+    let wagon = files.find(|file| file.path().extension().is_some_and(|extension| extension == "wgn"));
+    let missing = || panic!("there is no wagon in {}: run `deploy/test` to create it", dir.display());
     wagon.unwrap_or_else(missing).path()
 }
 
-/// Something that `deploy/test` has installed, by its path below the cache.
+/// Returns the location of a file that `deploy/test` has installed, given its path relative to the cache directory.
 #[must_use]
 pub fn cached(path: &str) -> PathBuf {
-    cache().join(path)
+    cache_dir().join(path)
 }
 
-fn cache() -> PathBuf {
+fn cache_dir() -> PathBuf {
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".cache");
     std::env::var_os("XDG_CACHE_HOME")
         .map_or_else(home, PathBuf::from)
@@ -45,10 +49,11 @@ fn cache() -> PathBuf {
 }
 
 impl TestCluster {
-    /// Runs a script of `clients/` with Cloudify's Python client. It is told where the nodes are and who the administrator is.
+    /// Runs a script from `clients/` with Cloudify's Python client. The script receives the nodes' addresses and the
+    /// administrator's credentials as a JSON argument.
     ///
     /// # Panics
-    /// When it fails.
+    /// If the script fails.
     pub fn run_client(&self, script: &str) {
         let addresses: Vec<_> = self.cluster.nodes().into_iter().map(|node| node.address).collect();
         let managers: Vec<_> = (1..)
@@ -64,7 +69,7 @@ impl TestCluster {
             .arg(package_dir().join("clients").join(script))
             .arg(cluster.to_string())
             .output()
-            .expect("python can be started");
+            .expect("failed to start Python");
         if !output.status.success() {
             self.fail(&String::from_utf8_lossy(&output.stderr));
         }

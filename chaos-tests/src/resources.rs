@@ -1,4 +1,5 @@
-//! The resource files of a cluster, as persons and clients see them: the trees on the disks, and `conclave files`.
+//! Accesses a cluster's replicated resource files as users and clients do: on each node's disk and through
+//! `conclave files`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -11,77 +12,78 @@ use serde_json::Value;
 
 use crate::TestCluster;
 
-/// What a tree shows: each path with what it is.
-pub type Tree = BTreeMap<Vec<u8>, Shown>;
+/// The contents of a directory tree, keyed by relative path.
+pub type Tree = BTreeMap<Vec<u8>, TreeEntry>;
 
-/// What a path is.
+/// A directory, symlink or file in a [`Tree`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Shown {
-    /// With its mode.
-    Folder(u32),
-    /// With its target.
+pub enum TreeEntry {
+    /// A directory and its mode.
+    Directory(u32),
+    /// A symlink and its target.
     Link(Vec<u8>),
-    /// With its mode and its content.
+    /// A file, its mode and its content.
     File(u32, Vec<u8>),
 }
 
-/// A node's tree.
+/// Returns the root of a node's resource tree.
 #[must_use]
-pub fn resources(test: &TestCluster, node: u8) -> PathBuf {
+pub fn resources_dir(test: &TestCluster, node: u8) -> PathBuf {
     test.cluster.node(node).data_dir.join("resources")
 }
 
-/// The part of it where persons may put what all tenants see.
+/// Returns the subdirectory in which users may put files that are visible to all tenants.
 #[must_use]
-pub fn shared(test: &TestCluster, node: u8) -> PathBuf {
-    resources(test, node).join("global-resources")
+pub fn global_resources_dir(test: &TestCluster, node: u8) -> PathBuf {
+    resources_dir(test, node).join("global-resources")
 }
 
-/// What persons' and clients' parts of the tree show. An answer of `None`: it changed while it was read.
+/// Reads a resource tree, without the node's internal files. Returns `None` if the tree changed while it was being
+/// read.
 #[must_use]
-pub fn tree(root: &Path) -> Option<Tree> {
+pub fn read_tree(root: &Path) -> Option<Tree> {
     let mut found = Tree::new();
-    let mut open = vec![root.to_owned()];
-    while let Some(folder) = open.pop() {
-        for child in std::fs::read_dir(&folder).ok()? {
+    let mut pending = vec![root.to_owned()];
+    while let Some(dir) = pending.pop() {
+        for child in std::fs::read_dir(&dir).ok()? {
             let path = child.ok()?.path();
-            // The node's own: it knows by it that this is its tree, and makes files in it before they are shown.
+            // The node uses these internal entries to identify its tree and to stage files before they become visible.
             if path
                 .file_name()
                 .is_some_and(|name| name.as_bytes().starts_with(b".conclave-"))
             {
                 continue;
             }
-            let about = std::fs::symlink_metadata(&path).ok()?;
-            let mode = about.permissions().mode() & 0o777;
-            let shown = if about.is_dir() {
-                open.push(path.clone());
-                Shown::Folder(mode)
-            } else if about.is_symlink() {
-                Shown::Link(std::fs::read_link(&path).ok()?.as_os_str().as_bytes().to_vec())
+            let metadata = std::fs::symlink_metadata(&path).ok()?;
+            let mode = metadata.permissions().mode() & 0o777;
+            let entry = if metadata.is_dir() {
+                pending.push(path.clone());
+                TreeEntry::Directory(mode)
+            } else if metadata.is_symlink() {
+                TreeEntry::Link(std::fs::read_link(&path).ok()?.as_os_str().as_bytes().to_vec())
             } else {
-                Shown::File(mode, std::fs::read(&path).ok()?)
+                TreeEntry::File(mode, std::fs::read(&path).ok()?)
             };
             let name = path.strip_prefix(root).ok()?.as_os_str().as_bytes().to_vec();
-            found.insert(name, shown);
+            found.insert(name, entry);
         }
     }
     Some(found)
 }
 
-/// Whether a path is a file with this content.
+/// Returns whether `path` is a file with the given content.
 #[must_use]
-pub fn has(tree: &Tree, path: &str, content: &[u8]) -> bool {
-    matches!(tree.get(path.as_bytes()), Some(Shown::File(_, found)) if found == content)
+pub fn has_file(tree: &Tree, path: &str, content: &[u8]) -> bool {
+    matches!(tree.get(path.as_bytes()), Some(TreeEntry::File(_, found)) if found == content)
 }
 
-/// `conclave files …` on a node, running: its input is to be written.
+/// Starts `conclave files …` on a node with piped standard streams. The caller writes its input.
 ///
 /// # Panics
-/// When there is no command, or the program cannot be started.
+/// If `arguments` is empty or the command cannot be started.
 #[must_use]
-pub fn begin_files(test: &TestCluster, node: u8, arguments: &[&str]) -> Child {
-    let (verb, rest) = arguments.split_first().expect("a command");
+pub fn spawn_files_command(test: &TestCluster, node: u8, arguments: &[&str]) -> Child {
+    let (verb, rest) = arguments.split_first().expect("the subcommand is missing");
     let mut command = test.cluster.command(node);
     command
         .args(["files", verb, "--config"])
@@ -90,36 +92,36 @@ pub fn begin_files(test: &TestCluster, node: u8, arguments: &[&str]) -> Child {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    command.spawn().expect("the program starts")
+    command.spawn().expect("failed to start conclave")
 }
 
-/// `conclave files …` on a node, with this input.
+/// Runs `conclave files …` on a node with the given standard input.
 ///
 /// # Panics
-/// When the program cannot be started.
+/// If the command cannot be started.
 #[must_use]
-pub fn files(test: &TestCluster, node: u8, arguments: &[&str], input: &[u8]) -> Output {
-    let mut child = begin_files(test, node, arguments);
-    // A command that is refused does not read to the end.
-    let _refused = child.stdin.take().expect("an input").write_all(input);
-    child.wait_with_output().expect("the program ends")
+pub fn run_files_command(test: &TestCluster, node: u8, arguments: &[&str], input: &[u8]) -> Output {
+    let mut child = spawn_files_command(test, node, arguments);
+    // A command that is rejected does not read all its input.
+    let _rejected = child.stdin.take().expect("stdin is piped").write_all(input);
+    child.wait_with_output().expect("failed to wait for conclave")
 }
 
-/// The same, as JSON.
+/// Runs `conclave files … --json` on a node and parses the output.
 ///
 /// # Panics
-/// With what the program complains of, when that is no JSON.
+/// If the output is not JSON. The message is the command's standard error.
 #[must_use]
 pub fn files_json(test: &TestCluster, node: u8, arguments: &[&str]) -> Value {
     let mut arguments = arguments.to_vec();
     arguments.push("--json");
-    let output = files(test, node, &arguments, b"");
+    let output = run_files_command(test, node, &arguments, b"");
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)))
 }
 
-/// Bytes that do not repeat.
+/// Returns `length` pseudo-random bytes for the given seed.
 #[must_use]
-pub fn noise(seed: u64, length: usize) -> Vec<u8> {
+pub fn pseudo_random_bytes(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut bytes = Vec::with_capacity(length + 8);
     while bytes.len() < length {

@@ -1,12 +1,12 @@
-//! One three-node cluster for all tests that need real nodes but do not harm them.
+//! A three-node cluster that is shared by all tests that need real nodes but inject no faults.
 
 use std::net::Ipv4Addr;
 
-use conclave_localcluster::{LocalCluster, Spec};
+use conclave_localcluster::{ClusterSpec, LocalCluster};
 use conclave_testkit::SharedFixture;
 use serde_json::{Map, Value};
 
-use crate::cluster::{Nodes, open_folder};
+use crate::cluster::{Nodes, accessible_tempdir};
 use crate::{Quiet, TestCluster, call, program};
 
 /// Differs from the default address, which tests with their own cluster use.
@@ -22,7 +22,7 @@ impl TestCluster {
     /// When the cluster does not start, or another test has used the tenant name.
     pub async fn shared(tenant: &str) -> Self {
         let mut test = match SharedFixture::lock("cluster").await {
-            Some(fixture) => Self::new(start_once(&fixture).await, Nodes::Shared, open_folder()),
+            Some(fixture) => Self::new(start_once(&fixture).await, Nodes::Shared, accessible_tempdir()),
             None => Self::three().await,
         };
         let created = call(
@@ -40,7 +40,7 @@ impl TestCluster {
 
 async fn start_once(fixture: &SharedFixture) -> LocalCluster {
     conclave_net::install_crypto_provider();
-    let spec = Spec {
+    let spec = ClusterSpec {
         nodes: 3,
         dir: fixture.dir().join("cluster"),
         program: program(),

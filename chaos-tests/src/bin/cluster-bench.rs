@@ -1,6 +1,7 @@
-//! Measures a three-node cluster on this machine: start, install, memory and CPU at rest, and what a client sees of a lost leader.
+//! Benchmarks a three-node cluster on this machine: startup time, install time, idle memory and CPU usage, and write
+//! downtime during a failover.
 //!
-//! Prints a table for people on standard error and one JSON object on standard output. Times are seconds.
+//! Prints a table to standard error and one JSON object to standard output. Times are in seconds.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -9,20 +10,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::Parser;
-use conclave_chaos_tests::sample::Sample;
-use conclave_localcluster::{FIRST_ADDRESS, LocalCluster, Progress, RestClient, Spec};
+use conclave_chaos_tests::statistics::Sample;
+use conclave_localcluster::{ClusterSpec, FIRST_ADDRESS, LocalCluster, Progress, RestClient};
 use serde_json::{Value, json};
 
 const NODES: u8 = 3;
-const WRITE_PERIOD: Duration = Duration::from_millis(20);
-/// A write that has no answer by then counts as refused; the client asks again.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for one write. A write that times out counts as failed, and the client sends another.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
-const HEALTHY_DEADLINE: Duration = Duration::from_secs(180);
-/// What a manager holds is read when start-up is over and nobody asks for anything.
-const IDLE: Duration = Duration::from_secs(15);
-/// Over how long the CPU time of managers at rest is taken.
-const IDLE_CPU: Duration = Duration::from_secs(60);
-/// Linux tells programs CPU times in these, whatever the kernel counts in.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Idle time between startup and the measurement of the managers' memory.
+const IDLE_SETTLE_TIME: Duration = Duration::from_secs(15);
+/// Duration over which the idle managers' CPU time is measured.
+const IDLE_CPU_WINDOW: Duration = Duration::from_secs(60);
+/// The unit in which Linux reports CPU times (`USER_HZ`), regardless of the kernel's internal tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// What is measured, and how often.
@@ -58,17 +59,17 @@ impl Progress for Silent {
 async fn main() -> Result<()> {
     conclave_net::install_crypto_provider();
     let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::program_of_bench(arguments.program.as_deref())?;
+    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
     let root = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-    open_to_servers(root.path())?;
-    let spec = Spec {
+    allow_server_access(root.path())?;
+    let spec = ClusterSpec {
         nodes: NODES,
         dir: root.path().join("cluster"),
         program,
         config: serde_json::Map::new(),
     };
     let outcome = measure(&spec, &arguments).await;
-    // Also after a failure: nothing is left running.
+    // The cluster is also stopped after a failure, so that no process is left running.
     if let Ok(cluster) = LocalCluster::load(&spec.dir) {
         cluster.down(true, &Silent).await?;
     }
@@ -76,13 +77,14 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// PostgreSQL's and RabbitMQ's accounts have to pass through.
-fn open_to_servers(path: &Path) -> Result<()> {
+/// Lets the system users of PostgreSQL and RabbitMQ traverse the directory.
+fn allow_server_access(path: &Path) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).context("open the folder to the servers")
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
+        .context("failed to make the directory accessible to the servers")
 }
 
-async fn measure(spec: &Spec, arguments: &Arguments) -> Result<Value> {
+async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
     eprintln!("| | p50 | min | max | trials |\n| --- | --- | --- | --- | --- |");
     let (mut writes, mut healthy) = (Sample::default(), Sample::default());
     for trial in 0..arguments.starts.max(1) {
@@ -93,13 +95,13 @@ async fn measure(spec: &Spec, arguments: &Arguments) -> Result<Value> {
         let cluster = LocalCluster::up_at(spec, arguments.first_address, &Silent).await?;
         first_write(&cluster.client(1)?).await?;
         writes.add(started.elapsed());
-        cluster.wait_healthy(1, HEALTHY_DEADLINE).await?;
+        cluster.wait_healthy(1, HEALTHY_TIMEOUT).await?;
         healthy.add(started.elapsed());
     }
-    writes.show("start until REST reads and writes (s)");
-    healthy.show("start until three nodes are healthy in every part (s)");
+    writes.print_row("start until REST reads and writes (s)");
+    healthy.print_row("start until three nodes are healthy in every part (s)");
     let cluster = LocalCluster::load(&spec.dir)?;
-    tokio::time::sleep(IDLE).await;
+    tokio::time::sleep(IDLE_SETTLE_TIME).await;
     let memory = (1..=NODES)
         .map(|number| resident_mib(&cluster, number))
         .collect::<Result<Vec<_>>>()?;
@@ -107,41 +109,46 @@ async fn measure(spec: &Spec, arguments: &Arguments) -> Result<Value> {
     let cpu = idle_cpu(&cluster).await?;
     eprintln!("| CPU of an idle manager (% of a core) | {cpu:?} | | | |");
     let installs = installs(&cluster, &arguments.example, arguments.installs).await?;
-    installs.show("install of hello-world (s)");
+    installs.print_row("install of hello-world (s)");
     let failovers = failovers(&cluster, arguments.failovers).await?;
     failovers
         .gap
-        .show("no write acknowledged after kill -9 of the primary's node (s)");
-    failovers.back.show("started again until healthy in every part (s)");
+        .print_row("no write acknowledged after kill -9 of the primary's node (s)");
+    failovers
+        .recovery
+        .print_row("started again until healthy in every part (s)");
     eprintln!(
         "| acknowledged writes, of them lost | {}, {} | | | |",
         failovers.acknowledged, failovers.lost
     );
-    eprintln!("| lost nodes that also led the Raft group | {} | | | |", failovers.led);
+    eprintln!(
+        "| lost nodes that also led the Raft group | {} | | | |",
+        failovers.raft_leader_kills
+    );
     Ok(json!({
         "start_until_write_s": writes.json(), "start_until_healthy_s": healthy.json(), "idle_manager_mib": memory,
-        "idle_manager_cpu_percent": cpu, "install_s": installs.json(), "write_gap_s": failovers.gap.json(), "back_until_healthy_s": failovers.back.json(),
-        "lost_node_led": failovers.led, "acknowledged": failovers.acknowledged, "lost": failovers.lost,
+        "idle_manager_cpu_percent": cpu, "install_s": installs.json(), "write_gap_s": failovers.gap.json(), "back_until_healthy_s": failovers.recovery.json(),
+        "lost_node_led": failovers.raft_leader_kills, "acknowledged": failovers.acknowledged, "lost": failovers.lost,
     }))
 }
 
 async fn first_write(client: &RestClient) -> Result<()> {
-    let end = Instant::now() + HEALTHY_DEADLINE;
+    let deadline = Instant::now() + HEALTHY_TIMEOUT;
     loop {
-        let answer = client
+        let response = client
             .call("POST", "/api/v3.1/tenants/first", Bytes::new(), WRITE_TIMEOUT)
             .await;
-        // A conflict is the answer to a repetition of a write whose first answer was lost.
-        if answer.is_ok_and(|answer| matches!(answer.status, 201 | 409)) {
+        // A 409 means that an earlier attempt succeeded but its response was lost.
+        if response.is_ok_and(|response| matches!(response.status, 201 | 409)) {
             return Ok(());
         }
-        ensure!(Instant::now() < end, "the cluster takes no writes");
+        ensure!(Instant::now() < deadline, "the cluster does not accept writes");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 fn resident_mib(cluster: &LocalCluster, number: u8) -> Result<f64> {
-    let manager = cluster.manager(number).context("the manager runs")?;
+    let manager = cluster.manager(number).context("the manager is not running")?;
     let status = std::fs::read_to_string(format!("/proc/{}/status", manager.pid))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib: f64 = line
@@ -151,7 +158,7 @@ fn resident_mib(cluster: &LocalCluster, number: u8) -> Result<f64> {
     Ok((kib / 1024.0 * 10.0).round() / 10.0)
 }
 
-/// What each manager takes of one core while nobody asks for anything.
+/// Returns each idle manager's CPU usage, as a percentage of one core.
 async fn idle_cpu(cluster: &LocalCluster) -> Result<Vec<f64>> {
     let times = || {
         (1..=NODES)
@@ -159,18 +166,19 @@ async fn idle_cpu(cluster: &LocalCluster) -> Result<Vec<f64>> {
             .collect::<Result<Vec<_>>>()
     };
     let (before, started) = (times()?, Instant::now());
-    tokio::time::sleep(IDLE_CPU).await;
-    let (after, passed) = (times()?, started.elapsed().as_secs_f64());
-    let percent = |(after, before): (f64, f64)| ((after - before) / passed * 10_000.0).round() / 100.0;
+    tokio::time::sleep(IDLE_CPU_WINDOW).await;
+    let (after, elapsed) = (times()?, started.elapsed().as_secs_f64());
+    let percent = |(after, before): (f64, f64)| ((after - before) / elapsed * 10_000.0).round() / 100.0;
     Ok(after.into_iter().zip(before).map(percent).collect())
 }
 
-/// User and system time since the manager's start, in seconds.
+/// Returns the user and system CPU time since the manager started, in seconds.
 fn cpu_time(cluster: &LocalCluster, number: u8) -> Result<f64> {
-    let manager = cluster.manager(number).context("the manager runs")?;
+    let manager = cluster.manager(number).context("the manager is not running")?;
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", manager.pid))?;
-    // The name in brackets may hold anything, so fields count from its closing bracket.
-    let (_, fields) = stat.rsplit_once(')').context("the name")?;
+    // The process name in parentheses can contain any character, so fields are counted from the last closing
+    // parenthesis.
+    let (_, fields) = stat.rsplit_once(')').context("the process stat has no command name")?;
     let ticks: Vec<f64> = fields
         .split_whitespace()
         .skip(11)
@@ -200,10 +208,12 @@ async fn installs(cluster: &LocalCluster, example: &Path, count: usize) -> Resul
             .await?;
         let path = format!("/api/v3.1/executions/{}", execution["id"].as_str().unwrap_or_default());
         loop {
-            let now = client.expect("GET", &path, Bytes::new()).await?;
-            match now["status"].as_str() {
+            let current = client.expect("GET", &path, Bytes::new()).await?;
+            match current["status"].as_str() {
                 Some("terminated") => break,
-                Some("failed" | "cancelled") => anyhow::bail!("the install ended {}: {}", now["status"], now["error"]),
+                Some("failed" | "cancelled") => {
+                    anyhow::bail!("the install ended {}: {}", current["status"], current["error"])
+                }
                 _ => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         }
@@ -212,27 +222,30 @@ async fn installs(cluster: &LocalCluster, example: &Path, count: usize) -> Resul
     Ok(sample)
 }
 
-/// What a client saw of the losses.
+/// The results of the failover trials, as observed by a client.
 #[derive(Default)]
-struct Failovers {
+struct FailoverResults {
     gap: Sample,
-    back: Sample,
+    recovery: Sample,
     acknowledged: usize,
     lost: usize,
-    /// How often the lost node led the Raft group as well.
-    led: usize,
+    /// Number of trials in which the killed node was also the Raft leader.
+    raft_leader_kills: usize,
 }
 
-async fn failovers(cluster: &LocalCluster, count: usize) -> Result<Failovers> {
-    let mut seen = Failovers::default();
+async fn failovers(cluster: &LocalCluster, count: usize) -> Result<FailoverResults> {
+    let mut results = FailoverResults::default();
     for trial in 0..count {
         let status = cluster.client(1)?.get_status("/v1/cluster/status").await?;
-        // The node whose PostgreSQL is primary: the loss of any other costs a client next to nothing.
+        // The trial kills the node of the PostgreSQL primary, because losing another node barely affects clients.
         let primary = &status["database"]["primary"];
-        let nodes = status["nodes"].as_array().context("the nodes")?;
-        let node = nodes.iter().find(|node| node["id"] == *primary).context("a primary")?;
-        let name = node["name"].as_str().context("a name")?;
-        seen.led += usize::from(status["leader"]["id"] == *primary);
+        let nodes = status["nodes"].as_array().context("the status has no nodes")?;
+        let node = nodes
+            .iter()
+            .find(|node| node["id"] == *primary)
+            .context("the status has no primary")?;
+        let name = node["name"].as_str().context("the primary has no name")?;
+        results.raft_leader_kills += usize::from(status["leader"]["id"] == *primary);
         let leader: u8 = name.trim_start_matches("node").parse()?;
         let survivor = if leader == 1 { 2 } else { 1 };
         let client = cluster.client(survivor)?;
@@ -251,19 +264,19 @@ async fn failovers(cluster: &LocalCluster, count: usize) -> Result<Failovers> {
             writer.last > killed,
             "no write was acknowledged after the kill of {name}"
         );
-        seen.gap.add(writer.gap);
+        results.gap.add(writer.gap);
         let (acknowledged, lost) = writer.check().await?;
-        seen.acknowledged += acknowledged;
-        seen.lost += lost;
+        results.acknowledged += acknowledged;
+        results.lost += lost;
         let started = Instant::now();
         cluster.start(leader).await?;
-        cluster.wait_healthy(survivor, HEALTHY_DEADLINE).await?;
-        seen.back.add(started.elapsed());
+        cluster.wait_healthy(survivor, HEALTHY_TIMEOUT).await?;
+        results.recovery.add(started.elapsed());
     }
-    Ok(seen)
+    Ok(results)
 }
 
-/// Writes one row after the other and remembers which were acknowledged.
+/// Writes rows sequentially and records which ones were acknowledged.
 struct Writer {
     client: RestClient,
     trial: usize,
@@ -285,25 +298,26 @@ impl Writer {
         }
     }
 
-    /// Writes every 20 ms until `end`, and goes on after it until a write is acknowledged (or half a minute has passed).
-    async fn write_until(&mut self, end: Instant) {
-        let begun = Instant::now();
-        let give_up = end + Duration::from_secs(30);
-        while Instant::now() < end || (self.last < begun && Instant::now() < give_up) {
+    /// Writes every 20 ms until `deadline`. If no write has been acknowledged by then, continues until one is, for up
+    /// to 30 seconds.
+    async fn write_until(&mut self, deadline: Instant) {
+        let started = Instant::now();
+        let give_up = deadline + Duration::from_secs(30);
+        while Instant::now() < deadline || (self.last < started && Instant::now() < give_up) {
             let name = format!("w{}-{}", self.trial, self.next);
             self.next += 1;
             let path = format!("/api/v3.1/tenants/{name}");
-            let answer = self.client.call("POST", &path, Bytes::new(), WRITE_TIMEOUT).await;
-            if answer.is_ok_and(|answer| answer.status == 201) {
+            let response = self.client.call("POST", &path, Bytes::new(), WRITE_TIMEOUT).await;
+            if response.is_ok_and(|response| response.status == 201) {
                 self.gap = self.gap.max(self.last.elapsed());
                 self.last = Instant::now();
                 self.acknowledged.push(name);
             }
-            tokio::time::sleep(WRITE_PERIOD).await;
+            tokio::time::sleep(WRITE_INTERVAL).await;
         }
     }
 
-    /// How many writes were acknowledged, and how many of them are not there.
+    /// Returns the number of acknowledged writes and how many of them are missing.
     async fn check(&self) -> Result<(usize, usize)> {
         let all = self
             .client
@@ -311,7 +325,7 @@ impl Writer {
             .await?;
         let stored: std::collections::HashSet<&str> = all["items"]
             .as_array()
-            .context("a list of tenants")?
+            .context("the response has no list of tenants")?
             .iter()
             .filter_map(|tenant| tenant["name"].as_str())
             .collect();

@@ -1,7 +1,7 @@
-//! What the way through the proxy costs: pgbench by the socket of the primary's own server, through the proxy of its node, and through
-//! that of another node, in turns.
+//! Measures the overhead of the database proxy. Runs pgbench alternately over the primary's Unix socket, through the
+//! proxy on the primary's node, and through the proxy on another node.
 //!
-//! Prints a table for people on standard error and one JSON object on standard output.
+//! Prints a table to standard error and one JSON object to standard output.
 
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use conclave_chaos_tests::ledger::Access;
-use conclave_chaos_tests::sample::Sample;
-use conclave_localcluster::{LocalCluster, Progress, Spec};
+use conclave_chaos_tests::ledger::DatabaseAccess;
+use conclave_chaos_tests::statistics::Sample;
+use conclave_localcluster::{ClusterSpec, LocalCluster, Progress};
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio_postgres::config::Host;
 
 const NODES: u8 = 3;
-const HEALTHY_DEADLINE: Duration = Duration::from_secs(180);
-/// Rows of `pgbench_accounts`, in hundreds of thousands: all of it fits into the server's buffers.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Number of rows in `pgbench_accounts`, in units of 100,000. At this scale, the data fits in the server's buffers.
 const SCALE: &str = "--scale=4";
 
 #[derive(Parser)]
@@ -44,40 +44,40 @@ impl Progress for Silent {
     fn step(&self, _: &str) {}
 }
 
-/// What clients do.
-struct Work {
+/// A pgbench workload.
+struct Workload {
     name: &'static str,
     options: &'static [&'static str],
 }
 
-const WORKS: [Work; 4] = [
-    Work {
+const WORKLOADS: [Workload; 4] = [
+    Workload {
         name: "1 client, reads",
         options: &["--client=1", "--select-only"],
     },
-    Work {
+    Workload {
         name: "1 client, reads, a connection for each",
         options: &["--client=1", "--select-only", "--connect"],
     },
-    Work {
+    Workload {
         name: "16 clients, reads",
         options: &["--client=16", "--select-only"],
     },
-    Work {
+    Workload {
         name: "16 clients, writes",
         options: &["--client=16", "--skip-some-updates"],
     },
 ];
 
-/// A way to the primary's server.
-struct Way {
+/// A route over which clients reach the primary.
+struct Route {
     name: &'static str,
     config: tokio_postgres::Config,
 }
 
-/// What one way took for one kind of work.
+/// The measurements for one route and one workload.
 #[derive(Default)]
-struct Figures {
+struct Measurements {
     latency_ms: Sample,
     rate: Sample,
 }
@@ -86,19 +86,19 @@ struct Figures {
 async fn main() -> Result<()> {
     conclave_net::install_crypto_provider();
     let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::program_of_bench(arguments.program.as_deref())?;
+    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
     let root = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-    // PostgreSQL's account has to pass through.
+    // PostgreSQL's system user must be able to traverse the directory.
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755))
-        .context("open the folder to the servers")?;
-    let spec = Spec {
+        .context("failed to make the directory accessible to the servers")?;
+    let spec = ClusterSpec {
         nodes: NODES,
         dir: root.path().join("cluster"),
         program,
         config: serde_json::Map::new(),
     };
     let outcome = measure(&spec, &arguments).await;
-    // Also after a failure: nothing is left running.
+    // The cluster is also stopped after a failure, so that no process is left running.
     if let Ok(cluster) = LocalCluster::load(&spec.dir) {
         cluster.down(true, &Silent).await?;
     }
@@ -106,73 +106,73 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn measure(spec: &Spec, arguments: &Arguments) -> Result<Value> {
+async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
     let cluster = LocalCluster::up_at(spec, arguments.first_address, &Silent).await?;
-    cluster.wait_healthy(1, HEALTHY_DEADLINE).await?;
+    cluster.wait_healthy(1, HEALTHY_TIMEOUT).await?;
     let status = cluster.client(1)?.get_status("/v1/cluster/status").await?;
     let primary = status["database"]["primary"].as_u64();
     let primary = u8::try_from(primary.context("the status names no primary")?)?;
-    let access = Access::new(&cluster).await;
-    let ways = [
-        Way {
+    let access = DatabaseAccess::new(&cluster).await;
+    let routes = [
+        Route {
             name: "its server's socket",
-            config: access.way_to(primary),
+            config: access.direct_config(primary),
         },
-        Way {
+        Route {
             name: "its node's proxy",
-            config: access.way_through(primary),
+            config: access.proxy_config(primary),
         },
-        Way {
+        Route {
             name: "another node's proxy",
-            config: access.way_through(primary % NODES + 1),
+            config: access.proxy_config(primary % NODES + 1),
         },
     ];
-    pgbench(&ways[0], &["--initialize", SCALE, "--quiet"]).await?;
+    pgbench(&routes[0], &["--initialize", SCALE, "--quiet"]).await?;
     eprintln!("| pgbench | way to the primary | latency (ms) | transactions/s | of the socket's |");
     eprintln!("| --- | --- | --- | --- | --- |");
     let mut results = Vec::new();
-    for work in &WORKS {
-        let mut figures = ways.each_ref().map(|_| Figures::default());
+    for workload in &WORKLOADS {
+        let mut measurements = routes.each_ref().map(|_| Measurements::default());
         for _ in 0..arguments.rounds.max(1) {
-            for (way, figures) in ways.iter().zip(&mut figures) {
-                let (latency, rate) = run(way, work, arguments.seconds).await?;
-                figures.latency_ms.0.push(latency);
-                figures.rate.0.push(rate);
+            for (route, measurements) in routes.iter().zip(&mut measurements) {
+                let (latency, rate) = run_workload(route, workload, arguments.seconds).await?;
+                measurements.latency_ms.0.push(latency);
+                measurements.rate.0.push(rate);
             }
         }
-        let direct = figures[0].rate.quantile(0.5);
-        for (way, figures) in ways.iter().zip(&figures) {
-            let (latency, rate) = (figures.latency_ms.quantile(0.5), figures.rate.quantile(0.5));
-            let share = 100.0 * rate / direct;
+        let direct = measurements[0].rate.quantile(0.5);
+        for (route, measurements) in routes.iter().zip(&measurements) {
+            let (latency, rate) = (measurements.latency_ms.quantile(0.5), measurements.rate.quantile(0.5));
+            let percent_of_direct = 100.0 * rate / direct;
             eprintln!(
-                "| {} | {} | {latency:.3} | {rate:.0} | {share:.0} % |",
-                work.name, way.name
+                "| {} | {} | {latency:.3} | {rate:.0} | {percent_of_direct:.0} % |",
+                workload.name, route.name
             );
             results.push(json!({
-                "work": work.name, "way": way.name, "latency_ms": figures.latency_ms.json(), "per_second": figures.rate.json(),
+                "work": workload.name, "way": route.name, "latency_ms": measurements.latency_ms.json(), "per_second": measurements.rate.json(),
             }));
         }
     }
     Ok(json!({ "seconds": arguments.seconds, "results": results }))
 }
 
-/// Latency in milliseconds, and transactions a second.
-async fn run(way: &Way, work: &Work, seconds: u32) -> Result<(f64, f64)> {
+/// Runs a workload and returns the latency in milliseconds and the transactions per second.
+async fn run_workload(route: &Route, workload: &Workload, seconds: u32) -> Result<(f64, f64)> {
     let time = format!("--time={seconds}");
-    let said = pgbench(way, &[work.options, &["--no-vacuum", &time]].concat()).await?;
-    let figure = |name: &str| -> Result<f64> {
-        let line = said.lines().find_map(|line| line.strip_prefix(name));
+    let report = pgbench(route, &[workload.options, &["--no-vacuum", &time]].concat()).await?;
+    let parse_metric = |name: &str| -> Result<f64> {
+        let line = report.lines().find_map(|line| line.strip_prefix(name));
         let word = line.and_then(|line| line.split_whitespace().next());
-        let word = word.with_context(|| format!("pgbench says no '{name}': {said}"))?;
+        let word = word.with_context(|| format!("the output of pgbench has no '{name}': {report}"))?;
         word.parse()
-            .with_context(|| format!("what pgbench says of '{name}': {word}"))
+            .with_context(|| format!("failed to parse '{name}' in the output of pgbench: {word}"))
     };
-    Ok((figure("latency average =")?, figure("tps =")?))
+    Ok((parse_metric("latency average =")?, parse_metric("tps =")?))
 }
 
-async fn pgbench(way: &Way, arguments: &[&str]) -> Result<String> {
-    let config = &way.config;
-    let host = match config.get_hosts().first().context("a way leads to a host")? {
+async fn pgbench(route: &Route, arguments: &[&str]) -> Result<String> {
+    let config = &route.config;
+    let host = match config.get_hosts().first().context("the route has no host")? {
         Host::Tcp(name) => name.clone(),
         Host::Unix(path) => path.display().to_string(),
     };
@@ -188,7 +188,7 @@ async fn pgbench(way: &Way, arguments: &[&str]) -> Result<String> {
         .output()
         .await
         .context("run pgbench")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "pgbench {}: {said}", arguments.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "pgbench {}: {stderr}", arguments.join(" "));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Parser;
-use conclave_chaos_tests::sample::Sample;
+use conclave_chaos_tests::statistics::Sample;
 use conclave_chaos_tests::{Scripted, database_only};
-use conclave_localcluster::{LocalCluster, Progress, Spec};
+use conclave_localcluster::{ClusterSpec, LocalCluster, Progress};
 use serde_json::{Value, json};
 
 /// The numbers of files in the working directories.
@@ -41,12 +41,12 @@ async fn main() -> Result<()> {
     conclave_net::install_crypto_provider();
     let arguments = Arguments::parse();
     let root = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-    // PostgreSQL's account must be able to pass through.
+    // PostgreSQL's system user must be able to traverse the directory.
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755))?;
-    let spec = Spec {
+    let spec = ClusterSpec {
         nodes: 3,
         dir: root.path().join("cluster"),
-        program: conclave_chaos_tests::program_of_bench(arguments.program.as_deref())?,
+        program: conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?,
         config: database_only(),
     };
     // The cluster is stopped even if a script fails, which panics.
@@ -59,7 +59,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn measure(spec: &Spec, arguments: &Arguments) -> Result<Value> {
+async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
     let cluster = LocalCluster::up_at(spec, arguments.first_address, &Silent).await?;
     cluster.wait_healthy(1, Duration::from_secs(180)).await?;
     let client = cluster.client(1)?;

@@ -1,88 +1,89 @@
-//! What can go wrong.
+//! The faults that a drill can inject.
 
-/// What goes wrong. Where a node is meant and not named, it is the primary's.
+/// A fault to inject. It targets the primary's node unless stated otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL of PostgreSQL.
+    /// Kills PostgreSQL with SIGKILL.
     KillPostgres,
-    /// SIGKILL of the manager.
+    /// Kills the manager with SIGKILL.
     KillManager,
-    /// SIGKILL of all that runs on the node.
+    /// Kills all processes on the node with SIGKILL.
     KillNode,
-    /// The same of a standby.
+    /// Kills all processes on a standby's node.
     KillStandby,
-    /// The same of all three nodes.
+    /// Kills all processes on all nodes.
     KillAll,
-    /// The node is killed, and its successor as soon as it has acknowledged a write.
+    /// Kills the node, then kills the new primary's node as soon as it has acknowledged a write.
     KillSuccessor,
-    /// PostgreSQL is killed, and its successor's as soon as that has acknowledged a write.
+    /// Kills PostgreSQL, then kills the new primary's PostgreSQL as soon as it has acknowledged a write.
     KillSuccessorPostgres,
-    /// The node is killed, and its successor when its database has been promoted and nothing has been written to it yet.
+    /// Kills the node, then kills the new primary's node after its promotion but before its first write.
     KillCandidate,
-    /// SIGSTOP of the manager for seconds.
+    /// Suspends the manager with SIGSTOP for a few seconds.
     PauseManager,
-    /// SIGSTOP of the manager for a minute.
+    /// Suspends the manager for a minute.
     PauseManagerForLong,
-    /// SIGSTOP of the manager for a moment.
+    /// Suspends the manager for less than a second.
     BlinkManager,
-    /// SIGSTOP of a standby's manager.
+    /// Suspends a standby's manager.
     PauseStandbyManager,
-    /// SIGSTOP of PostgreSQL for seconds.
+    /// Suspends PostgreSQL for a few seconds.
     PausePostgres,
-    /// SIGSTOP of PostgreSQL for a minute.
+    /// Suspends PostgreSQL for a minute.
     PausePostgresForLong,
-    /// SIGSTOP of the manager and of PostgreSQL: a machine that stands still for seconds.
+    /// Suspends both the manager and PostgreSQL, like a machine that hangs for a few seconds.
     PauseNode,
-    /// SIGSTOP of a standby's PostgreSQL.
+    /// Suspends a standby's PostgreSQL.
     PauseStandbyPostgres,
-    /// The node and the others do not hear each other.
+    /// Partitions the node from all others.
     Isolate,
-    /// The same with a standby.
+    /// Partitions a standby from all other nodes.
     IsolateStandby,
-    /// The node hears the others, and they do not hear it.
+    /// One-way partition: drops all packets from the node to the others.
     Mute,
-    /// The node hears nobody, and is heard.
+    /// One-way partition: drops all packets from the others to the node.
     Deaf,
-    /// One standby does not hear the node.
+    /// One-way partition: drops packets from the node to one standby.
     MuteToOne,
-    /// The node and one standby do not hear each other; both see the third.
+    /// Partitions the node from one standby. Both can still reach the third node.
     Bridge,
-    /// The standbys do not hear each other; both see the primary.
+    /// Partitions the standbys from each other. Both can still reach the primary.
     BridgeByPrimary,
-    /// The node is cut off and mended, again and again.
+    /// Repeatedly isolates and reconnects the node.
     Flap,
-    /// One direction of one link comes and goes.
+    /// Repeatedly breaks and restores one direction of one link.
     FlapOneWay,
-    /// The network cable is pulled: clients do not reach the node either.
+    /// Takes the node's link down, so that clients cannot reach it either.
     Unplug,
-    /// A standby's data directory is gone.
+    /// Deletes a standby's data directory.
     WipeStandby,
-    /// A standby's data directory is damaged.
+    /// Corrupts a standby's data directory.
     DamageStandby,
-    /// No space is left on the node.
+    /// Fills the node's disk.
     FillDisk,
-    /// No space is left on a standby's node.
+    /// Fills a standby's disk.
     FillStandbyDisk,
-    /// The node's clock jumps an hour ahead, and back.
+    /// Sets the node's clock ahead by an hour, then resets it.
     ClockAhead,
-    /// The node's clock jumps an hour back, and ahead again.
+    /// Sets the node's clock back by an hour, then resets it.
     ClockBehind,
-    /// A standby's clock jumps an hour ahead, and back.
+    /// Sets a standby's clock ahead by an hour, then resets it.
     StandbyClockAhead,
-    /// A standby becomes primary as planned: nothing fails.
+    /// Performs a planned switchover to a standby. Nothing fails.
     Switchover,
-    /// Of five: the node with one standby on one side, three standbys on the other.
+    /// For five nodes: partitions the node and one standby from the other three.
     SplitWithOne,
-    /// Of five: the node with two standbys on one side, two on the other.
+    /// For five nodes: partitions the node and two standbys from the other two.
     SplitWithTwo,
-    /// Of five: two halves that do not hear each other, the node in one of them, and one standby that hears everybody.
+    /// For five nodes: partitions two pairs from each other, one of which includes the node. The fifth node can reach
+    /// both.
     BridgeOfFive,
-    /// Of five: SIGKILL of all that runs on the node and on its successor, as soon as that has acknowledged a write.
+    /// For five nodes: kills the node, then kills the new primary's node as soon as it has acknowledged a write.
     KillTwo,
 }
 
-/// Every fault.
-pub const ALL: [Fault; 34] = [
+/// All faults for a three-node cluster.
+pub const ALL_FAULTS: [Fault; 34] = [
     Fault::KillPostgres,
     Fault::KillManager,
     Fault::KillNode,
@@ -119,8 +120,8 @@ pub const ALL: [Fault; 34] = [
     Fault::Switchover,
 ];
 
-/// What a cluster of five is tried with: a majority of it may lack two nodes.
-pub const OF_FIVE: [Fault; 7] = [
+/// The faults for a five-node cluster, which tolerates the loss of two nodes.
+pub const FIVE_NODE_FAULTS: [Fault; 7] = [
     Fault::SplitWithOne,
     Fault::SplitWithTwo,
     Fault::BridgeOfFive,
@@ -130,8 +131,8 @@ pub const OF_FIVE: [Fault; 7] = [
     Fault::Flap,
 ];
 
-/// What a change that every push has to pass is tried with.
-pub const SELECTION: [Fault; 7] = [
+/// The subset of faults that every push must pass.
+pub const SMOKE_TEST_FAULTS: [Fault; 7] = [
     Fault::KillPostgres,
     Fault::KillNode,
     Fault::PauseManager,
@@ -142,8 +143,8 @@ pub const SELECTION: [Fault; 7] = [
 ];
 
 impl Fault {
-    /// Whether another node must have become primary.
-    pub(super) fn deposes(self) -> bool {
+    /// Returns whether the fault must result in a different primary.
+    pub(super) fn must_change_primary(self) -> bool {
         use Fault::{
             Deaf, Isolate, KillManager, KillNode, KillTwo, Mute, PauseManager, PauseManagerForLong, PauseNode,
             PausePostgres, PausePostgresForLong, SplitWithOne, Switchover, Unplug,

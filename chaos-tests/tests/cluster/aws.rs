@@ -1,4 +1,4 @@
-//! A plugin that people use, unmodified, makes and removes what it is for: `cloudify-aws-plugin`, with moto in place of AWS.
+//! The unmodified `cloudify-aws-plugin` creates and deletes resources, with moto in place of AWS.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,18 +10,18 @@ use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, python_program, 
 use conclave_testkit::{free_port, wait_until};
 use serde_json::{Value, json};
 
-/// The first operation on a manager waits until the plugin is installed there.
-const LONG: Duration = Duration::from_secs(600);
+/// Long timeout, because the first operation on a manager waits for the plugin to be installed there.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// moto's server. Ends with this value.
-struct Aws {
+/// A moto server that mocks AWS. It is killed when this value is dropped.
+pub(crate) struct MockAws {
     server: Child,
-    /// What programs need to find this in place of AWS.
+    /// Environment variables that point AWS clients at this server.
     environment: BTreeMap<&'static str, String>,
 }
 
-impl Aws {
-    fn start() -> Self {
+impl MockAws {
+    pub(crate) fn start() -> Self {
         let port = free_port();
         let server = Command::new(python_program("moto-5.2.5", "moto_server"))
             .args(["--host", "127.0.0.1", "--port", &port.to_string()])
@@ -45,58 +45,72 @@ impl Aws {
         started
     }
 
-    /// What there is.
-    fn things(&self) -> Value {
+    pub(crate) fn url(&self) -> &str {
+        &self.environment["AWS_ENDPOINT_URL"]
+    }
+
+    pub(crate) fn create_bucket(&self, name: &str) {
+        let url = format!("{}/{name}", self.url());
+        let output = Command::new("curl")
+            .args(["-fsS", "--noproxy", "*", "-X", "PUT", &url])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Lists the AWS resources that exist.
+    fn resources(&self) -> Value {
         let output = Command::new(python_program("moto-5.2.5", "python"))
             .arg(package_dir().join("clients/aws_things.py"))
             .env_clear()
             .envs(&self.environment)
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {said}"))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {stderr}"))
     }
 }
 
-impl Drop for Aws {
+impl Drop for MockAws {
     fn drop(&mut self) {
         let _ended = self.server.kill();
         let _reaped = self.server.wait();
     }
 }
 
-/// What the example makes.
-fn made(bucket: &str) -> Value {
+/// Returns the resources that the example blueprint creates.
+fn expected_resources(bucket: &str) -> Value {
     json!({
         "networks": ["10.20.0.0/16"], "subnets": ["10.20.1.0/24"], "firewalls": ["web"], "machines": ["running"],
         "buckets": [bucket],
     })
 }
 
-fn nothing() -> Value {
+fn no_resources() -> Value {
     json!({"networks": [], "subnets": [], "firewalls": [], "machines": [], "buckets": []})
 }
 
-/// The plugin's description, which belongs to others: it is no part of this repository.
-fn description() -> PathBuf {
+/// Returns the path of the plugin's `plugin.yaml`. It is a third-party file and is not part of this repository.
+fn plugin_yaml() -> PathBuf {
     let corpus = std::env::var_os("CONCLAVE_CORPUS").expect("set CONCLAVE_CORPUS to the public corpus");
     Path::new(&corpus).join("resources/plugins/cloudify-aws-plugin/3.1.7/plugin.yaml")
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// Waits until the machine is being started and all else is there, and answers whose manager runs the workflow.
-async fn owner_half_way(test: &TestCluster, deployment: &str) -> u8 {
+/// Waits until the machine is starting and all other instances have started. Returns the number of the node that runs
+/// the workflow.
+async fn wait_for_owner_mid_install(test: &TestCluster, deployment: &str) -> u8 {
     let client = test.client(1);
     let path = format!("/api/v3.1/node-instances?deployment_id={deployment}");
-    wait_for("the start of the machine", LONG, || async {
-        let found = call(&client, "GET", &path, Value::Null).await.ok()?;
-        let items = found["items"].as_array().filter(|items| !items.is_empty())?;
+    wait_for("the machine to be starting", TIMEOUT, || async {
+        let response = call(&client, "GET", &path, Value::Null).await.ok()?;
+        let items = response["items"].as_array().filter(|items| !items.is_empty())?;
         let expected = |node: &Value| if node == "machine" { "starting" } else { "started" };
-        let is_there = |instance: &Value| instance["state"] == expected(&instance["node_id"]);
-        items.iter().all(is_there).then_some(())
+        let has_expected_state = |instance: &Value| instance["state"] == expected(&instance["node_id"]);
+        items.iter().all(has_expected_state).then_some(())
     })
     .await;
     let owner = "SELECT owner FROM executions WHERE workflow_id = 'install' AND status = 'started'";
@@ -104,12 +118,13 @@ async fn owner_half_way(test: &TestCluster, deployment: &str) -> u8 {
     owner[0].strip_prefix("node").unwrap().parse().unwrap()
 }
 
-/// Waits for the workflow that the plugin starts when a machine is there: it looks at the machine's network once more.
-async fn all_ended(test: &TestCluster, asked: u8) {
-    let client = test.client(asked);
-    wait_for("the end of all workflows", LONG, || async {
-        let found = call(&client, "GET", "/api/v3.1/executions", Value::Null).await.ok()?;
-        let mut executions = found["items"].as_array()?.iter();
+/// Waits until all executions have ended. Once a machine exists, the plugin starts another workflow that checks the
+/// machine's network again.
+async fn wait_for_all_executions(test: &TestCluster, node: u8) {
+    let client = test.client(node);
+    wait_for("all executions to end", TIMEOUT, || async {
+        let response = call(&client, "GET", "/api/v3.1/executions", Value::Null).await.ok()?;
+        let mut executions = response["items"].as_array()?.iter();
         executions
             .all(|execution| !execution["ended_at"].is_null())
             .then_some(())
@@ -120,68 +135,68 @@ async fn all_ended(test: &TestCluster, asked: u8) {
 fn install(cfy: &Cfy, name: &str) {
     let blueprint = package_dir().join("../docs/examples/aws/blueprint.yaml");
     let inputs = format!("image=ami-12c6146b;bucket={name}-files");
-    let arguments = ["install", text(&blueprint), "-b", name, "-d", name, "-i", &inputs];
-    cfy.shows(&arguments, &["Finished executing workflow install"]);
+    let arguments = ["install", path_str(&blueprint), "-b", name, "-d", name, "-i", &inputs];
+    cfy.assert_output(&arguments, &["Finished executing workflow install"]);
 }
 
-/// A cluster whose operations find moto where AWS would be, with the plugin and what the example needs.
-struct Stage {
+/// A cluster whose operations use moto in place of AWS, with the plugin and the secrets that the example needs.
+struct Fixture {
     cfy: Arc<Cfy>,
     test: TestCluster,
-    aws: Aws,
+    aws: MockAws,
 }
 
-impl Stage {
-    async fn open() -> Self {
-        let description = description();
-        let aws = Aws::start();
+impl Fixture {
+    async fn start() -> Self {
+        let plugin_yaml = plugin_yaml();
+        let aws = MockAws::start();
         let config = json!({
             "operations": {"environment": aws.environment},
-            // How often a machine is asked whether it has started.
+            // This sets how often the plugin polls whether a machine has started.
             "workflows": {"task_retry_interval": 3},
         });
         let test = TestCluster::three_with(config.as_object().unwrap().clone()).await;
         let cfy = Arc::new(Cfy::admin(&test, "user1", 1));
         let wagon = wagon("cloudify-aws-plugin-3.1.7");
-        let upload = ["plugins", "upload", text(&wagon), "-y", text(&description)];
-        cfy.shows(&upload, &["Plugin uploaded"]);
+        let upload = ["plugins", "upload", path_str(&wagon), "-y", path_str(&plugin_yaml)];
+        cfy.assert_output(&upload, &["Plugin uploaded"]);
         for (key, value) in [("aws_access_key_id", "nobody"), ("aws_secret_access_key", "nothing")] {
-            cfy.shows(&["secrets", "create", key, "-s", value], &["created"]);
+            cfy.assert_output(&["secrets", "create", key, "-s", value], &["created"]);
         }
         Self { cfy, test, aws }
     }
 
-    /// Uninstalls a deployment, through `cfy` and by a look at a node that lives.
-    async fn uninstall(&self, name: &str, living: u8) {
-        all_ended(&self.test, living).await;
+    /// Uninstalls a deployment with `cfy`, after polling `live_node` until all executions have ended.
+    async fn uninstall(&self, name: &str, live_node: u8) {
+        wait_for_all_executions(&self.test, live_node).await;
         self.cfy
-            .shows(&["uninstall", name], &["Finished executing workflow uninstall"]);
-        assert_eq!(self.aws.things(), nothing());
+            .assert_output(&["uninstall", name], &["Finished executing workflow uninstall"]);
+        assert_eq!(self.aws.resources(), no_resources());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs CONCLAVE_CORPUS: `deploy/test --extended`"]
-async fn the_aws_plugin_makes_and_removes_things() {
-    let stage = Stage::open().await;
-    install(&stage.cfy, "first");
-    assert_eq!(stage.aws.things(), made("first-files"));
+async fn aws_plugin_creates_and_deletes_resources() {
+    let fixture = Fixture::start().await;
+    install(&fixture.cfy, "first");
+    assert_eq!(fixture.aws.resources(), expected_resources("first-files"));
     let capabilities = ["deployments", "capabilities", "first"];
-    stage.cfy.shows(&capabilities, &["10.20.1.", "first-files"]);
-    stage.uninstall("first", 1).await;
+    fixture.cfy.assert_output(&capabilities, &["10.20.1.", "first-files"]);
+    fixture.uninstall("first", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "three managers install the plugin one after the other: `deploy/test --extended`"]
-async fn another_manager_goes_on_with_the_aws_plugin() {
-    let stage = Stage::open().await;
+async fn aws_plugin_install_resumes_on_another_manager() {
+    let fixture = Fixture::start().await;
     let installing = {
-        let cfy = Arc::clone(&stage.cfy);
+        let cfy = Arc::clone(&fixture.cfy);
         tokio::task::spawn_blocking(move || install(&cfy, "second"))
     };
-    let owner = owner_half_way(&stage.test, "second").await;
-    stage.test.cluster.kill(owner);
+    let owner = wait_for_owner_mid_install(&fixture.test, "second").await;
+    fixture.test.cluster.kill(owner);
     installing.await.unwrap();
-    assert_eq!(stage.aws.things(), made("second-files"));
-    stage.uninstall("second", owner % 3 + 1).await;
+    assert_eq!(fixture.aws.resources(), expected_resources("second-files"));
+    fixture.uninstall("second", owner % 3 + 1).await;
 }

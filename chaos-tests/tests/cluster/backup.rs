@@ -1,14 +1,14 @@
-//! The database is backed up while it works, and brought back to points in time, across a change of the primary.
+//! Online database backups and point-in-time recovery, across a switchover.
 
 use std::time::Duration;
 
 use conclave_chaos_tests::{TestCluster, wait_for};
 use serde_json::Value;
 
-const LONG: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Writes a row; a position after its commit.
-async fn put(test: &TestCluster, number: u8, n: u32) -> u64 {
+/// Inserts a row and returns an LSN after its commit.
+async fn insert_row(test: &TestCluster, number: u8, n: u32) -> u64 {
     let client = test.database(number);
     let sql = format!("INSERT INTO t VALUES ({n}); SELECT pg_current_wal_insert_lsn() - '0/0'::pg_lsn");
     let rows = client.run(&sql).await.unwrap_or_else(|error| test.fail(&error));
@@ -18,36 +18,37 @@ async fn put(test: &TestCluster, number: u8, n: u32) -> u64 {
 async fn rows(test: &TestCluster, number: u8) -> Vec<String> {
     let client = test.database(number);
     let read = || async { client.run("SELECT n FROM t ORDER BY n").await.ok() };
-    wait_for("the restored database", LONG, read).await
+    wait_for("the restored database", TIMEOUT, read).await
 }
 
-fn shown(position: u64) -> String {
-    format!("{:X}/{:X}", position >> 32, position & 0xffff_ffff)
+fn format_lsn(lsn: u64) -> String {
+    format!("{:X}/{:X}", lsn >> 32, lsn & 0xffff_ffff)
 }
 
-fn position(text: &Value) -> u64 {
+fn parse_lsn(text: &Value) -> u64 {
     let (high, low) = text.as_str().unwrap().split_once('/').unwrap();
-    let part = |text: &str| u64::from_str_radix(text, 16).unwrap();
-    part(high) << 32 | part(low)
+    let parse_hex = |text: &str| u64::from_str_radix(text, 16).unwrap();
+    parse_hex(high) << 32 | parse_hex(low)
 }
 
 fn backup(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
     test.conclave(1, &[&["backup"], arguments].concat())
 }
 
-/// Waits until the first backup can be brought up to a position, on a timeline after `after_timeline`.
-async fn archived(test: &TestCluster, after_timeline: u64, until: u64) -> Value {
-    let look = || async {
+/// Waits until the first backup can be restored up to the LSN `until`, on a timeline after `after_timeline`.
+async fn wait_for_archive(test: &TestCluster, after_timeline: u64, until: u64) -> Value {
+    let poll = || async {
         let list = backup(test, &["list"]).ok()?;
         let backup = list["databases"][0]["backups"][0].clone();
-        let reach = &backup["restorable_until"];
-        (reach["timeline"].as_u64()? > after_timeline && position(&reach["lsn"]) >= until).then_some(backup)
+        let restorable_until = &backup["restorable_until"];
+        (restorable_until["timeline"].as_u64()? > after_timeline && parse_lsn(&restorable_until["lsn"]) >= until)
+            .then_some(backup)
     };
-    wait_for("the archive of the log", LONG, look).await
+    wait_for("the WAL to be archived", TIMEOUT, poll).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_comes_back_to_a_point_between_two_writes() {
+async fn database_is_restored_to_a_point_between_two_writes() {
     let test = TestCluster::minimal(3).await;
     let target = test.dir().join("backups");
     for number in 1..=3 {
@@ -58,30 +59,30 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
         );
         test.cluster.start(number).await.unwrap();
     }
-    let healthy = test.cluster.wait_healthy(1, LONG).await;
+    let healthy = test.cluster.wait_healthy(1, TIMEOUT).await;
     healthy.unwrap_or_else(|error| test.fail(&error));
     let create = test.database(2).run("CREATE TABLE t (n int PRIMARY KEY)").await;
     create.unwrap_or_else(|error| test.fail(&error));
-    put(&test, 1, 1).await;
-    let made = backup(&test, &["create"]).unwrap_or_else(|error| test.fail(&error));
-    assert_eq!(made["verified"], true, "{made}");
-    let second = put(&test, 2, 2).await;
-    // Another primary, on another timeline: the archive goes on.
+    insert_row(&test, 1, 1).await;
+    let created = backup(&test, &["create"]).unwrap_or_else(|error| test.fail(&error));
+    assert_eq!(created["verified"], true, "{created}");
+    let second = insert_row(&test, 2, 2).await;
+    // A switchover starts a new timeline, and archiving continues on it.
     let primary = test.client(1).get_status("/v1/cluster/status").await.unwrap()["database"]["primary"].clone();
     let other = if primary == 2 { "node3" } else { "node2" };
     test.conclave(1, &["cluster", "set-active", other])
         .unwrap_or_else(|error| test.fail(&error));
-    let third = put(&test, 3, 3).await;
-    let fourth = put(&test, 1, 4).await;
-    let listed = archived(&test, 1, fourth).await;
+    let third = insert_row(&test, 3, 3).await;
+    let fourth = insert_row(&test, 1, 4).await;
+    let listed = wait_for_archive(&test, 1, fourth).await;
     assert_eq!(listed["verified"], true, "{listed}");
-    let left = listed["restorable_until"]["timeline"].as_u64().unwrap();
+    let old_timeline = listed["restorable_until"]["timeline"].as_u64().unwrap();
     assert!(
-        listed["timeline"].as_u64().unwrap() < left,
-        "it leads across timelines: {listed}"
+        listed["timeline"].as_u64().unwrap() < old_timeline,
+        "the backup must be restorable across timelines: {listed}"
     );
 
-    // All stop; one goes back to between the third write and the fourth.
+    // All nodes stop, and one is restored to a point between the third and fourth writes.
     let running = backup(&test, &["restore"]).unwrap_err();
     assert!(running.contains("stop this node's manager first"), "{running}");
     for number in 1..=3 {
@@ -94,31 +95,32 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
     );
     let present = backup(&test, &["restore", "--give-up-other-nodes"]).unwrap_err();
     assert!(present.contains("--replace-database"), "{present}");
-    let meant = ["restore", "--give-up-other-nodes", "--replace-database", "--to-lsn"];
-    let beyond = backup(&test, &[&meant[..], &["7F/0"]].concat()).unwrap_err();
+    let restore_args = ["restore", "--give-up-other-nodes", "--replace-database", "--to-lsn"];
+    let beyond = backup(&test, &[&restore_args[..], &["7F/0"]].concat()).unwrap_err();
     assert!(beyond.contains("the archive has no WAL"), "{beyond}");
-    let restored = backup(&test, &[&meant[..], &[&shown(third)]].concat()).unwrap_or_else(|error| test.fail(&error));
+    let restored =
+        backup(&test, &[&restore_args[..], &[&format_lsn(third)]].concat()).unwrap_or_else(|error| test.fail(&error));
     assert_eq!(
         restored["given_up"],
         serde_json::json!(["node2", "node3"]),
         "{restored}"
     );
-    assert!(restored["timeline"].as_u64().unwrap() > left, "{restored}");
+    assert!(restored["timeline"].as_u64().unwrap() > old_timeline, "{restored}");
     test.cluster.start(1).await.unwrap();
     assert_eq!(rows(&test, 1).await, ["1", "2", "3"]);
-    // It works on, and so does its archive.
-    let fifth = put(&test, 1, 5).await;
-    archived(&test, left, fifth).await;
+    // The restored database accepts writes and archives them.
+    let fifth = insert_row(&test, 1, 5).await;
+    wait_for_archive(&test, old_timeline, fifth).await;
 
-    // What was given up can still be reached, and so can what came later.
+    // The abandoned timeline can still be restored, although a later one exists.
     test.stop(1).await;
-    let left = left.to_string();
-    let back = ["restore", "--replace-database", "--timeline", &left];
+    let old_timeline = old_timeline.to_string();
+    let back = ["restore", "--replace-database", "--timeline", &old_timeline];
     backup(&test, &back).unwrap_or_else(|error| test.fail(&error));
     test.cluster.start(1).await.unwrap();
     assert_eq!(rows(&test, 1).await, ["1", "2", "3", "4"]);
     test.stop(1).await;
-    let first = ["restore", "--replace-database", "--to-lsn", &shown(second)];
+    let first = ["restore", "--replace-database", "--to-lsn", &format_lsn(second)];
     backup(&test, &first).unwrap_or_else(|error| test.fail(&error));
     test.cluster.start(1).await.unwrap();
     assert_eq!(rows(&test, 1).await, ["1", "2"]);
@@ -129,12 +131,12 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
     let backups = list["databases"][0]["backups"].as_array().unwrap();
     assert_eq!(backups.len(), 1, "{list}");
     assert_eq!(backups[0]["id"], kept["id"]);
-    let shown = conclave_chaos_tests::call(&test.client(1), "GET", "/api/v3.1/backups", Value::Null)
+    let response = conclave_chaos_tests::call(&test.client(1), "GET", "/api/v3.1/backups", Value::Null)
         .await
         .unwrap();
-    assert_eq!(shown["items"][0]["id"], kept["id"]);
+    assert_eq!(response["items"][0]["id"], kept["id"]);
 
-    // A new machine tries the backups out: a cluster of its own, which writes nothing there until it is told to take over.
+    // A new machine tests the backups as a separate cluster. It does not write to the repository until it claims it.
     test.stop(1).await;
     let node = test.cluster.layout().node(2);
     std::fs::remove_dir_all(node.data_dir()).unwrap();
@@ -147,13 +149,13 @@ async fn a_database_comes_back_to_a_point_between_two_writes() {
     );
     test.cluster.start(2).await.unwrap();
     assert_eq!(rows(&test, 2).await, ["1", "2"]);
-    let refused = drill(&["backup", "create"]).unwrap_err();
-    assert!(refused.contains("conclave backup claim"), "{refused}");
-    let said = || async {
+    let rejected = drill(&["backup", "create"]).unwrap_err();
+    assert!(rejected.contains("conclave backup claim"), "{rejected}");
+    let reports_cause = || async {
         let status = drill(&["cluster", "status"]).ok()?;
         status["causes"].to_string().contains("can only read it").then_some(())
     };
-    wait_for("the reason why nothing is archived", LONG, said).await;
+    wait_for("the reason why nothing is archived", TIMEOUT, reports_cause).await;
     assert_eq!(
         drill(&["backup", "list"]).unwrap()["databases"][0]["backups"]
             .as_array()

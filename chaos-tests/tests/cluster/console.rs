@@ -1,9 +1,9 @@
-//! The web console in a real browser.
+//! Tests of the web console in a real browser.
 
 pub(crate) mod browser;
+mod cluster_page;
 mod forms;
-mod outlives;
-mod switches;
+mod page_failover;
 
 use conclave_localcluster::Progress;
 

@@ -1,4 +1,4 @@
-//! The unmodified py-consul client while the leader is killed.
+//! Tests the unmodified py-consul client while the leader is killed.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,9 +9,9 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
-const LIMIT: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The script, with its input and output.
+/// A running `py_consul.py`, with its stdin and stdout.
 pub(crate) struct Script {
     child: Child,
     input: ChildStdin,
@@ -19,11 +19,11 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    pub(crate) fn start(python: &Path, test: &TestCluster, what: &str) -> Self {
+    pub(crate) fn start(python: &Path, test: &TestCluster, scenario: &str) -> Self {
         let nodes: Vec<_> = (1..=3)
             .map(|number| {
-                let facts = test.cluster.node(number);
-                json!({"name": facts.name, "address": facts.address})
+                let node_info = test.cluster.node(number);
+                json!({"name": node_info.name, "address": node_info.address})
             })
             .collect();
         let certificate = test.cluster.node(1).data_dir.join("identity/credentials.pem");
@@ -32,7 +32,7 @@ impl Script {
         });
         let mut child = Command::new(python)
             .arg(package_dir().join("clients/py_consul.py"))
-            .args([what, &cluster.to_string()])
+            .args([scenario, &cluster.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -47,20 +47,20 @@ impl Script {
         }
     }
 
-    /// The next line that it prints; empty when there is none any more.
-    async fn line(&mut self) -> String {
+    /// Returns the next line of output, or an empty string at the end of the output.
+    async fn read_line(&mut self) -> String {
         let mut line = String::new();
-        tokio::time::timeout(LIMIT, self.output.read_line(&mut line))
+        tokio::time::timeout(TIMEOUT, self.output.read_line(&mut line))
             .await
-            .expect("the script goes on")
+            .expect("timed out waiting for the script's output")
             .unwrap();
         line.trim_end().to_owned()
     }
 
-    /// Waits for its good end.
-    pub(crate) async fn end(mut self, test: &TestCluster) {
+    /// Waits for the script to exit, and fails the test unless it succeeded.
+    pub(crate) async fn wait_for_success(mut self, test: &TestCluster) {
         loop {
-            let line = self.line().await;
+            let line = self.read_line().await;
             if line.is_empty() {
                 break;
             }
@@ -74,7 +74,7 @@ impl Script {
             .read_to_string(&mut errors)
             .await
             .unwrap();
-        let status = tokio::time::timeout(LIMIT, self.child.wait()).await.unwrap().unwrap();
+        let status = tokio::time::timeout(TIMEOUT, self.child.wait()).await.unwrap().unwrap();
         if !status.success() {
             test.fail(&format!("py-consul: {status}\n{errors}"));
         }
@@ -90,15 +90,15 @@ async fn py_consul_does_not_notice_the_loss_of_the_leader() {
     let python = python();
     let test = TestCluster::minimal(3).await;
     let mut script = Script::start(&python, &test, "leader_loss");
-    let parked = script.line().await;
+    let parked = script.read_line().await;
     let Some(leader) = parked
         .strip_prefix("parked node")
         .and_then(|number| number.parse().ok())
     else {
         eprintln!("{parked}");
-        return script.end(&test).await;
+        return script.wait_for_success(&test).await;
     };
     test.cluster.kill(leader);
     script.input.write_all(b"killed\n").await.unwrap();
-    script.end(&test).await;
+    script.wait_for_success(&test).await;
 }

@@ -1,6 +1,6 @@
-//! Deployments that use each other and secrets, and parameters of workflows, as users of the unmodified `cfy` have them.
+//! Dependencies between deployments, secrets and workflow parameters, tested with the unmodified `cfy`.
 
-mod named;
+mod resource_inputs;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,7 +8,7 @@ use std::process::Command;
 use conclave_chaos_tests::{Cfy, TestCluster, call};
 use serde_json::{Value, json};
 
-const CODE: &str = "opensesame-4711";
+const SECRET_VALUE: &str = "opensesame-4711";
 
 const PLOT: &str = "
 tosca_definitions_version: cloudify_dsl_1_3
@@ -19,7 +19,7 @@ capabilities:
   gate: {value: {get_secret: gate_code}}
 ";
 
-/// Uses the plot in every place where functions may stand.
+/// A blueprint that refers to the `plot` deployment everywhere that intrinsic functions are allowed.
 const PLANT: &str = "
 tosca_definitions_version: cloudify_dsl_1_5
 imports: [cloudify/types/types.yaml]
@@ -64,7 +64,7 @@ workflows:
       code: {type: string, default: {get_secret: gate_code}}
 ";
 
-const SAY: &str = "#!/bin/bash
+const SAY_SCRIPT: &str = "#!/bin/bash
 [ \"$code\" = \"$gate\" ] && [ \"$code\" = \"$(ctx node properties code)\" ] || exit 3
 ctx logger info \"$under below $(ctx node properties soil), ${#code} letters\"
 ";
@@ -86,19 +86,19 @@ node_templates:
   fence: {type: cloudify.nodes.Root, relationships: [{type: cloudify.relationships.connected_to, target: p--plot}]}
 ";
 
-const LOST: &str = "
+const MISSING_SECRETS: &str = "
 tosca_definitions_version: cloudify_dsl_1_3
 imports: [cloudify/types/types.yaml]
 node_templates: {one: {type: cloudify.nodes.Root}}
 outputs: {a: {value: {get_secret: nowhere}}, b: {value: {concat: [x, {get_secret: [neither, key]}]}}}
 ";
 
-/// Writes a blueprint and its script to a folder of their own.
-fn blueprint(test: &TestCluster, name: &str, text: &str) -> String {
-    let folder: PathBuf = test.dir().join("blueprints").join(name);
-    std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join("say.sh"), SAY).unwrap();
-    let file = folder.join("blueprint.yaml");
+/// Writes a blueprint and its script to a new directory, and returns the blueprint's path.
+fn write_blueprint(test: &TestCluster, name: &str, text: &str) -> String {
+    let dir: PathBuf = test.dir().join("blueprints").join(name);
+    std::fs::create_dir_all(&dir).unwrap();
+    std::fs::write(dir.join("say.sh"), SAY_SCRIPT).unwrap();
+    let file = dir.join("blueprint.yaml");
     std::fs::write(&file, text).unwrap();
     file.display().to_string()
 }
@@ -108,54 +108,57 @@ async fn deployments_use_each_other_and_secrets() {
     let test = TestCluster::one().await;
     let client = test.client(1);
     let cfy = Cfy::admin(&test, "gardener", 1);
-    let file = |name: &str, text: &str| blueprint(&test, name, text);
-    let install = |id: &str, text: &str, shown: &[&str]| {
+    let file = |name: &str, text: &str| write_blueprint(&test, name, text);
+    let install = |id: &str, text: &str, expected_output: &[&str]| {
         let deployment = format!("{id}-1");
-        cfy.shows(&["install", &file(id, text), "-b", id, "-d", &deployment], shown);
+        cfy.assert_output(
+            &["install", &file(id, text), "-b", id, "-d", &deployment],
+            expected_output,
+        );
     };
 
-    cfy.shows(&["secrets", "create", "gate_code", "-s", CODE], &["created"]);
-    cfy.shows(
-        &["blueprints", "upload", &file("lost", LOST), "-b", "lost"],
+    cfy.assert_output(&["secrets", "create", "gate_code", "-s", SECRET_VALUE], &["created"]);
+    cfy.assert_output(
+        &["blueprints", "upload", &file("lost", MISSING_SECRETS), "-b", "lost"],
         &["uploaded"],
     );
-    let (success, refused) = cfy.run(&["deployments", "create", "lost-1", "-b", "lost"]);
-    assert!(!success && refused.contains("nowhere, neither"), "{refused}");
-    cfy.refuses(&["deployments", "inputs", "lost-1"], "404");
+    let (success, rejected) = cfy.run(&["deployments", "create", "lost-1", "-b", "lost"]);
+    assert!(!success && rejected.contains("nowhere, neither"), "{rejected}");
+    cfy.assert_fails(&["deployments", "inputs", "lost-1"], "404");
 
     install("plot", PLOT, &["execution succeeded"]);
-    cfy.shows(&["deployments", "groups", "create", "plots"], &["Group plots created"]);
+    cfy.assert_output(&["deployments", "groups", "create", "plots"], &["Group plots created"]);
     let extend = ["deployments", "groups", "extend", "plots", "-d", "plot-1"];
-    cfy.shows(&extend, &["It now contains 1 deployments"]);
+    cfy.assert_output(&extend, &["It now contains 1 deployments"]);
     install("plant", PLANT, &["sand below clay, 15 letters", "execution succeeded"]);
     let outputs = call(&client, "GET", "/api/v3.1/deployments/plant-1/outputs", Value::Null).await;
     let expected = json!({"soil": "sand", "kind": "clay", "everywhere": ["clay"]});
     assert_eq!(outputs.unwrap()["outputs"], expected);
     install("shed", SHED, &["execution succeeded"]);
-    cfy.shows(&["deployments", "outputs", "shed-1"], &["sand"]);
-    cfy.shows(&["deployments", "labels", "list", "shed-1"], &["clay", "plot-1"]);
+    cfy.assert_output(&["deployments", "outputs", "shed-1"], &["sand"]);
+    cfy.assert_output(&["deployments", "labels", "list", "shed-1"], &["clay", "plot-1"]);
 
-    // What is used stays, unless it is forced away.
-    let uses = "Deployment `plant-1` uses capabilities of the current deployment in its node `plant`";
-    cfy.refuses(&["uninstall", "plot-1"], uses);
-    cfy.refuses(&["uninstall", "plot-1"], "is the parent of deployment shed-1");
-    cfy.refuses(&["deployments", "delete", "plot-1"], uses);
+    // A deployment that others depend on can only be uninstalled or deleted with `--force`.
+    let dependency_error = "Deployment `plant-1` uses capabilities of the current deployment in its node `plant`";
+    cfy.assert_fails(&["uninstall", "plot-1"], dependency_error);
+    cfy.assert_fails(&["uninstall", "plot-1"], "is the parent of deployment shed-1");
+    cfy.assert_fails(&["deployments", "delete", "plot-1"], dependency_error);
 
-    cfy.shows(
+    cfy.assert_output(
         &["blueprints", "upload", &file("garden", GARDEN), "-b", "garden"],
         &["uploaded"],
     );
-    cfy.shows(&["deployments", "create", "garden-1", "-b", "garden"], &["created"]);
-    cfy.shows(&["nodes", "list", "-d", "garden-1"], &["p--plot", "fence"]);
-    cfy.shows(&["deployments", "capabilities", "garden-1"], &["p--soil", "sand"]);
+    cfy.assert_output(&["deployments", "create", "garden-1", "-b", "garden"], &["created"]);
+    cfy.assert_output(&["nodes", "list", "-d", "garden-1"], &["p--plot", "fence"]);
+    cfy.assert_output(&["deployments", "capabilities", "garden-1"], &["p--soil", "sand"]);
 
-    // Parameters of workflows have their types, whatever a command line makes of them.
+    // Workflow parameters are converted to their declared types, however the command line encodes them.
     let grow = |more: &[&str]| {
         let parameters = more.iter().flat_map(|parameter| ["-p", *parameter]);
         let start = ["executions", "start", "grow", "-d", "plant-1"].into_iter();
         cfy.run(&start.chain(parameters).collect::<Vec<_>>())
     };
-    for (parameters, said) in [
+    for (parameters, expected_error) in [
         (&["fast=yes"][..], "Parameter fast must be of type boolean"),
         (
             &["fast=true"],
@@ -180,12 +183,12 @@ async fn deployments_use_each_other_and_secrets() {
     ] {
         let (success, text) = grow(parameters);
         assert!(
-            !success && text.contains(said),
-            "{parameters:?}: expected {said:?}\n{text}"
+            !success && text.contains(expected_error),
+            "{parameters:?}: expected {expected_error:?}\n{text}"
         );
     }
-    // Nothing runs it, as there is no such plugin; what it would have got is stored.
-    let given = [
+    // The workflow cannot run because its plugin does not exist, but its parameters are stored.
+    let valid_parameters = [
         "height=3",
         "ratio=1",
         "fast=True",
@@ -193,33 +196,41 @@ async fn deployments_use_each_other_and_secrets() {
         "tags={team: roses}",
         r#"size={"width": 2}"#,
     ];
-    drop(grow(&given));
-    let found = call(&client, "GET", "/api/v3.1/executions?workflow_id=grow", Value::Null)
+    drop(grow(&valid_parameters));
+    let result = call(&client, "GET", "/api/v3.1/executions?workflow_id=grow", Value::Null)
         .await
         .unwrap();
     assert_eq!(
-        found["items"][0]["parameters"],
+        result["items"][0]["parameters"],
         json!({
             "height": 3, "ratio": 1.0, "fast": true, "beds": ["plant"], "tags": {"team": "roses"},
             "size": {"width": 2, "sunny": true}, "soil": "clay", "code": {"get_secret": "gate_code"},
         })
     );
-    let say = r#"{"operation": "cloudify.interfaces.lifecycle.create", "allow_kwargs_override": true, "operation_kwargs": {"under": {"get_capability": ["plot-1", "soil", "kinds", 0]}, "gate": {"get_secret": "gate_code"}}}"#;
-    let start = ["executions", "start", "execute_operation", "-d", "plant-1", "-p", say];
-    cfy.shows(&start, &["clay below clay, 15 letters", "execution succeeded"]);
+    let operation_parameters = r#"{"operation": "cloudify.interfaces.lifecycle.create", "allow_kwargs_override": true, "operation_kwargs": {"under": {"get_capability": ["plot-1", "soil", "kinds", 0]}, "gate": {"get_secret": "gate_code"}}}"#;
+    let start = [
+        "executions",
+        "start",
+        "execute_operation",
+        "-d",
+        "plant-1",
+        "-p",
+        operation_parameters,
+    ];
+    cfy.assert_output(&start, &["clay below clay, 15 letters", "execution succeeded"]);
 
-    // The code has been everywhere, and is written down nowhere.
+    // The secret has been used in all these places, but is not stored in plain text in any file or table.
     let files = |text: &str| {
-        let found = Command::new("grep")
+        let result = Command::new("grep")
             .args(["-rlaF", text])
             .arg(test.dir().join("cluster"))
             .output();
-        String::from_utf8_lossy(&found.unwrap().stdout).into_owned()
+        String::from_utf8_lossy(&result.unwrap().stdout).into_owned()
     };
-    assert_eq!(files(CODE), "");
+    assert_eq!(files(SECRET_VALUE), "");
     assert!(
         files("gate_code").contains("cluster"),
-        "it is searched where everything is"
+        "the search must cover the cluster's files"
     );
     let database = test.database(1);
     let tables = async |text: &str| {
@@ -230,20 +241,20 @@ async fn deployments_use_each_other_and_secrets() {
             .await
             .unwrap()
     };
-    assert_eq!(tables(CODE).await, [""; 0]);
+    assert_eq!(tables(SECRET_VALUE).await, [""; 0]);
     assert!(tables("gate_code").await.contains(&"executions".to_owned()));
 
-    named::things_are_looked_for_and_findings_counted(&client).await;
+    resource_inputs::check_resource_inputs_and_check_results(&client).await;
 
-    cfy.shows(
+    cfy.assert_output(
         &["uninstall", "plot-1", "--force"],
         &["execution succeeded", "Deployment deleted"],
     );
-    cfy.shows(&["deployments", "outputs", "plant-1"], &["`plot-1` was not found"]);
+    cfy.assert_output(&["deployments", "outputs", "plant-1"], &["`plot-1` was not found"]);
     let function = json!({"deployment_id": "plant-1", "payload": {"get_capability": ["plot-1", "soil"]}});
-    let refused = call(&client, "POST", "/api/v3.1/evaluate/functions", function).await;
+    let rejected = call(&client, "POST", "/api/v3.1/evaluate/functions", function).await;
     assert!(
-        refused.as_ref().is_err_and(|why| why.contains("not_found_error")),
-        "{refused:?}"
+        rejected.as_ref().is_err_and(|error| error.contains("not_found_error")),
+        "{rejected:?}"
     );
 }

@@ -1,25 +1,26 @@
-//! Clusters on machines of their own, under load, while things go wrong: nothing acknowledged is lost, no two primaries take
-//! writes in one epoch, and all is well again afterwards without anybody's help.
+//! Fault injection in clusters under load, with each node in its own network namespace. No acknowledged write is lost,
+//! no two primaries accept writes in one epoch, and the cluster recovers without manual intervention.
 //!
-//! `CONCLAVE_CHAOS_SEED=7` repeats an order of faults, `CONCLAVE_CHAOS_FAULTS=KillNode,Flap` chooses them.
+//! `CONCLAVE_CHAOS_SEED=7` reproduces a sequence of faults, and `CONCLAVE_CHAOS_FAULTS=KillNode,Flap` selects the
+//! faults.
 
 use conclave_chaos_tests::database_only;
-use conclave_chaos_tests::drill::{ALL, OF_FIVE, SELECTION, run};
+use conclave_chaos_tests::drill::{ALL_FAULTS, FIVE_NODE_FAULTS, SMOKE_TEST_FAULTS, run};
 use serde_json::Map;
 
 #[test]
-fn nothing_acknowledged_is_lost_by_the_usual_faults() {
-    run(3, &SELECTION, database_only());
+fn common_faults_lose_no_acknowledged_writes() {
+    run(3, &SMOKE_TEST_FAULTS, database_only());
 }
 
 #[test]
 #[ignore = "takes a quarter of an hour: deploy/test --extended"]
-fn nothing_acknowledged_is_lost_by_any_fault() {
-    run(3, &ALL, Map::new());
+fn all_faults_lose_no_acknowledged_writes() {
+    run(3, &ALL_FAULTS, Map::new());
 }
 
 #[test]
 #[ignore = "takes minutes, and five nodes: deploy/test --extended"]
-fn nothing_acknowledged_is_lost_by_a_cluster_of_five() {
-    run(5, &OF_FIVE, Map::new());
+fn five_node_cluster_loses_no_acknowledged_writes() {
+    run(5, &FIVE_NODE_FAULTS, Map::new());
 }

@@ -1,4 +1,4 @@
-//! The leader's node dies: its manager and its PostgreSQL, at once and without a word, while a workflow runs.
+//! Kills the leader's manager and PostgreSQL at the same time, without a graceful shutdown, while a workflow runs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,8 +13,9 @@ use serde_json::Value;
 
 const STEPS: usize = 8;
 
-/// A chain of nodes; each step writes a line when it begins and one when it ends.
-fn chain(journal: &Path) -> BTreeMap<&'static str, String> {
+/// Returns a blueprint with a chain of nodes. Each step appends a line to `journal` when it starts and another when it
+/// ends.
+fn chain_blueprint(journal: &Path) -> BTreeMap<&'static str, String> {
     let mut text = String::from(
         "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n",
     );
@@ -34,8 +35,8 @@ fn chain(journal: &Path) -> BTreeMap<&'static str, String> {
     BTreeMap::from([("blueprint.yaml", text), ("step.sh", script.to_owned())])
 }
 
-/// Creates tenants until told to stop: the names that were acknowledged, and the longest time without one.
-async fn write_all_the_time(client: RestClient, stop: Arc<AtomicBool>) -> (Vec<String>, Duration) {
+/// Creates tenants until `stop` is set. Returns the acknowledged names and the longest gap between acknowledgements.
+async fn write_continuously(client: RestClient, stop: Arc<AtomicBool>) -> (Vec<String>, Duration) {
     let (mut acknowledged, mut gap, mut last) = (Vec::new(), Duration::ZERO, Instant::now());
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -61,29 +62,31 @@ async fn status_of(client: &RestClient, execution: &str) -> Option<String> {
     object["status"].as_str().map(str::to_owned)
 }
 
-fn count(journal: &Path, line: &str) -> usize {
+fn count_lines(journal: &Path, line: &str) -> usize {
     std::fs::read_to_string(journal)
         .unwrap_or_default()
         .lines()
-        .filter(|found| *found == line)
+        .filter(|candidate| *candidate == line)
         .count()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_survives_the_loss_of_its_leader() {
     let test = TestCluster::three().await;
-    let long = Duration::from_secs(60);
+    let timeout = Duration::from_secs(60);
     let journal = test.dir().join("journal");
     let leader = test.leader(1).await.unwrap();
-    // The node that takes the upload is the one that is lost.
-    upload(&test.client(leader), "chain", &chain(&journal)).await.unwrap();
+    // The blueprint is uploaded to the node that will be killed.
+    upload(&test.client(leader), "chain", &chain_blueprint(&journal))
+        .await
+        .unwrap();
     let survivor = (1..=3).find(|number| *number != leader).unwrap();
     let execution = install(&test.client(survivor), "chain", "chain").await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let tasks = Tasks::new("test");
-    let writer = tasks.spawn("writer", write_all_the_time(test.client(survivor), Arc::clone(&stop)));
-    wait_for("the second step", long, || async {
-        (count(&journal, "begin step1") > 0).then_some(())
+    let writer = tasks.spawn("writer", write_continuously(test.client(survivor), Arc::clone(&stop)));
+    wait_for("the second step", timeout, || async {
+        (count_lines(&journal, "begin step1") > 0).then_some(())
     })
     .await;
 
@@ -94,7 +97,7 @@ async fn the_cluster_survives_the_loss_of_its_leader() {
             .await
             .filter(|status| status == "terminated" || status == "failed")
     };
-    let status = wait_for("the end of the install", long, ended).await;
+    let status = wait_for("the install to end", timeout, ended).await;
     stop.store(true, Ordering::Relaxed);
     let (acknowledged, gap) = writer.join().await.unwrap();
     eprintln!("longest time without an acknowledged write: {} ms", gap.as_millis());
@@ -103,21 +106,21 @@ async fn the_cluster_survives_the_loss_of_its_leader() {
     }
 
     for step in 0..STEPS {
-        let (begun, done) = (
-            count(&journal, &format!("begin step{step}")),
-            count(&journal, &format!("end step{step}")),
+        let (started, done) = (
+            count_lines(&journal, &format!("begin step{step}")),
+            count_lines(&journal, &format!("end step{step}")),
         );
         assert!(
-            done == 1 && (1..=2).contains(&begun),
-            "step{step} began {begun} times and ended {done} times"
+            done == 1 && (1..=2).contains(&started),
+            "step{step} began {started} times and ended {done} times"
         );
     }
-    let again: usize = (0..STEPS)
-        .map(|step| count(&journal, &format!("begin step{step}")) - 1)
+    let reruns: usize = (0..STEPS)
+        .map(|step| count_lines(&journal, &format!("begin step{step}")) - 1)
         .sum();
     assert!(
-        again <= 1,
-        "only what was under way may be run again, and {again} steps were"
+        reruns <= 1,
+        "only the step in progress may be rerun, but {reruns} steps were"
     );
 
     let tenants = call(&client, "GET", "/api/v3.1/tenants?_get_all_results=true", Value::Null)
@@ -141,13 +144,13 @@ async fn the_cluster_survives_the_loss_of_its_leader() {
     let file = "blueprints/default_tenant/chain/step.sh";
     for number in (1..=3).filter(|number| *number != leader) {
         let on_disk = test.cluster.node(number).data_dir.join("resources").join(file);
-        assert!(on_disk.exists(), "{} is on every node", on_disk.display());
-        let answer = test.client(number).get(&format!("/resources/{file}")).await.unwrap();
-        assert_eq!(answer.status, 200, "the file server of node{number}");
+        assert!(on_disk.exists(), "{} must exist on every node", on_disk.display());
+        let response = test.client(number).get(&format!("/resources/{file}")).await.unwrap();
+        assert_eq!(response.status, 200, "the file server of node{number}");
     }
 
-    let shown = client.get_status("/v1/cluster/status").await.unwrap();
-    let dead = shown["nodes"]
+    let cluster_status = client.get_status("/v1/cluster/status").await.unwrap();
+    let dead = cluster_status["nodes"]
         .as_array()
         .unwrap()
         .iter()
@@ -155,12 +158,12 @@ async fn the_cluster_survives_the_loss_of_its_leader() {
         .unwrap()
         .clone();
     assert_eq!(
-        (dead["status"].as_str(), shown["status"].as_str()),
+        (dead["status"].as_str(), cluster_status["status"].as_str()),
         (Some("unavailable"), Some("degraded"))
     );
 
     test.cluster.start(leader).await.unwrap();
-    if let Err(error) = test.cluster.wait_healthy(survivor, long).await {
+    if let Err(error) = test.cluster.wait_healthy(survivor, timeout).await {
         test.fail(&error);
     }
 }

@@ -1,4 +1,4 @@
-//! One workflow on many deployments, a few at a time, while a node is lost.
+//! Execution groups run one workflow on many deployments with limited concurrency, while a node is killed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use conclave_chaos_tests::{Cfy, TestCluster, call, upload, wait_for};
 use conclave_localcluster::RestClient;
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const DEPLOYMENTS: usize = 8;
 
 const BLUEPRINT: &str = "
@@ -22,17 +22,17 @@ node_templates:
         create: {implementation: dig.sh, executor: central_deployment_agent, max_retries: 0, inputs: {fails: {get_input: fails}}}
 ";
 
-async fn group(client: &RestClient, id: &str) -> Value {
+async fn get_group(client: &RestClient, id: &str) -> Value {
     let path = format!("/api/v3.1/execution-groups/{id}");
     call(client, "GET", &path, Value::Null).await.unwrap()
 }
 
-/// How many executions of a group have each status.
+/// Counts the executions of a group by status.
 async fn statuses(client: &RestClient, id: &str) -> BTreeMap<String, usize> {
     let path = format!("/api/v3.1/executions?execution_group_id={id}");
-    let found = call(client, "GET", &path, Value::Null).await.unwrap();
+    let response = call(client, "GET", &path, Value::Null).await.unwrap();
     let mut statuses = BTreeMap::new();
-    for execution in found["items"].as_array().unwrap() {
+    for execution in response["items"].as_array().unwrap() {
         *statuses
             .entry(execution["status"].as_str().unwrap().to_owned())
             .or_default() += 1;
@@ -40,22 +40,22 @@ async fn statuses(client: &RestClient, id: &str) -> BTreeMap<String, usize> {
     statuses
 }
 
-/// The end of a group, of which no more than `concurrency` run at any time.
-async fn end(client: &RestClient, id: &str, concurrency: usize) -> String {
-    wait_for("the end of a group", LONG, || async {
+/// Waits for a group to end and returns its status. Asserts that at most `concurrency` executions run at any time.
+async fn wait_for_group(client: &RestClient, id: &str, concurrency: usize) -> String {
+    wait_for("the group to end", TIMEOUT, || async {
         let statuses = statuses(client, id).await;
         let running = |status: &&String| !["queued", "terminated", "failed", "cancelled"].contains(&status.as_str());
         let running: usize = statuses.keys().filter(running).map(|status| statuses[status]).sum();
         assert!(running <= concurrency, "{statuses:?}");
-        let now = group(client, id).await;
-        let is_over = ["terminated", "failed"].contains(&now["status"].as_str().unwrap());
-        is_over.then(|| now["status"].as_str().unwrap().to_owned())
+        let current = get_group(client, id).await;
+        let has_ended = ["terminated", "failed"].contains(&current["status"].as_str().unwrap());
+        has_ended.then(|| current["status"].as_str().unwrap().to_owned())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_runs_a_few_at_a_time_and_survives_a_node() {
+async fn execution_group_limits_concurrency_and_survives_node_loss() {
     let test = TestCluster::minimal(3).await;
     let client = test.client(1);
     let hold = test.dir().join("hold");
@@ -68,8 +68,8 @@ async fn a_group_runs_a_few_at_a_time_and_survives_a_node() {
     let ids: Vec<String> = (0..DEPLOYMENTS).map(|number| format!("bed{number}")).collect();
     for id in &ids {
         let fails = if id == "bed3" { "yes" } else { "" };
-        let made = json!({"blueprint_id": "bed", "inputs": {"fails": fails}});
-        call(&client, "PUT", &format!("/api/v3.1/deployments/{id}"), made)
+        let body = json!({"blueprint_id": "bed", "inputs": {"fails": fails}});
+        call(&client, "PUT", &format!("/api/v3.1/deployments/{id}"), body)
             .await
             .unwrap();
     }
@@ -80,17 +80,17 @@ async fn a_group_runs_a_few_at_a_time_and_survives_a_node() {
             .unwrap();
     }
 
-    let order = json!({"deployment_group_id": "beds", "workflow_id": "install", "concurrency": 3});
-    let started = call(&client, "POST", "/api/v3.1/execution-groups", order)
+    let request = json!({"deployment_group_id": "beds", "workflow_id": "install", "concurrency": 3});
+    let started = call(&client, "POST", "/api/v3.1/execution-groups", request)
         .await
         .unwrap();
     let id = started["id"].as_str().unwrap();
     assert_eq!(started["execution_ids"].as_array().unwrap().len(), DEPLOYMENTS);
     let cfy = Cfy::admin(&test, "user1", 1);
     let groups = |arguments: &[&str]| [&["executions", "groups"], arguments].concat().join(" ");
-    let run = |arguments: &[&str], shown: &[&str]| {
+    let run = |arguments: &[&str], expected_output: &[&str]| {
         let line = groups(arguments);
-        cfy.shows(&line.split(' ').collect::<Vec<_>>(), shown);
+        cfy.assert_output(&line.split(' ').collect::<Vec<_>>(), expected_output);
     };
     run(
         &["set-success-group", id, "good"],
@@ -98,7 +98,7 @@ async fn a_group_runs_a_few_at_a_time_and_survives_a_node() {
     );
     run(&["set-failure-group", id, "bad"], &["failure target group set to bad"]);
     test.cluster.kill(2);
-    assert_eq!(end(&client, id, 3).await, "failed");
+    assert_eq!(wait_for_group(&client, id, 3).await, "failed");
     assert_eq!(
         statuses(&client, id).await,
         BTreeMap::from([("failed".into(), 1), ("terminated".into(), DEPLOYMENTS - 1)])
@@ -134,18 +134,19 @@ async fn a_group_runs_a_few_at_a_time_and_survives_a_node() {
     );
     assert!(
         text.contains("Deleted node instance"),
-        "the events of all are shown: {text}"
+        "the events of all executions must be shown: {text}"
     );
 
-    // What waits is cancelled with what runs, and all of it goes on when the group is resumed; not one while it is paused.
+    // Cancelling a group cancels both queued and running executions. Resuming it resumes all of them, but none starts
+    // while the concurrency is 0.
     std::fs::write(&hold, "").unwrap();
-    let order = json!({"deployment_ids": ids[4..], "workflow_id": "install", "concurrency": 1});
-    let started = call(&client, "POST", "/api/v3.1/execution-groups", order)
+    let request = json!({"deployment_ids": ids[4..], "workflow_id": "install", "concurrency": 1});
+    let started = call(&client, "POST", "/api/v3.1/execution-groups", request)
         .await
         .unwrap();
     let id = started["id"].as_str().unwrap();
     run(&["cancel", id], &["cancel request"]);
-    assert_eq!(end(&client, id, 1).await, "terminated");
+    assert_eq!(wait_for_group(&client, id, 1).await, "terminated");
     assert_eq!(statuses(&client, id).await, BTreeMap::from([("cancelled".into(), 4)]));
     run(&["set-concurrency", id, "0"], &["concurrency set to 0"]);
     run(&["resume", id], &["resume request"]);
@@ -154,21 +155,24 @@ async fn a_group_runs_a_few_at_a_time_and_survives_a_node() {
     let other = call(&client, "POST", "/api/v3.1/execution-groups", other)
         .await
         .unwrap();
-    assert_eq!(end(&client, other["id"].as_str().unwrap(), 1).await, "terminated");
+    assert_eq!(
+        wait_for_group(&client, other["id"].as_str().unwrap(), 1).await,
+        "terminated"
+    );
     assert_eq!(
         statuses(&client, id).await,
         BTreeMap::from([("queued".into(), 4)]),
-        "others pass by while it is paused"
+        "a paused group must stay queued while other groups run"
     );
     run(&["set-concurrency", id, "4"], &["concurrency set to 4"]);
-    assert_eq!(end(&client, id, 4).await, "terminated");
+    assert_eq!(wait_for_group(&client, id, 4).await, "terminated");
     assert_eq!(statuses(&client, id).await, BTreeMap::from([("terminated".into(), 4)]));
 
-    cfy.refuses(
+    cfy.assert_fails(
         &["executions", "groups", "start", "-g", "bad", "dance"],
         "Workflow dance does not exist",
     );
-    cfy.refuses(
+    cfy.assert_fails(
         &["executions", "groups", "start", "-g", "none", "install"],
         "was not found",
     );

@@ -1,4 +1,5 @@
-//! Large requests keep every core busy: nobody may take that for a dead node, and one that does die is noticed all the same.
+//! Large requests keep every core busy. A busy node must not be suspected of failure, and a real failure must still be
+//! detected.
 
 use std::fs::File;
 use std::io::Read;
@@ -7,22 +8,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conclave_chaos_tests::{TestCluster, call, install, wait_for, within};
+use conclave_chaos_tests::{TestCluster, call, install, poll_until, wait_for};
 use conclave_localcluster::RestClient;
 use conclave_runtime::{TaskHandle, Tasks};
 use serde_json::{Value, json};
 
-/// For a request that is large, on a machine that is busy.
-const LONG: Duration = Duration::from_secs(600);
+/// Timeout for a large request on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How much each node is asked for.
+/// The workload for each node.
 #[derive(Clone, Copy)]
 struct Load {
     templates: usize,
     rounds: usize,
-    /// At once, in each round.
+    /// Number of concurrent executions in each round.
     executions: usize,
-    /// Of an archive that is uploaded meanwhile.
+    /// Size of an archive that is uploaded concurrently.
     mebibytes: u64,
 }
 
@@ -36,51 +37,54 @@ fn blueprint(templates: usize) -> String {
     text
 }
 
-/// A request whose answer is not read: this program would take seconds for a large one, while its other requests wait for their threads.
-async fn ask(client: &RestClient, method: &str, path: &str, body: Bytes) -> Result<(), String> {
-    let answer = client.call_raw(method, &format!("/api/v3.1/{path}"), body, LONG).await;
-    let answer = answer.map_err(|error| error.to_string())?;
-    match answer.status {
+/// Sends a request without parsing the response. Parsing a large one would block this program's threads for seconds and
+/// delay its other requests.
+async fn send_request(client: &RestClient, method: &str, path: &str, body: Bytes) -> Result<(), String> {
+    let response = client
+        .call_raw(method, &format!("/api/v3.1/{path}"), body, TIMEOUT)
+        .await;
+    let response = response.map_err(|error| error.to_string())?;
+    match response.status {
         200 | 201 => Ok(()),
-        status => Err(format!("{path}: {status} {}", String::from_utf8_lossy(&answer.body))),
+        status => Err(format!("{path}: {status} {}", String::from_utf8_lossy(&response.body))),
     }
 }
 
-async fn installed(client: &RestClient, blueprint: &str, number: usize) -> Result<(), String> {
+async fn install_and_wait(client: &RestClient, blueprint: &str, number: usize) -> Result<(), String> {
     let execution = install(client, blueprint, &format!("{blueprint}-{number}")).await?;
     let path = format!("/api/v3.1/executions/{execution}");
     let ended = || async {
         let execution = call(client, "GET", &path, Value::Null).await.ok()?;
         (execution["status"] == "terminated").then_some(())
     };
-    Ok(within(LONG, ended).await.ok_or("the install does not end")?)
+    Ok(poll_until(TIMEOUT, ended).await.ok_or("the install did not end")?)
 }
 
-/// A blueprint with a file of noise, which no packing and no chunk of another makes smaller.
+/// Uploads a blueprint with a file of random bytes, which neither compression nor deduplication can shrink.
 async fn upload(client: &RestClient, id: &str, templates: usize, mebibytes: u64) -> Result<(), String> {
     let pack = move || {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("blueprint.yaml"), blueprint(templates)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("blueprint.yaml"), blueprint(templates)).unwrap();
         let mut noise = File::open("/dev/urandom").unwrap().take(mebibytes << 20);
-        std::io::copy(&mut noise, &mut File::create(folder.path().join("noise")).unwrap()).unwrap();
+        std::io::copy(&mut noise, &mut File::create(dir.path().join("noise")).unwrap()).unwrap();
         let mut tar = std::process::Command::new("tar");
         tar.args(["-c", "blueprint.yaml", "noise"])
-            .current_dir(&folder)
+            .current_dir(&dir)
             .output()
             .unwrap()
             .stdout
     };
     let archive = conclave_runtime::compute(pack).await.unwrap();
-    ask(client, "PUT", &format!("blueprints/{id}"), archive.into()).await
+    send_request(client, "PUT", &format!("blueprints/{id}"), archive.into()).await
 }
 
-/// Uploads, installs and lists, round by round.
-async fn use_it(client: RestClient, node: u8, load: Load) -> Result<(), String> {
+/// Runs rounds of uploads, installs and list requests.
+async fn run_workload(client: RestClient, node: u8, load: Load) -> Result<(), String> {
     for round in 0..load.rounds {
         upload(&client, &format!("big{node}-{round}"), load.templates, 0).await?;
         let small = format!("small{node}-{round}");
         upload(&client, &small, 20, 0).await?;
-        let installs = (0..load.executions).map(|number| installed(&client, &small, number));
+        let installs = (0..load.executions).map(|number| install_and_wait(&client, &small, number));
         futures::future::try_join_all(installs).await?;
         for list in [
             "nodes",
@@ -90,108 +94,110 @@ async fn use_it(client: RestClient, node: u8, load: Load) -> Result<(), String> 
             "deployments",
             "blueprints",
         ] {
-            ask(&client, "GET", &format!("{list}?_size=1000"), Bytes::new()).await?;
+            send_request(&client, "GET", &format!("{list}?_size=1000"), Bytes::new()).await?;
         }
     }
     Ok(())
 }
 
-fn keep_busy(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHandle<Result<(), String>>> {
+fn spawn_workloads(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHandle<Result<(), String>>> {
     let (nodes, client) = (1..=3, test.client(1));
     let archive = async move { upload(&client, "archive", 1, load.mebibytes).await };
     nodes
-        .map(|node| tasks.spawn("user", use_it(test.client(node), node, load)))
+        .map(|node| tasks.spawn("user", run_workload(test.client(node), node, load)))
         .chain([tasks.spawn("user", archive)])
         .collect()
 }
 
-/// Makes small changes through one node until `stop` is set: how long each took, the quickest first.
-async fn change_a_little(client: RestClient, stop: Arc<AtomicBool>) -> Result<Vec<Duration>, String> {
-    let (mut taken, mut beat) = (Vec::new(), tokio::time::interval(Duration::from_millis(200)));
-    beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+/// Makes small writes through one node until `stop` is set. Returns their latencies in ascending order.
+async fn measure_small_writes(client: RestClient, stop: Arc<AtomicBool>) -> Result<Vec<Duration>, String> {
+    let (mut latencies, mut ticker) = (Vec::new(), tokio::time::interval(Duration::from_millis(200)));
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !stop.load(Ordering::Relaxed) {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         call(
             &client,
             "PUT",
-            &format!("/api/v3.1/sites/site{}", taken.len()),
+            &format!("/api/v3.1/sites/site{}", latencies.len()),
             json!({}),
         )
         .await?;
-        taken.push(begun.elapsed());
-        beat.tick().await;
+        latencies.push(started_at.elapsed());
+        ticker.tick().await;
     }
-    taken.sort();
-    Ok(taken)
+    latencies.sort();
+    Ok(latencies)
 }
 
-/// Who leads, in which term, and since which epoch a database is the primary: as each node says.
-async fn order(test: &TestCluster) -> Vec<String> {
-    const FACTS: [&str; 3] = [
+/// Returns each node's view of the Raft term, its leadership and the database epoch.
+async fn leadership_metrics(test: &TestCluster) -> Vec<String> {
+    const METRICS: [&str; 3] = [
         "conclave_raft_term ",
         "conclave_raft_is_leader ",
         "conclave_database_epoch ",
     ];
-    let mut facts = Vec::new();
+    let mut samples = Vec::new();
     for node in 1..=3 {
         let consul = test.consul(node);
-        let page = wait_for("a page of metrics", LONG, || consul.get("/metrics")).await.1;
-        // How long a turn takes is the machine's doing too: it is shown, and decides nothing.
-        let turns = page.lines().filter(|line| line.starts_with("conclave_threads_"));
-        turns.for_each(|line| eprintln!("node{node}: {line}"));
-        let told = page
+        let page = wait_for("a page of metrics", TIMEOUT, || consul.get("/metrics"))
+            .await
+            .1;
+        // Poll durations also depend on the machine, so they are printed but not asserted.
+        let thread_metrics = page.lines().filter(|line| line.starts_with("conclave_threads_"));
+        thread_metrics.for_each(|line| eprintln!("node{node}: {line}"));
+        let matching = page
             .lines()
-            .filter(|line| FACTS.iter().any(|fact| line.starts_with(fact)));
-        facts.extend(told.map(|line| format!("node{node}: {line}")));
+            .filter(|line| METRICS.iter().any(|metric| line.starts_with(metric)));
+        samples.extend(matching.map(|line| format!("node{node}: {line}")));
     }
-    facts
+    samples
 }
 
-/// Whom some node has not held for alive at some time since then.
+/// Lists the peers that any node has not considered alive for the entire time after `since`.
 async fn suspected(test: &TestCluster, since: Instant) -> Vec<String> {
     let status = || async { test.client(1).get_status("/v1/cluster/status").await.ok() };
-    let status = wait_for("the cluster's status", LONG, status).await;
+    let status = wait_for("the cluster's status", TIMEOUT, status).await;
     let mut suspected = Vec::new();
     for node in status["nodes"].as_array().unwrap() {
         let peers = node["report"]["parts"]["links"]["details"].as_object().unwrap();
         assert_eq!(peers.len(), 2, "{node}");
-        let stood = |peer: &Value| Duration::from_millis(peer["for_ms"].as_u64().unwrap()) >= since.elapsed();
-        let doubted = peers
+        let is_unchanged = |peer: &Value| Duration::from_millis(peer["for_ms"].as_u64().unwrap()) >= since.elapsed();
+        let not_always_alive = peers
             .iter()
-            .filter(|(_, peer)| peer["verdict"] != "alive" || !stood(peer));
-        suspected.extend(doubted.map(|(name, peer)| format!("{name} by {}: {peer}", node["name"])));
+            .filter(|(_, peer)| peer["verdict"] != "alive" || !is_unchanged(peer));
+        suspected.extend(not_always_alive.map(|(name, peer)| format!("{name} by {}: {peer}", node["name"])));
     }
     suspected
 }
 
-async fn nobody_takes_work_for_death(load: Load) {
+async fn check_failure_detection_under_load(load: Load) {
     let test = TestCluster::three().await;
     let tasks = Tasks::new("test");
-    let (before, since) = (order(&test).await, Instant::now());
+    let (before, since) = (leadership_metrics(&test).await, Instant::now());
     let stop = Arc::new(AtomicBool::new(false));
-    let small = tasks.spawn("user", change_a_little(test.client(2), Arc::clone(&stop)));
-    for user in keep_busy(&test, &tasks, load) {
+    let small = tasks.spawn("user", measure_small_writes(test.client(2), Arc::clone(&stop)));
+    for user in spawn_workloads(&test, &tasks, load) {
         user.join().await.unwrap().unwrap_or_else(|error| test.fail(&error));
     }
     stop.store(true, Ordering::Relaxed);
-    let taken = small.join().await.unwrap().unwrap_or_else(|error| test.fail(&error));
+    let latencies = small.join().await.unwrap().unwrap_or_else(|error| test.fail(&error));
     eprintln!(
-        "busy for {} s; a small change took {:.0?} in the middle, {:.0?} at most",
+        "busy for {} s; small write latency: median {:.0?}, maximum {:.0?}",
         since.elapsed().as_secs(),
-        taken[taken.len() / 2],
-        taken[taken.len() - 1]
+        latencies[latencies.len() / 2],
+        latencies[latencies.len() - 1]
     );
-    let (after, suspected) = (order(&test).await, suspected(&test, since).await);
+    let (after, suspected) = (leadership_metrics(&test).await, suspected(&test, since).await);
     if before != after || !suspected.is_empty() {
         test.fail(&format!(
             "before: {before:#?}\nafter: {after:#?}\nsuspected: {suspected:#?}"
         ));
     }
 
-    // In the midst of the same work one is really killed.
+    // The leader is now killed under the same load.
     let leader = test.leader(1).await.unwrap();
     let survivor = leader % 3 + 1;
-    let again = Load {
+    let next_load = Load {
         rounds: load.rounds + 1,
         ..load
     };
@@ -201,21 +207,21 @@ async fn nobody_takes_work_for_death(load: Load) {
     for node in busy {
         let (client, done) = (test.client(node), Arc::clone(&done));
         tasks.spawn("user", async move {
-            // What fails because of the kill is no matter here.
-            let _outcome = use_it(client, node + 3, again).await;
+            // Failures that the kill causes do not matter here.
+            let _outcome = run_workload(client, node + 3, next_load).await;
             done.store(true, Ordering::Relaxed);
         });
     }
     let first = format!("blueprints/big{}-0?_include=id", survivor + 3);
-    let begun = || async { ask(&client, "GET", &first, Bytes::new()).await.ok() };
-    wait_for("the first upload of the next round", LONG, begun).await;
+    let has_started = || async { send_request(&client, "GET", &first, Bytes::new()).await.ok() };
+    wait_for("the first upload of the next round", TIMEOUT, has_started).await;
     let killed = Instant::now();
     test.cluster.kill(leader);
     let next = || async { test.leader(survivor).await.filter(|next| *next != leader) };
-    wait_for("another leader", LONG, next).await;
+    wait_for("another leader", TIMEOUT, next).await;
     let elected = killed.elapsed();
     let write = || async { call(&client, "POST", "/api/v3.1/tenants/after", Value::Null).await.ok() };
-    wait_for("a write after the kill", LONG, write).await;
+    wait_for("a write after the kill", TIMEOUT, write).await;
     eprintln!(
         "another leader {} ms after the kill, a write {} ms after it; still busy: {}",
         elected.as_millis(),
@@ -226,7 +232,7 @@ async fn nobody_takes_work_for_death(load: Load) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_cluster_keeps_its_leader() {
-    nobody_takes_work_for_death(Load {
+    check_failure_detection_under_load(Load {
         templates: 1000,
         rounds: 1,
         executions: 3,
@@ -237,8 +243,8 @@ async fn a_busy_cluster_keeps_its_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: deploy/test --extended"]
-async fn a_cluster_that_is_busy_for_minutes_keeps_its_leader() {
-    nobody_takes_work_for_death(Load {
+async fn cluster_under_sustained_load_keeps_its_leader() {
+    check_failure_detection_under_load(Load {
         templates: 10_000,
         rounds: 5,
         executions: 67,

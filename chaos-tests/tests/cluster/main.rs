@@ -1,6 +1,7 @@
-//! Tests of whole managers through their public interfaces. The tests outside `api` and `shared` start their own cluster.
+//! End-to-end tests of managers through their public interfaces. The tests outside `api` and `shared` start their own
+//! cluster.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where something is not as it should be")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 mod access;
 mod agents;
@@ -9,39 +10,41 @@ mod aws;
 mod backup;
 mod bad_input;
 mod cluster_4x;
+mod complete_backup;
 mod console;
 mod consul;
 mod deployments;
-mod described;
+mod disaster_recovery;
 mod drills;
 mod every_command;
-mod external;
+mod external_database;
 mod failover;
 mod files;
 mod files_large;
 mod files_limits;
 mod groups;
-mod installed;
-mod killed;
-mod life;
-mod links;
+mod killed_managers;
+mod lifecycle;
+mod list_cache;
+mod liveness;
 mod load;
+mod openapi_fuzzing;
 mod operators;
-mod pages;
+mod packaging;
 mod patroni;
 mod plain_http;
 mod proxy;
 mod released;
-mod removed;
-mod rescue;
-mod rolling;
+mod removed_node;
+mod rolling_restart;
 mod schedules;
 mod shared;
-mod slots;
 mod snapshots;
-mod spread;
+mod spread_operations;
 mod status;
 mod updates;
 mod upgrades;
 mod wagons;
+mod wal_retention;
 mod workdirs;
+mod worker;

@@ -1,24 +1,25 @@
-//! What clients of PostgreSQL see of the way to the primary: every program works through it, and a failover is a pause.
+//! The database proxy as PostgreSQL clients see it: standard programs work through it, and a failover only causes a
+//! pause.
 
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use conclave_chaos_tests::drill::DISK_MEBIBYTES;
-use conclave_chaos_tests::frozen::Frozen;
 use conclave_chaos_tests::hosts::Hosts;
-use conclave_chaos_tests::ledger::Access;
-use conclave_chaos_tests::{TestCluster, database_only, python_program, within};
+use conclave_chaos_tests::ledger::DatabaseAccess;
+use conclave_chaos_tests::suspended_processes::FrozenProcesses;
+use conclave_chaos_tests::{TestCluster, database_only, poll_until, python_program};
 use tokio_postgres::error::SqlState;
 
-const LONG: Duration = Duration::from_secs(60);
-/// An election, and what the machine is busy with.
-const SOON: Duration = Duration::from_secs(10);
-/// The node whose clients wait for a primary no longer than that.
-const ASKED: u8 = 3;
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for an election on a busy machine.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The node whose clients wait at most `SHORT_WAIT` for a primary.
+const SHORT_WAIT_NODE: u8 = 3;
 const SHORT_WAIT: Duration = Duration::from_secs(4);
 
-/// One of PostgreSQL's programs through a node's proxy.
-fn client(access: &Access, number: u8, program: &str, arguments: &[&str]) -> Output {
+/// Runs a PostgreSQL client program through a node's proxy.
+fn client(access: &DatabaseAccess, number: u8, program: &str, arguments: &[&str]) -> Output {
     let output = Command::new(program)
         .args(arguments)
         .env("PGHOST", access.address(number))
@@ -29,17 +30,18 @@ fn client(access: &Access, number: u8, program: &str, arguments: &[&str]) -> Out
     output.unwrap()
 }
 
-fn must(output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
+fn stdout_of_success(output: &Output) -> String {
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{message}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Asked of the servers: a node that has just been alone may still name the old one.
-async fn primary(access: &Access) -> u8 {
-    let look = || async {
+/// Finds the primary by querying the servers directly, because a node that was just isolated may still report the old
+/// primary.
+async fn primary(access: &DatabaseAccess) -> u8 {
+    let find_primary = || async {
         for number in 1..=3 {
-            let server = access.locally(number).await.ok()?;
+            let server = access.connect_directly(number).await.ok()?;
             let row = server.query_one("SELECT pg_is_in_recovery()", &[]).await.ok()?;
             if !row.get::<_, bool>(0) {
                 return Some(number);
@@ -47,19 +49,19 @@ async fn primary(access: &Access) -> u8 {
         }
         None
     };
-    within(LONG, look).await.unwrap()
+    poll_until(TIMEOUT, find_primary).await.unwrap()
 }
 
-/// Waits until a connection that does nothing is cut.
-async fn cut(client: &tokio_postgres::Client) -> Instant {
-    let closed = within(SOON, || async { client.is_closed().then_some(()) }).await;
-    assert!(closed.is_some(), "a connection to a deposed primary lives on");
+/// Waits until an idle connection is closed.
+async fn wait_for_close(client: &tokio_postgres::Client) -> Instant {
+    let closed = poll_until(ELECTION_TIMEOUT, || async { client.is_closed().then_some(()) }).await;
+    assert!(closed.is_some(), "a connection to a deposed primary is still open");
     Instant::now()
 }
 
-fn programs_work(access: &Access) {
+fn check_client_programs(access: &DatabaseAccess) {
     for number in 1..=3 {
-        let shown = must(&client(
+        let output = stdout_of_success(&client(
             access,
             number,
             "psql",
@@ -70,21 +72,22 @@ fn programs_work(access: &Access) {
                 "--command=SELECT 6 * 7, pg_is_in_recovery()",
             ],
         ));
-        assert_eq!(shown.trim(), "42|f");
+        assert_eq!(output.trim(), "42|f");
     }
-    must(&client(access, 2, "pgbench", &["--initialize", "--scale=1", "--quiet"]));
-    let shown = must(&client(access, 3, "pgbench", &["--client=4", "--transactions=25"]));
-    assert!(shown.contains("100/100"), "{shown}");
+    stdout_of_success(&client(access, 2, "pgbench", &["--initialize", "--scale=1", "--quiet"]));
+    let output = stdout_of_success(&client(access, 3, "pgbench", &["--client=4", "--transactions=25"]));
+    assert!(output.contains("100/100"), "{output}");
     let python = python_program("consul-clients", "python");
-    let shown = must(&client(access, 1, python.to_str().unwrap(), &["-c", PSYCOPG]));
-    assert_eq!(shown.trim(), "1000");
+    let output = stdout_of_success(&client(access, 1, python.to_str().unwrap(), &["-c", PSYCOPG]));
+    assert_eq!(output.trim(), "1000");
 }
 
-/// The test is another machine than the nodes: people come from there over TLS, and nobody by a login of the cluster's.
-fn people_come_over_tls(test: &TestCluster, access: &Access) {
-    let made = test.conclave(1, &["database", "login", "create", "anna"]);
-    let made = made.unwrap_or_else(|error| test.fail(&error));
-    let ask = |user: &str, password: &str, mode: &str, sql: &str| {
+/// The test runs on a different host than the nodes. Checks that remote users must use TLS and cannot use the cluster's
+/// internal logins.
+fn check_remote_logins_require_tls(test: &TestCluster, access: &DatabaseAccess) {
+    let created = test.conclave(1, &["database", "login", "create", "anna"]);
+    let created = created.unwrap_or_else(|error| test.fail(&error));
+    let psql = |user: &str, password: &str, mode: &str, sql: &str| {
         let output = Command::new("psql")
             .args(["--no-psqlrc", "--tuples-only", "--no-align", "--command", sql])
             .env("PGHOST", access.address(2))
@@ -96,26 +99,29 @@ fn people_come_over_tls(test: &TestCluster, access: &Access) {
             .output();
         output.unwrap()
     };
-    let anna = |mode: &str, sql: &str| ask("anna", made["password"].as_str().unwrap(), mode, sql);
+    let anna = |mode: &str, sql: &str| psql("anna", created["password"].as_str().unwrap(), mode, sql);
     assert_eq!(
-        must(&anna("verify-full", "SELECT count(*) FROM deployments")).trim(),
+        stdout_of_success(&anna("verify-full", "SELECT count(*) FROM deployments")).trim(),
         "0"
     );
-    let refused = |output: &Output, why: &str| {
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && said.contains(why), "{said}");
+    let assert_rejected = |output: &Output, expected_error: &str| {
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && message.contains(expected_error),
+            "{message}"
+        );
     };
-    refused(&anna("require", "DELETE FROM deployments"), "read-only");
-    refused(&anna("disable", "SELECT 1"), "sslmode=require");
-    let own = ask(conclave_postgres::SUPERUSER, &access.password(), "require", "SELECT 1");
-    refused(&own, "reserved for the cluster");
+    assert_rejected(&anna("require", "DELETE FROM deployments"), "read-only");
+    assert_rejected(&anna("disable", "SELECT 1"), "sslmode=require");
+    let superuser_output = psql(conclave_postgres::SUPERUSER, &access.password(), "require", "SELECT 1");
+    assert_rejected(&superuser_output, "reserved for the cluster");
     let listed = test.conclave(2, &["database", "login", "list"]).unwrap();
     assert_eq!(listed, serde_json::json!([{"name": "anna", "writes": false}]));
     test.conclave(3, &["database", "login", "remove", "anna"]).unwrap();
-    refused(&anna("require", "SELECT 1"), "authentication failed");
+    assert_rejected(&anna("require", "SELECT 1"), "authentication failed");
 }
 
-/// What programs in Python do: parameters, a cursor that stays at the server, a copy in each direction, a rollback.
+/// Typical psycopg usage: parameters, a server-side cursor, `COPY` in both directions and a rollback.
 const PSYCOPG: &str = r"
 import psycopg
 with psycopg.connect('') as connection:
@@ -138,87 +144,94 @@ with psycopg.connect('') as connection:
         print(sum(1 for row in copy.rows()))
 ";
 
-/// A commit whose wait is cancelled is on no standby yet: the client is not told that it is done, whichever node it came through.
-async fn a_cancelled_commit_is_no_success(test: &TestCluster, access: &Access) {
+/// A commit whose wait for the standbys is cancelled is not yet replicated. Checks that no node's proxy reports it to
+/// the client as successful.
+async fn check_cancelled_commit_is_not_acknowledged(test: &TestCluster, access: &DatabaseAccess) {
     let primary = primary(access).await;
     let others = [primary % 3 + 1, (primary + 1) % 3 + 1];
-    let watcher = access.locally(primary).await.unwrap();
+    let watcher = access.connect_directly(primary).await.unwrap();
     watcher.batch_execute("CREATE TABLE cancelled (n int)").await.unwrap();
     for (n, number) in (0i32..).zip([primary, others[0]]) {
-        let client = access.through(number).await.unwrap();
+        let client = access.connect_via_proxy(number).await.unwrap();
         let cancel = client.cancel_token();
-        let mut frozen = Frozen::default();
+        let mut frozen = FrozenProcesses::default();
         for other in others {
             frozen.freeze_postgres(test.cluster.postmaster(other).unwrap());
         }
         let interrupted = async {
-            let waits = within(SOON, || async {
+            let waits = poll_until(ELECTION_TIMEOUT, || async {
                 let sql =
                     "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE 'INSERT INTO cancelled%'";
                 let waiting = watcher.query(sql, &[]).await.ok()?;
                 (waiting.len() == 1).then_some(())
             });
-            assert!(waits.await.is_some(), "the commit waits for a standby");
+            assert!(waits.await.is_some(), "the commit must wait for a standby");
             cancel.cancel_query(tokio_postgres::NoTls).await.unwrap();
         };
         let row: [&(dyn tokio_postgres::types::ToSql + Sync); 1] = [&n];
         let insert = client.execute("INSERT INTO cancelled VALUES ($1)", &row);
-        let (outcome, ()) = tokio::join!(tokio::time::timeout(LONG, insert), interrupted);
-        let outcome = outcome.expect("it ends");
-        let error = outcome.expect_err("nobody but the primary has it");
+        let (outcome, ()) = tokio::join!(tokio::time::timeout(TIMEOUT, insert), interrupted);
+        let outcome = outcome.expect("the cancelled commit must return");
+        let error = outcome.expect_err("a commit that only the primary has must fail");
         assert_eq!(error.code(), Some(&SqlState::TRANSACTION_RESOLUTION_UNKNOWN), "{error}");
         frozen.resume();
-        all_well(test).await;
+        wait_all_healthy(test).await;
     }
 }
 
-async fn a_failover_is_a_pause(hosts: &Hosts, access: &Access) {
+async fn check_failover_only_pauses_clients(hosts: &Hosts, access: &DatabaseAccess) {
     let deposed = primary(access).await;
     let survivor = deposed % 3 + 1;
-    let (here, there) = (
-        access.through(deposed).await.unwrap(),
-        access.through(survivor).await.unwrap(),
+    let (via_deposed, via_survivor) = (
+        access.connect_via_proxy(deposed).await.unwrap(),
+        access.connect_via_proxy(survivor).await.unwrap(),
     );
-    let begun = Instant::now();
+    let isolated_at = Instant::now();
     hosts.isolate(deposed);
-    // It is asked for before anybody knows that there is no primary, or while one is looked for, or after that.
-    let connected = within(LONG, || async {
-        let client = access.through(survivor).await.ok()?;
+    // This connection attempt may come before the failure is detected, during the election of a new primary, or after
+    // it.
+    let connected = poll_until(TIMEOUT, || async {
+        let client = access.connect_via_proxy(survivor).await.ok()?;
         let sql = "CREATE TABLE IF NOT EXISTS waited (n int); INSERT INTO waited VALUES (1)";
         tokio::time::timeout(Duration::from_secs(1), client.batch_execute(sql))
             .await
             .ok()?
             .ok()
     });
-    assert!(connected.await.is_some(), "clients come to the new primary");
-    let open = Instant::now();
-    let (there, here) = (cut(&there).await, cut(&here).await);
+    assert!(connected.await.is_some(), "clients must reach the new primary");
+    let writable_at = Instant::now();
+    let (via_survivor, via_deposed) = (wait_for_close(&via_survivor).await, wait_for_close(&via_deposed).await);
     eprintln!(
-        "cut off: writes through a survivor after {} ms, the old connection there cut after {} ms, at the old primary after {} ms",
-        open.duration_since(begun).as_millis(),
-        there.duration_since(begun).as_millis(),
-        here.duration_since(begun).as_millis(),
+        "primary isolated: writes through a survivor after {} ms, its old connection closed after {} ms, at the old primary after {} ms",
+        writable_at.duration_since(isolated_at).as_millis(),
+        via_survivor.duration_since(isolated_at).as_millis(),
+        via_deposed.duration_since(isolated_at).as_millis(),
     );
 
-    // The lonely node says what it is, in a way that a client's library shows and a program can tell.
-    let refused = within(SOON, || async {
-        let asked = Instant::now();
-        let error = access.through(deposed).await.err()?;
-        let said = error.as_db_error()?.message().to_owned();
+    // The isolated node reports that it has no quorum, with a message that client libraries display and a code that
+    // programs can check.
+    let rejected = poll_until(ELECTION_TIMEOUT, || async {
+        let started_at = Instant::now();
+        let error = access.connect_via_proxy(deposed).await.err()?;
+        let message = error.as_db_error()?.message().to_owned();
         let code = error.code().cloned();
-        said.contains("has no quorum").then_some((code, asked.elapsed()))
+        message
+            .contains("has no quorum")
+            .then_some((code, started_at.elapsed()))
     });
-    let (code, took) = refused.await.expect("a node that is cut off says so");
+    let (code, elapsed) = rejected
+        .await
+        .expect("an isolated node must report that it has no quorum");
     assert_eq!(code, Some(SqlState::CANNOT_CONNECT_NOW));
-    eprintln!("the node that is alone refuses after {} ms", took.as_millis());
-    let shown = client(access, deposed, "psql", &["--no-psqlrc", "--command=SELECT 1"]);
-    let said = String::from_utf8_lossy(&shown.stderr);
-    assert!(said.contains("FATAL:  this node has no quorum"), "{said}");
-    hosts.mend();
+    eprintln!("the isolated node rejected a client after {} ms", elapsed.as_millis());
+    let output = client(access, deposed, "psql", &["--no-psqlrc", "--command=SELECT 1"]);
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(message.contains("FATAL:  this node has no quorum"), "{message}");
+    hosts.heal();
 }
 
-/// Lets new clients of that node wait for a shorter time.
-async fn configure(test: &TestCluster, number: u8) {
+/// Shortens the time for which new clients of that node wait for a primary.
+async fn shorten_client_wait(test: &TestCluster, number: u8) {
     let file = test.cluster.layout().node(number).config_file();
     let config = std::fs::read_to_string(&file).unwrap();
     // The section already exists, because the proxies listen for other machines.
@@ -228,53 +241,59 @@ async fn configure(test: &TestCluster, number: u8) {
     std::fs::write(&file, config.replace(section, &with_wait)).unwrap();
     test.stop(number).await;
     test.cluster.start(number).await.unwrap();
-    all_well(test).await;
+    wait_all_healthy(test).await;
 }
 
-async fn all_well(test: &TestCluster) {
+async fn wait_all_healthy(test: &TestCluster) {
     for number in 1..=3 {
-        let healthy = test.cluster.wait_healthy(number, LONG).await;
+        let healthy = test.cluster.wait_healthy(number, TIMEOUT).await;
         healthy.unwrap_or_else(|error| test.fail(&error));
     }
 }
 
-/// With one server left of three there can be no primary, and there is a majority of managers: a failover that does not end.
-async fn the_wait_is_bounded(test: &TestCluster, access: &Access) {
+/// Suspends two of the three PostgreSQL servers. The managers still have a quorum but cannot elect a primary, so the
+/// failover never ends. Checks that clients time out.
+async fn check_client_wait_times_out(test: &TestCluster, access: &DatabaseAccess) {
     let primary = primary(access).await;
-    let mut frozen = Frozen::default();
+    let mut frozen = FrozenProcesses::default();
     for number in [primary, primary % 3 + 1] {
         frozen.freeze_postgres(test.cluster.postmaster(number).unwrap());
     }
-    let refused = within(LONG, || async {
-        let asked = Instant::now();
-        // What still came through to the frozen server is cut without a word, once that is found out.
-        let answer = tokio::time::timeout(LONG, access.through(ASKED)).await.ok()?;
-        let code = answer.err()?.code().cloned()?;
-        Some((code, asked.elapsed()))
+    let rejected = poll_until(TIMEOUT, || async {
+        let started_at = Instant::now();
+        // Connections that still reached the suspended server are closed without an error message once the failure is
+        // detected.
+        let result = tokio::time::timeout(TIMEOUT, access.connect_via_proxy(SHORT_WAIT_NODE))
+            .await
+            .ok()?;
+        let code = result.err()?.code().cloned()?;
+        Some((code, started_at.elapsed()))
     });
-    let (code, took) = refused.await.expect("a client is told that there is no primary");
+    let (code, elapsed) = rejected
+        .await
+        .expect("a client must get an error when there is no primary");
     assert_eq!(code, SqlState::CANNOT_CONNECT_NOW);
-    eprintln!("no primary: refused after {} ms", took.as_millis());
-    assert!(took >= SHORT_WAIT, "{took:?}");
+    eprintln!("no primary: rejected after {} ms", elapsed.as_millis());
+    assert!(elapsed >= SHORT_WAIT, "{elapsed:?}");
 }
 
 #[test]
-fn programs_work_and_failovers_are_pauses() {
+fn clients_work_through_the_proxy_and_failover_only_pauses_them() {
     let Some(hosts) = Hosts::new(3) else { return };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .unwrap();
     runtime.block_on(async {
-        let test = TestCluster::on(&hosts, DISK_MEBIBYTES, database_only()).await;
-        let access = Access::new(&test.cluster).await;
-        configure(&test, ASKED).await;
-        programs_work(&access);
-        people_come_over_tls(&test, &access);
-        a_cancelled_commit_is_no_success(&test, &access).await;
-        a_failover_is_a_pause(&hosts, &access).await;
-        all_well(&test).await;
-        the_wait_is_bounded(&test, &access).await;
-        all_well(&test).await;
+        let test = TestCluster::on_hosts(&hosts, DISK_MEBIBYTES, database_only()).await;
+        let access = DatabaseAccess::new(&test.cluster).await;
+        shorten_client_wait(&test, SHORT_WAIT_NODE).await;
+        check_client_programs(&access);
+        check_remote_logins_require_tls(&test, &access);
+        check_cancelled_commit_is_not_acknowledged(&test, &access).await;
+        check_failover_only_pauses_clients(&hosts, &access).await;
+        wait_all_healthy(&test).await;
+        check_client_wait_times_out(&test, &access).await;
+        wait_all_healthy(&test).await;
     });
 }

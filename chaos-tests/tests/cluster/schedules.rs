@@ -1,4 +1,4 @@
-//! Workflows that start by themselves, while nodes are lost.
+//! Scheduled workflows while nodes are killed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use conclave_chaos_tests::{Cfy, TestCluster, call, upload, wait_for};
 use conclave_localcluster::RestClient;
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_4
@@ -29,18 +29,20 @@ async fn schedule(client: &RestClient, id: &str) -> Value {
     call(client, "GET", &path, Value::Null).await.unwrap()
 }
 
-/// A schedule of an operation that begins at once.
-async fn repeat(client: &RestClient, id: &str, operation: &str, more: Value) {
+/// Creates a schedule that runs an operation every two seconds, starting immediately.
+async fn create_recurring_schedule(client: &RestClient, id: &str, operation: &str, extra_fields: Value) {
     let mut body = json!({
         "workflow_id": "execute_operation", "parameters": {"operation": operation}, "since": "2026-01-01", "recurrence": "2 seconds",
     });
-    body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    body.as_object_mut()
+        .unwrap()
+        .extend(extra_fields.as_object().unwrap().clone());
     let path = format!("/api/v3.1/execution-schedules/{id}?deployment_id=garden");
     call(client, "PUT", &path, body).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_occurrence_begins_once_whichever_node_is_lost() {
+async fn each_occurrence_starts_once_despite_node_loss() {
     let test = TestCluster::minimal(3).await;
     let client = test.client(1);
     let journal = test.dir().join("journal");
@@ -57,11 +59,11 @@ async fn each_occurrence_begins_once_whichever_node_is_lost() {
     call(&client, "PUT", "/api/v3.1/deployments/garden", deployment)
         .await
         .unwrap();
-    through_the_command_line(&Cfy::admin(&test, "user1", 1));
+    check_schedule_commands(&Cfy::admin(&test, "user1", 1));
 
-    repeat(&client, "fire", "garden.burn", json!({"stop_on_fail": true})).await;
-    let stopped = wait_for("the end of a schedule that fails", LONG, || async {
-        Some(schedule(&client, "fire").await).filter(|found| found["enabled"] == false)
+    create_recurring_schedule(&client, "fire", "garden.burn", json!({"stop_on_fail": true})).await;
+    let stopped = wait_for("the failing schedule to be disabled", TIMEOUT, || async {
+        Some(schedule(&client, "fire").await).filter(|current| current["enabled"] == false)
     });
     let stopped = stopped.await;
     assert!(
@@ -69,70 +71,78 @@ async fn each_occurrence_begins_once_whichever_node_is_lost() {
         "{stopped:#}"
     );
     let parameters = json!({"operation": "garden.burn"});
-    let started = executions(&client)
+    let started = list_executions(&client)
         .await
         .into_iter()
-        .filter(|one| one["parameters"]["operation"] == parameters["operation"]);
+        .filter(|execution| execution["parameters"]["operation"] == parameters["operation"]);
     assert_eq!(started.count(), 1);
 
-    missed_ones_are_handled_as_the_schedule_says(&test, &client).await;
+    check_missed_occurrences_respect_slip(&test, &client).await;
 
-    repeat(&client, "rain", "garden.water", json!({})).await;
+    create_recurring_schedule(&client, "rain", "garden.water", json!({})).await;
     let lines = || std::fs::read_to_string(&journal).unwrap_or_default().lines().count();
     for lost in [2, 3] {
         let before = lines();
-        wait_for("some rain", LONG, || async { (lines() > before + 1).then_some(()) }).await;
+        wait_for("scheduled executions", TIMEOUT, || async {
+            (lines() > before + 1).then_some(())
+        })
+        .await;
         test.cluster.kill(lost);
         let before = lines();
-        wait_for("rain after the loss of a node", LONG, || async {
+        wait_for("scheduled executions after the node was killed", TIMEOUT, || async {
             (lines() > before + 2).then_some(())
         })
         .await;
         test.cluster.start(lost).await.unwrap();
-        if let Err(error) = test.cluster.wait_healthy(1, LONG).await {
+        if let Err(error) = test.cluster.wait_healthy(1, TIMEOUT).await {
             test.fail(&error);
         }
     }
     let cfy = Cfy::admin(&test, "user2", 3);
-    cfy.shows(
+    cfy.assert_output(
         &["deployments", "schedule", "disable", "garden", "rain"],
         &["disabled successfully"],
     );
-    let rained = wait_for("the last rain", LONG, || async {
-        let rained = executions(&client)
+    let runs = wait_for("the last scheduled execution to end", TIMEOUT, || async {
+        let runs = list_executions(&client)
             .await
             .into_iter()
-            .filter(|one| one["parameters"]["operation"] == "garden.water");
-        let rained: Vec<Value> = rained.collect();
-        rained.iter().all(|one| !one["ended_at"].is_null()).then_some(rained)
+            .filter(|execution| execution["parameters"]["operation"] == "garden.water");
+        let runs: Vec<Value> = runs.collect();
+        runs.iter()
+            .all(|execution| !execution["ended_at"].is_null())
+            .then_some(runs)
     });
-    let rained = rained.await;
-    assert!(rained.iter().all(|one| one["status"] == "terminated"), "{rained:#?}");
+    let runs = runs.await;
+    assert!(
+        runs.iter().all(|execution| execution["status"] == "terminated"),
+        "{runs:#?}"
+    );
     let occurrences =
         "SELECT count(DISTINCT occurrence) FROM executions e JOIN execution_schedules s ON s.row_id = e.schedule_row_id
         WHERE s.id = 'rain'";
     let occurrences = test.database(1).run(occurrences).await.unwrap();
     assert_eq!(
         occurrences[0],
-        rained.len().to_string(),
-        "each execution is an occurrence of its own"
+        runs.len().to_string(),
+        "each occurrence must start exactly one execution"
     );
-    // An operation that was under way on a lost node is done again.
+    // An operation that was running on a killed node is rerun.
     let lines = lines();
     assert!(
-        (rained.len()..=rained.len() + 2).contains(&lines),
+        (runs.len()..=runs.len() + 2).contains(&lines),
         "{lines} of {}",
-        rained.len()
+        runs.len()
     );
 }
 
-async fn executions(client: &RestClient) -> Vec<Value> {
+async fn list_executions(client: &RestClient) -> Vec<Value> {
     let path = "/api/v3.1/executions?workflow_id=execute_operation&_size=1000";
-    let found = call(client, "GET", path, Value::Null).await.unwrap();
-    found["items"].as_array().unwrap().clone()
+    let response = call(client, "GET", path, Value::Null).await.unwrap();
+    response["items"].as_array().unwrap().clone()
 }
 
-fn through_the_command_line(cfy: &Cfy) {
+fn check_schedule_commands(cfy: &Cfy) {
     let schedule = |arguments: &[&'static str]| [&["deployments", "schedule"], arguments].concat();
     let create = [
         "create",
@@ -147,11 +157,11 @@ fn through_the_command_line(cfy: &Cfy) {
         "-r",
         "1 week",
     ];
-    cfy.shows(&schedule(&create), &["created successfully"]);
-    cfy.refuses(&schedule(&create), "already");
+    cfy.assert_output(&schedule(&create), &["created successfully"]);
+    cfy.assert_fails(&schedule(&create), "already");
     let listed = ["yearly", "weekly", "2030-01-01 07:00:00"];
-    cfy.shows(&schedule(&["list", "garden"]), &listed);
-    cfy.shows(
+    cfy.assert_output(&schedule(&["list", "garden"]), &listed);
+    cfy.assert_output(
         &schedule(&["get", "garden", "weekly", "--preview", "2"]),
         &[
             "1 week",
@@ -161,9 +171,9 @@ fn through_the_command_line(cfy: &Cfy) {
         ],
     );
     let cron = ["update", "garden", "weekly", "-r", "30 3 * * sat", "--slip", "5"];
-    cfy.shows(&schedule(&cron), &["updated successfully"]);
-    cfy.shows(&schedule(&["list", "garden"]), &["2030-01-05 03:30:00"]);
-    cfy.shows(
+    cfy.assert_output(&schedule(&cron), &["updated successfully"]);
+    cfy.assert_output(&schedule(&["list", "garden"]), &["2030-01-05 03:30:00"]);
+    cfy.assert_output(
         &schedule(&[
             "update",
             "garden",
@@ -173,29 +183,30 @@ fn through_the_command_line(cfy: &Cfy) {
         ]),
         &["updated"],
     );
-    cfy.shows(
+    cfy.assert_output(
         &schedule(&["get", "garden", "weekly", "--preview", "5"]),
         &["Computed 2 upcoming", "2030-01-04 07:00:00"],
     );
-    cfy.shows(
+    cfy.assert_output(
         &schedule(&["summary", "workflow_id"]),
         &["heal", "1 year", "FREQ=DAILY"],
     );
-    cfy.refuses(
+    cfy.assert_fails(
         &schedule(&["update", "garden", "weekly", "-r", "often"]),
         "not a legal recurrence expression",
     );
     let unknown = ["create", "garden", "dance", "-s", "2030-01-01 08:00", "-r", "1 week"];
-    cfy.refuses(&schedule(&unknown), "Workflow dance does not exist");
-    cfy.shows(&schedule(&["disable", "garden", "weekly"]), &["disabled successfully"]);
-    cfy.refuses(&schedule(&["disable", "garden", "weekly"]), "already disabled");
-    cfy.shows(&schedule(&["enable", "garden", "weekly"]), &["enabled successfully"]);
-    cfy.shows(&schedule(&["delete", "garden", "weekly"]), &["deleted successfully"]);
-    cfy.refuses(&schedule(&["get", "garden", "weekly"]), "was not found");
+    cfy.assert_fails(&schedule(&unknown), "Workflow dance does not exist");
+    cfy.assert_output(&schedule(&["disable", "garden", "weekly"]), &["disabled successfully"]);
+    cfy.assert_fails(&schedule(&["disable", "garden", "weekly"]), "already disabled");
+    cfy.assert_output(&schedule(&["enable", "garden", "weekly"]), &["enabled successfully"]);
+    cfy.assert_output(&schedule(&["delete", "garden", "weekly"]), &["deleted successfully"]);
+    cfy.assert_fails(&schedule(&["get", "garden", "weekly"]), "was not found");
 }
 
-/// The record is brought into the state that it has when all managers were away for ten minutes.
-async fn missed_ones_are_handled_as_the_schedule_says(test: &TestCluster, client: &RestClient) {
+/// Puts the database into the state that it would have after all managers were down for ten minutes. Checks that each
+/// schedule's `slip` decides whether the missed occurrence runs.
+async fn check_missed_occurrences_respect_slip(test: &TestCluster, client: &RestClient) {
     for (id, slip) in [("strict", 0), ("patient", 30)] {
         let daily = json!({
             "workflow_id": "execute_operation", "parameters": {"operation": "garden.none"}, "since": "2026-01-01", "slip": slip,
@@ -204,11 +215,11 @@ async fn missed_ones_are_handled_as_the_schedule_says(test: &TestCluster, client
         let path = format!("/api/v3.1/execution-schedules/{id}?deployment_id=garden");
         call(client, "PUT", &path, daily).await.unwrap();
     }
-    let away = "UPDATE execution_schedules SET since = date_trunc('second', now()) - interval '10 minutes', version = version + 1,
+    let simulate_downtime = "UPDATE execution_schedules SET since = date_trunc('second', now()) - interval '10 minutes', version = version + 1,
             next_occurrence = date_trunc('second', now()) - interval '10 minutes' WHERE id IN ('strict', 'patient')";
-    test.database(1).run(away).await.unwrap();
-    let strict = wait_for("the decision about what was missed", LONG, || async {
-        Some(schedule(client, "strict").await).filter(|found| !found["latest_error"].is_null())
+    test.database(1).run(simulate_downtime).await.unwrap();
+    let strict = wait_for("the strict schedule to report a missed occurrence", TIMEOUT, || async {
+        Some(schedule(client, "strict").await).filter(|current| !current["latest_error"].is_null())
     });
     let strict = strict.await;
     assert!(
@@ -216,9 +227,9 @@ async fn missed_ones_are_handled_as_the_schedule_says(test: &TestCluster, client
         "{strict:#}"
     );
     assert_eq!(strict["latest_execution_status"], Value::Null);
-    let patient = wait_for("what was late", LONG, || async {
-        Some(schedule(client, "patient").await).filter(|found| found["latest_execution_status"] == "terminated")
+    let lenient = wait_for("the late occurrence to run", TIMEOUT, || async {
+        Some(schedule(client, "patient").await).filter(|current| current["latest_execution_status"] == "terminated")
     });
-    let patient = patient.await;
-    assert!(patient["latest_error"].is_null(), "{patient:#}");
+    let lenient = lenient.await;
+    assert!(lenient["latest_error"].is_null(), "{lenient:#}");
 }

@@ -1,4 +1,5 @@
-//! Deployments are updated through the unmodified command line: forwards, and back when something fails, a user cancels it, or its manager dies.
+//! Deployment updates through the unmodified `cfy`. An update is rolled back when it fails or is cancelled, and is
+//! resumed when its manager dies.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,9 +9,9 @@ use conclave_chaos_tests::{Cfy, TestCluster, call, install, upload, wait_for};
 use conclave_localcluster::RestClient;
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-const HEAD: &str = "
+const BLUEPRINT_HEADER: &str = "
 tosca_definitions_version: cloudify_dsl_1_3
 imports: [cloudify/types/types.yaml]
 inputs: {port: {default: 80}}
@@ -25,7 +26,7 @@ node_types:
   Other: {derived_from: cloudify.nodes.Root}
 ";
 
-/// `app` stays; `db` goes and `cache` comes.
+/// The templates before the update, which keeps `app`, removes `db` and adds `cache`.
 const OLD: &str = "
 node_templates:
   app:
@@ -44,7 +45,7 @@ node_templates:
   cache: {type: Thing}
 outputs: {made: {value: new}}
 ";
-/// What comes waits for a file before it is there, or fails where the file says so.
+/// An added node whose `create` operation waits for a file, and fails if that file contains `fail`.
 const SLOW: &str = "
   slow:
     type: Thing
@@ -53,40 +54,41 @@ const SLOW: &str = "
         create: {implementation: slow.sh, executor: central_deployment_agent, inputs: {folder: FOLDER}, max_retries: 0}
 ";
 
-const SAY: &str = "#!/bin/bash\nctx logger info \"$(ctx operation name) of $(ctx instance id)\"\n";
-const WAIT: &str = "#!/bin/bash
+const LOG_SCRIPT: &str = "#!/bin/bash\nctx logger info \"$(ctx operation name) of $(ctx instance id)\"\n";
+const WAIT_SCRIPT: &str = "#!/bin/bash
 echo x >> \"$folder/begun\"
 until [ -e \"$folder/go\" ]; do sleep 0.1; done
 [ \"$(cat \"$folder/go\")\" != fail ]
 ";
 
-async fn blueprint(client: &RestClient, id: &str, templates: &str) {
+async fn upload_blueprint(client: &RestClient, id: &str, templates: &str) {
     let files = BTreeMap::from([
-        ("blueprint.yaml", format!("{HEAD}{templates}")),
-        ("say.sh", SAY.to_owned()),
-        ("slow.sh", WAIT.to_owned()),
+        ("blueprint.yaml", format!("{BLUEPRINT_HEADER}{templates}")),
+        ("say.sh", LOG_SCRIPT.to_owned()),
+        ("slow.sh", WAIT_SCRIPT.to_owned()),
     ]);
     upload(client, id, &files).await.unwrap();
 }
 
 async fn get(client: &RestClient, path: &str) -> Value {
-    let answer = call(client, "GET", &format!("/api/v3.1/{path}"), Value::Null).await;
-    answer.unwrap_or_else(|error| panic!("{path}: {error}"))
+    let response = call(client, "GET", &format!("/api/v3.1/{path}"), Value::Null).await;
+    response.unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-async fn ends(client: &RestClient, execution: &str, status: &str) -> String {
+async fn assert_ends_with(client: &RestClient, execution: &str, status: &str) -> String {
     let path = format!("/api/v3.1/executions/{execution}");
-    let look = || async {
-        let now = call(client, "GET", &path, Value::Null).await.ok()?;
-        (!now["ended_at"].is_null()).then_some(now)
+    let poll = || async {
+        let current = call(client, "GET", &path, Value::Null).await.ok()?;
+        (!current["ended_at"].is_null()).then_some(current)
     };
-    let ended = wait_for("the end of an execution", LONG, look).await;
+    let ended = wait_for("the execution to end", TIMEOUT, poll).await;
     assert_eq!(ended["status"], status, "{ended:#}");
     ended["error"].as_str().unwrap().to_owned()
 }
 
-/// What the API shows of the deployment: its blueprint, and its instances with the relationships of each.
-async fn shown(client: &RestClient) -> Value {
+/// Returns the deployment as the API reports it: its blueprint, its `port` input, and its instances with their
+/// relationships.
+async fn deployment_state(client: &RestClient) -> Value {
     let deployment = get(client, "deployments/dep").await;
     let instances = get(client, "node-instances?deployment_id=dep&_sort=node_id").await;
     let instance = |row: &Value| {
@@ -98,47 +100,48 @@ async fn shown(client: &RestClient) -> Value {
     json!([deployment["blueprint_id"], deployment["inputs"]["port"], instances])
 }
 
-/// How many operations have begun to wait in the folder.
-fn waiting(folder: &Path) -> usize {
-    std::fs::read_to_string(folder.join("begun"))
+/// Counts the operations that have started to wait in the directory.
+fn count_waiting(dir: &Path) -> usize {
+    std::fs::read_to_string(dir.join("begun"))
         .unwrap_or_default()
         .lines()
         .count()
 }
 
-async fn begins_to_wait(folder: &Path, before: usize) {
-    wait_for("the slow operation", LONG, || async {
-        (waiting(folder) > before).then_some(())
+async fn wait_for_slow_operation(dir: &Path, before: usize) {
+    wait_for("the slow operation", TIMEOUT, || async {
+        (count_waiting(dir) > before).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deployments_are_updated_or_stay_as_they_are() {
+async fn deployment_update_is_applied_or_rolled_back() {
     let test = TestCluster::minimal(3).await;
-    let (client, folder) = (test.client(1), test.dir().join("files"));
-    std::fs::create_dir(&folder).unwrap();
-    let open = std::os::unix::fs::PermissionsExt::from_mode(0o777);
-    std::fs::set_permissions(&folder, open).unwrap();
-    let slow = SLOW.replace("FOLDER", folder.to_str().unwrap());
-    blueprint(&client, "old", OLD).await;
-    blueprint(&client, "new", NEW).await;
-    blueprint(&client, "slow", &NEW.replace("\noutputs", &format!("{slow}\noutputs"))).await;
-    blueprint(&client, "other", &OLD.replace("db: {type: Thing}", "db: {type: Other}")).await;
+    let (client, dir) = (test.client(1), test.dir().join("files"));
+    std::fs::create_dir(&dir).unwrap();
+    let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o777);
+    std::fs::set_permissions(&dir, permissions).unwrap();
+    let slow = SLOW.replace("FOLDER", dir.to_str().unwrap());
+    upload_blueprint(&client, "old", OLD).await;
+    upload_blueprint(&client, "new", NEW).await;
+    upload_blueprint(&client, "slow", &NEW.replace("\noutputs", &format!("{slow}\noutputs"))).await;
+    upload_blueprint(&client, "other", &OLD.replace("db: {type: Thing}", "db: {type: Other}")).await;
     let installed = install(&client, "old", "dep").await.unwrap();
-    ends(&client, &installed, "terminated").await;
+    assert_ends_with(&client, &installed, "terminated").await;
     let cfy = Cfy::admin(&test, "user1", 1);
 
-    // What is only looked at, or refused, changes nothing.
-    let before = shown(&client).await;
+    // A preview or a rejected update changes nothing.
+    let before = deployment_state(&client).await;
     assert_eq!(
         before,
         json!(["old", 80, [["app", "started", ["db"]], ["db", "started", []]]])
     );
     let update = ["deployments", "update", "dep", "-b"];
-    let with = |more: &[&'static str]| -> Vec<&str> { update.iter().copied().chain(more.iter().copied()).collect() };
-    cfy.shows(
-        &with(&["new", "--preview"]),
+    let update_args =
+        |more: &[&'static str]| -> Vec<&str> { update.iter().copied().chain(more.iter().copied()).collect() };
+    cfy.assert_output(
+        &update_args(&["new", "--preview"]),
         &[
             "nodes: cache",
             "nodes: db",
@@ -146,20 +149,23 @@ async fn deployments_are_updated_or_stay_as_they_are() {
             "outputs: made",
         ],
     );
-    cfy.refuses(&with(&["other"]), "unsupported steps found: modify nodes:db");
-    cfy.refuses(
-        &with(&["new", "--workflow-id", "mine"]),
+    cfy.assert_fails(&update_args(&["other"]), "unsupported steps found: modify nodes:db");
+    cfy.assert_fails(
+        &update_args(&["new", "--workflow-id", "mine"]),
         "does not support workflow_id here",
     );
-    cfy.refuses(&with(&["new", "-r", "nobody"]), "dep has no node instance nobody");
-    cfy.refuses(&with(&["new", "-i", "colour=red"]), "colour");
-    assert_eq!(shown(&client).await, before);
+    cfy.assert_fails(
+        &update_args(&["new", "-r", "nobody"]),
+        "dep has no node instance nobody",
+    );
+    cfy.assert_fails(&update_args(&["new", "-i", "colour=red"]), "colour");
+    assert_eq!(deployment_state(&client).await, before);
 
-    cfy.shows(&with(&["new"]), &["Successfully updated deployment dep"]);
+    cfy.assert_output(&update_args(&["new"]), &["Successfully updated deployment dep"]);
     let new = json!(["new", 80, [["app", "started", ["cache"]], ["cache", "started", []]]]);
-    assert_eq!(shown(&client).await, new);
+    assert_eq!(deployment_state(&client).await, new);
     assert_eq!(get(&client, "deployments/dep/outputs").await["outputs"]["made"], "new");
-    cfy.shows(
+    cfy.assert_output(
         &["deployments", "update", "dep", "-i", "port=81"],
         &["Deleting node instance", "Successfully updated"],
     );
@@ -177,23 +183,23 @@ async fn deployments_are_updated_or_stay_as_they_are() {
         (&json!(80), &json!("81"))
     );
     let id = last["id"].as_str().unwrap();
-    cfy.shows(
+    cfy.assert_output(
         &["deployments", "get-update", id],
         &["successful", "nodes: app: properties: port", "modify"],
     );
-    cfy.shows(&["deployments", "history", "-d", "dep"], &[id, "Showing 3 of 3"]);
+    cfy.assert_output(&["deployments", "history", "-d", "dep"], &[id, "Showing 3 of 3"]);
 
-    // What fails is taken back, and can be tried again.
+    // A failed update is rolled back and can be retried.
     let new = json!(["new", "81", [["app", "started", ["cache"]], ["cache", "started", []]]]);
-    assert_eq!(shown(&client).await, new);
-    std::fs::write(folder.join("go"), "fail").unwrap();
-    cfy.refuses(&with(&["slow"]), "The update was rolled back");
-    assert_eq!(shown(&client).await, new);
+    assert_eq!(deployment_state(&client).await, new);
+    std::fs::write(dir.join("go"), "fail").unwrap();
+    cfy.assert_fails(&update_args(&["slow"]), "The update was rolled back");
+    assert_eq!(deployment_state(&client).await, new);
     let failed = get(&client, "deployment-updates?state=failed").await["items"][0].clone();
-    std::fs::write(folder.join("go"), "").unwrap();
+    std::fs::write(dir.join("go"), "").unwrap();
     let execution = failed["execution_id"].as_str().unwrap();
-    cfy.shows(&["executions", "resume", execution], &["A resume request"]);
-    ends(&client, execution, "terminated").await;
+    cfy.assert_output(&["executions", "resume", execution], &["A resume request"]);
+    assert_ends_with(&client, execution, "terminated").await;
     let slow = json!([
         "slow",
         "81",
@@ -203,29 +209,29 @@ async fn deployments_are_updated_or_stay_as_they_are() {
             ["slow", "started", []]
         ]
     ]);
-    assert_eq!(shown(&client).await, slow);
-    cfy.shows(&with(&["new"]), &["Successfully updated"]);
+    assert_eq!(deployment_state(&client).await, slow);
+    cfy.assert_output(&update_args(&["new"]), &["Successfully updated"]);
 
-    // Whoever cancels it gets the deployment that he had.
+    // Cancelling an update restores the previous deployment.
     let start = async || {
-        std::fs::remove_file(folder.join("go")).unwrap();
-        let before = waiting(&folder);
+        std::fs::remove_file(dir.join("go")).unwrap();
+        let before = count_waiting(&dir);
         let path = "/api/v3.1/deployment-updates/dep/update/initiate";
-        let begun = call(&client, "POST", path, json!({"blueprint_id": "slow"}))
+        let initiated = call(&client, "POST", path, json!({"blueprint_id": "slow"}))
             .await
             .unwrap();
-        begins_to_wait(&folder, before).await;
-        begun["execution_id"].as_str().unwrap().to_owned()
+        wait_for_slow_operation(&dir, before).await;
+        initiated["execution_id"].as_str().unwrap().to_owned()
     };
     let execution = start().await;
-    cfy.refuses(&with(&["old"]), "currently running for this deployment");
-    cfy.shows(&["executions", "cancel", &execution], &["A cancel request"]);
-    let said = ends(&client, &execution, "cancelled").await;
-    assert!(said.contains("rolled back"), "{said}");
-    assert_eq!(shown(&client).await, new);
-    std::fs::write(folder.join("go"), "").unwrap();
+    cfy.assert_fails(&update_args(&["old"]), "currently running for this deployment");
+    cfy.assert_output(&["executions", "cancel", &execution], &["A cancel request"]);
+    let error = assert_ends_with(&client, &execution, "cancelled").await;
+    assert!(error.contains("rolled back"), "{error}");
+    assert_eq!(deployment_state(&client).await, new);
+    std::fs::write(dir.join("go"), "").unwrap();
 
-    // Another manager goes on when the owner dies.
+    // Another manager resumes the update when the owner dies.
     let execution = start().await;
     let events = get(
         &client,
@@ -235,8 +241,8 @@ async fn deployments_are_updated_or_stay_as_they_are() {
     let owner = events["items"][0]["manager_name"].as_str().unwrap().to_owned();
     let owner: u8 = owner.strip_prefix("node").unwrap().parse().unwrap();
     test.cluster.kill(owner);
-    std::fs::write(folder.join("go"), "").unwrap();
+    std::fs::write(dir.join("go"), "").unwrap();
     let client = test.client(if owner == 1 { 2 } else { 1 });
-    ends(&client, &execution, "terminated").await;
-    assert_eq!(shown(&client).await, slow);
+    assert_ends_with(&client, &execution, "terminated").await;
+    assert_eq!(deployment_state(&client).await, slow);
 }

@@ -1,4 +1,4 @@
-//! Plugins as their users know them: packed by `wagon`, uploaded by `cfy`, installed where they are needed.
+//! Plugins as users handle them: packed with `wagon`, uploaded with `cfy`, and installed on demand.
 
 mod plugin_workflows;
 
@@ -12,7 +12,7 @@ node_templates:
   tested: {type: conclave.nodes.Test}
 ";
 
-async fn a_missing_plugin_is_named_before_anything_is_made(test: &TestCluster, cfy: &Cfy) {
+async fn check_missing_plugin_blocks_deployment_creation(test: &TestCluster, cfy: &Cfy) {
     let blueprint = "tosca_definitions_version: cloudify_dsl_1_3
 imports: [cloudify/types/types.yaml]
 plugins: {absent: {executor: central_deployment_agent, package_name: absent-plugin, package_version: '2.0'}}
@@ -24,17 +24,17 @@ node_templates:
         .await
         .unwrap();
     let create = ["deployments", "create", "absent", "-b", "absent"];
-    cfy.refuses(&create, "2.0 of the plugin absent-plugin");
-    cfy.shows(&[&create[..], &["--skip-plugins-validation"]].concat(), &["created"]);
+    cfy.assert_fails(&create, "2.0 of the plugin absent-plugin");
+    cfy.assert_output(&[&create[..], &["--skip-plugins-validation"]].concat(), &["created"]);
     let client = test.client(1);
-    // Clients of older versions could not skip it.
-    let older = call(
+    // Older API versions do not validate plugins, because their clients have no option to skip the validation.
+    let legacy_request = call(
         &client,
         "PUT",
         "/api/v3/deployments/older",
         json!({"blueprint_id": "absent"}),
     );
-    older.await.unwrap();
+    legacy_request.await.unwrap();
     for id in ["absent", "older"] {
         let path = format!("/api/v3.1/deployments/{id}");
         call(&client, "DELETE", &path, Value::Null).await.unwrap();
@@ -42,23 +42,23 @@ node_templates:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_uploaded_plugin_serves_on_every_node() {
+async fn uploaded_plugin_works_on_every_node() {
     let test = TestCluster::minimal(3).await;
-    let folder = test.dir().join("plugin");
-    let (wagon, yaml) = pack_plugin(&folder, "1.0.0");
+    let dir = test.dir().join("plugin");
+    let (wagon, yaml) = pack_plugin(&dir, "1.0.0");
     let (wagon, yaml) = (wagon.to_str().unwrap(), yaml.to_str().unwrap());
-    // `cfy` packs the whole folder of a blueprint.
-    let blueprint = folder.join("blueprint/blueprint.yaml");
-    std::fs::create_dir(folder.join("blueprint")).unwrap();
+    // `cfy` packs the blueprint's entire directory.
+    let blueprint = dir.join("blueprint/blueprint.yaml");
+    std::fs::create_dir(dir.join("blueprint")).unwrap();
     std::fs::write(&blueprint, BLUEPRINT).unwrap();
 
     let cfy = Cfy::admin(&test, "user1", 1);
-    a_missing_plugin_is_named_before_anything_is_made(&test, &cfy).await;
+    check_missing_plugin_blocks_deployment_creation(&test, &cfy).await;
     let upload = ["plugins", "upload", wagon, "-y", yaml, "--title", "For tests"];
-    cfy.shows(&upload, &["Plugin uploaded"]);
-    cfy.refuses(&upload, "already exists");
-    cfy.refuses(&["plugins", "upload", yaml, "-y", yaml], "a zip of one .wgn file");
-    cfy.shows(
+    cfy.assert_output(&upload, &["Plugin uploaded"]);
+    cfy.assert_fails(&upload, "already exists");
+    cfy.assert_fails(&["plugins", "upload", yaml, "-y", yaml], "a zip of one .wgn file");
+    cfy.assert_output(
         &["plugins", "list"],
         &["conclave-test-plugin", "1.0.0", "Showing 1 of 1"],
     );
@@ -70,27 +70,27 @@ async fn an_uploaded_plugin_serves_on_every_node() {
         (&plugin["title"], &plugin["labels"]["tested-by"][0]),
         (&"For tests".into(), &"conclave-test-plugin".into())
     );
-    cfy.shows(&["plugins", "get", id], &["plugin:conclave-test-plugin?version=1.0.0"]);
-    cfy.shows(
+    cfy.assert_output(&["plugins", "get", id], &["plugin:conclave-test-plugin?version=1.0.0"]);
+    cfy.assert_output(
         &["plugins", "deployment-labels", "add", "colour:green", id],
         &["were added"],
     );
-    let copy = folder.join("copy.wgn");
-    cfy.shows(
+    let copy = dir.join("copy.wgn");
+    cfy.assert_output(
         &["plugins", "download", id, "-o", copy.to_str().unwrap()],
         &["downloaded"],
     );
     assert_eq!(std::fs::read(&copy).unwrap(), std::fs::read(wagon).unwrap());
 
-    // Several deployments, so that several managers install it.
-    cfy.shows(
+    // Several deployments are used so that several managers install the plugin.
+    cfy.assert_output(
         &["blueprints", "upload", "-b", "tested", blueprint.to_str().unwrap()],
         &["uploaded"],
     );
     for number in 0..6 {
         let deployment = format!("tested{number}");
-        cfy.shows(&["deployments", "create", &deployment, "-b", "tested"], &["created"]);
-        cfy.shows(
+        cfy.assert_output(&["deployments", "create", &deployment, "-b", "tested"], &["created"]);
+        cfy.assert_output(
             &["executions", "start", "install", "-d", &deployment],
             &["Finished executing workflow install"],
         );
@@ -115,8 +115,8 @@ async fn an_uploaded_plugin_serves_on_every_node() {
     );
     eprintln!("installed on {}", states.as_array().unwrap().len());
 
-    cfy.refuses(&["plugins", "delete", id], "currently in use in blueprints: tested");
-    cfy.shows(&["plugins", "update", "tested"], &["Successfully updated plugins"]);
+    cfy.assert_fails(&["plugins", "delete", id], "currently in use in blueprints: tested");
+    cfy.assert_output(&["plugins", "update", "tested"], &["Successfully updated plugins"]);
     let (newer, yaml) = pack_plugin(&test.dir().join("newer"), "1.1.0");
     let upload = [
         "plugins",
@@ -125,7 +125,7 @@ async fn an_uploaded_plugin_serves_on_every_node() {
         "-y",
         yaml.to_str().unwrap(),
     ];
-    cfy.shows(&upload, &["Plugin uploaded"]);
+    cfy.assert_output(&upload, &["Plugin uploaded"]);
     let update = [
         "plugins",
         "update",
@@ -134,7 +134,7 @@ async fn an_uploaded_plugin_serves_on_every_node() {
         "conclave-test-plugin",
         "--all-to-minor",
     ];
-    cfy.shows(
+    cfy.assert_output(
         &update,
         &["Deployment tested5 has the new plugins", "Successfully updated plugins"],
     );
@@ -142,13 +142,13 @@ async fn an_uploaded_plugin_serves_on_every_node() {
     let nodes = nodes["items"].as_array().unwrap().iter();
     let versions: Vec<&Value> = nodes.map(|node| &node["plugins"][0]["package_version"]).collect();
     assert_eq!(versions, ["1.1.0"; 6]);
-    cfy.shows(
+    cfy.assert_output(
         &["plugins", "history", "-b", "tested"],
         &["no_changes_required", "successful"],
     );
-    // What runs from then on runs in the new version.
-    let again = ["executions", "start", "reinstall", "-d", "tested0"];
-    cfy.shows(&again, &["Finished executing workflow reinstall"]);
+    // Later operations run with the new plugin version.
+    let reinstall = ["executions", "start", "reinstall", "-d", "tested0"];
+    cfy.assert_output(&reinstall, &["Finished executing workflow reinstall"]);
     let path = "/api/v3.1/node-instances?deployment_id=tested0";
     let instances = call(&client, "GET", path, Value::Null).await.unwrap();
     let prefix = &instances["items"][0]["runtime_properties"]["plugin_prefix"];
@@ -156,21 +156,21 @@ async fn an_uploaded_plugin_serves_on_every_node() {
         prefix.as_str().unwrap().ends_with("conclave-test-plugin/1.1.0"),
         "{prefix}"
     );
-    cfy.shows(&["plugins", "delete", id], &["Plugin deleted"]);
+    cfy.assert_output(&["plugins", "delete", id], &["Plugin deleted"]);
     let id = list().await[0]["id"].as_str().unwrap().to_owned();
     let id = id.as_str();
-    cfy.shows(
+    cfy.assert_output(
         &["plugins", "set-visibility", id, "-l", "global"],
         &["was set to global"],
     );
-    // The command line succeeds all the same.
-    cfy.shows(
+    // The request is rejected, but `cfy` still exits successfully.
+    cfy.assert_output(
         &["plugins", "set-visibility", id, "-l", "tenant"],
         &["wider visibility"],
     );
-    cfy.shows(&["plugins", "delete", id, "--force"], &["Plugin deleted"]);
+    cfy.assert_output(&["plugins", "delete", id, "--force"], &["Plugin deleted"]);
     assert_eq!(list().await, Value::Array(Vec::new()));
 
-    cfy.shows(&upload, &["Plugin uploaded"]);
-    plugin_workflows::run(&test, &cfy, &folder).await;
+    cfy.assert_output(&upload, &["Plugin uploaded"]);
+    plugin_workflows::run(&test, &cfy, &dir).await;
 }

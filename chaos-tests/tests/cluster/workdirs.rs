@@ -3,25 +3,25 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conclave_chaos_tests::suspended_processes::FrozenProcesses;
 use conclave_chaos_tests::{Scripted, TestCluster, wait_for};
-use conclave_localcluster::Signal;
 
-const LONG: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn data_dir(test: &TestCluster, node: u8) -> PathBuf {
     test.cluster.layout().node(node).data_dir()
 }
 
-/// Returns a file of the deployment `stack` as a node's replicated tree has it.
-fn replicated(test: &TestCluster, node: u8, name: &str) -> Option<String> {
+/// Reads a file of the deployment `stack` from a node's replicated tree.
+fn read_replicated(test: &TestCluster, node: u8, name: &str) -> Option<String> {
     let stack = data_dir(test, node).join("resources/workdirs/default_tenant/stack");
     let number = stack.read_dir().ok()?.next()?.ok()?;
     std::fs::read_to_string(number.path().join("files").join(name)).ok()
 }
 
-async fn contents(path: &Path) -> String {
+async fn wait_for_signal(path: &Path) -> String {
     let read = || async { std::fs::read_to_string(path).ok().filter(|text| text.ends_with('\n')) };
-    wait_for("a script's signal", LONG, read).await
+    wait_for("a script's signal", TIMEOUT, read).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,32 +41,37 @@ async fn files_follow_a_deployment_and_a_replaced_owner_cannot_change_them() {
     );
     stack.run_on_each(&test.client(1), &[1, 2, 3], &count).await;
 
-    // The first attempt writes early, and again after its manager has been paused and replaced.
-    let long = format!(
+    // The first attempt writes early, and again after its manager and worker have been paused and replaced.
+    let slow_script = format!(
         "if [ -e early ]; then echo successor > state; exit; fi
         echo progress > early; echo $0 | grep -o '/node./' > {signals}/first
         until [ -e {signals}/replaced ]; do sleep 0.1; done
         echo stale > state; touch stale; rm early; echo > {signals}/written"
     );
-    let execution = stack.start(&test.client(1), &long).await;
-    let first: u8 = contents(&test.dir().join("first")).await[5..6].parse().unwrap();
+    let execution = stack.start(&test.client(1), &slow_script).await;
+    let first: u8 = wait_for_signal(&test.dir().join("first")).await[5..6].parse().unwrap();
     let other = first % 3 + 1;
-    wait_for("the background sync", LONG, || async {
-        replicated(&test, other, "early")
+    wait_for("the background sync", TIMEOUT, || async {
+        read_replicated(&test, other, "early")
     })
     .await;
-    let manager = test.cluster.manager(first).unwrap();
-    manager.signal(Signal::SIGSTOP);
+    let mut paused = FrozenProcesses::default();
+    let processes = test
+        .cluster
+        .manager(first)
+        .into_iter()
+        .chain(test.cluster.workers(first));
+    processes.for_each(|process| paused.freeze(process));
     let run = Scripted::finish(&test.client(other), &execution).await;
     assert!(run.succeeded && run.node != first, "{run:?}");
     std::fs::write(test.dir().join("replaced"), "").unwrap();
-    contents(&test.dir().join("written")).await;
-    manager.signal(Signal::SIGCONT);
-    wait_for("the former owner to notice", LONG, || async {
+    wait_for_signal(&test.dir().join("written")).await;
+    paused.resume();
+    wait_for("the former owner to notice", TIMEOUT, || async {
         test.log(first).contains("another manager has taken over").then_some(())
     })
     .await;
-    test.cluster.wait_healthy(other, LONG).await.unwrap();
+    test.cluster.wait_healthy(other, TIMEOUT).await.unwrap();
     let check = "[ $(cat state) = successor ]; [ -e early ]; [ ! -e stale ]";
     let log = stack.run_on_each(&test.client(other), &[1, 2, 3], check).await;
     assert!(log.contains("its files were moved to"), "{log}");
@@ -75,7 +80,7 @@ async fn files_follow_a_deployment_and_a_replaced_owner_cannot_change_them() {
     let writer = stack.run(&test.client(other), "echo last > state").await.node;
     test.cluster.kill(writer);
     let survivor = writer % 3 + 1;
-    test.cluster.wait_serving(survivor, LONG).await.unwrap();
+    test.cluster.wait_serving(survivor, TIMEOUT).await.unwrap();
     stack.run(&test.client(survivor), "[ $(cat state) = last ]").await;
 }
 
@@ -100,8 +105,8 @@ async fn directories_of_an_earlier_release_are_adopted_without_loss() {
         }
         test.cluster.start(node).await.unwrap();
         let name = format!("only{node}");
-        wait_for("the adoption", LONG, || async { replicated(&test, 1, &name) }).await;
-        test.cluster.wait_healthy(node, LONG).await.unwrap();
+        wait_for("the adoption", TIMEOUT, || async { read_replicated(&test, 1, &name) }).await;
+        test.cluster.wait_healthy(node, TIMEOUT).await.unwrap();
     }
     let check = "[ \"$(echo $(cat only2 only3 state state.conflict-node3-*))\" = 'node2 node3 node2 node3' ]";
     stack.run_on_each(&test.client(1), &[1, 2, 3], check).await;

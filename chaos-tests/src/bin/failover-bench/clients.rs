@@ -1,4 +1,4 @@
-//! Clients that write all the time, each on a machine of its own, and what they were told.
+//! Clients that write continuously, one on each host, and record which writes were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -9,60 +9,59 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use conclave_chaos_tests::hosts::Hosts;
 use conclave_chaos_tests::ledger::open;
-use conclave_chaos_tests::within;
+use conclave_chaos_tests::poll_until;
 use tokio_postgres::{Client, Config};
 
-use crate::subject::{NODES, PATIENCE, Subject};
+use crate::subject::{NODES, Subject, WAIT_TIMEOUT};
 use crate::trial::primary;
 
-/// Between two statements of one client.
-const PACE: Duration = Duration::from_millis(20);
-/// A statement that takes longer has an unknown outcome, and the client looks for the primary anew.
-const STATEMENT_LIMIT: Duration = Duration::from_secs(1);
-/// A connection may be one that waits for a primary.
-const CONNECT_LIMIT: Duration = Duration::from_secs(30);
+/// Pause between two statements of one client.
+const STATEMENT_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for one statement. After a timeout, the outcome is unknown and the client reconnects to find the primary.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for connecting, which can include waiting for a new primary.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A row that a client was told is there.
+/// A row whose insert was acknowledged.
 #[derive(Debug, Clone, Copy)]
-pub struct Written {
-    /// The row.
+pub struct AcknowledgedWrite {
     pub id: i64,
-    /// The client's node.
+    /// The node on which the client runs.
     pub node: u8,
-    asked: Instant,
-    answered: Instant,
+    sent_at: Instant,
+    acknowledged_at: Instant,
 }
 
-/// The clients. Dropping them ends them.
+/// The running clients. Dropping this value stops them.
 pub struct Clients {
-    shared: Arc<Shared>,
+    shared: Arc<WorkloadState>,
     threads: Vec<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct WorkloadState {
     stop: AtomicBool,
-    next: AtomicI64,
-    written: Mutex<Vec<Written>>,
+    next_id: AtomicI64,
+    written: Mutex<Vec<AcknowledgedWrite>>,
 }
 
-impl Shared {
-    fn written(&self) -> std::sync::MutexGuard<'_, Vec<Written>> {
+impl WorkloadState {
+    fn written(&self) -> std::sync::MutexGuard<'_, Vec<AcknowledgedWrite>> {
         self.written.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Clients {
-    /// Makes the table and starts a client on each machine.
+    /// Creates the table and starts a client on each host.
     pub async fn start<S: Subject>(subject: &S, hosts: &Hosts) -> Result<Self> {
-        let client = open(&subject.way_to(primary(subject).await?)).await?;
+        let client = open(&subject.direct_config(primary(subject).await?)).await?;
         client
             .batch_execute("CREATE TABLE failover_bench (id bigint PRIMARY KEY)")
             .await?;
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(WorkloadState::default());
         let mut threads = Vec::new();
         for node in NODES {
-            let (shared, config) = (Arc::clone(&shared), subject.way_to_primary(node));
+            let (shared, config) = (Arc::clone(&shared), subject.primary_config(node));
             let (ready, entered) = std::sync::mpsc::sync_channel(1);
             let namespace = hosts.namespace(node);
             threads.push(std::thread::Builder::new().spawn(move || {
@@ -70,48 +69,49 @@ impl Clients {
                     .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
                 match runtime {
                     Ok(runtime) => {
-                        let _starter_left = ready.send(Ok(()));
-                        runtime.block_on(work(&shared, node, &config));
+                        let _receiver_dropped = ready.send(Ok(()));
+                        runtime.block_on(run_client(&shared, node, &config));
                     }
                     Err(error) => drop(ready.send(Err(error))),
                 }
             })?);
             entered
                 .recv()?
-                .with_context(|| format!("enter the machine of node{node}"))?;
+                .with_context(|| format!("failed to enter the network namespace of node{node}"))?;
         }
         Ok(Self { shared, threads })
     }
 
-    /// Waits until each of these nodes' clients was told that a row is there that it asked for after `since`.
+    /// Waits until a write that was sent after `since` has been acknowledged to the client on each of the given nodes.
     pub async fn wait_for_writes(&self, nodes: &[u8], since: Instant) -> Result<()> {
         let seen = || async {
             let written = self.shared.written();
-            let fresh = written.iter().rev().take_while(|row| row.answered >= since);
-            let who: BTreeSet<u8> = fresh.filter(|row| row.asked >= since).map(|row| row.node).collect();
-            nodes.iter().all(|node| who.contains(node)).then_some(())
+            let fresh = written.iter().rev().take_while(|row| row.acknowledged_at >= since);
+            let acknowledged_nodes: BTreeSet<u8> =
+                fresh.filter(|row| row.sent_at >= since).map(|row| row.node).collect();
+            nodes.iter().all(|node| acknowledged_nodes.contains(node)).then_some(())
         };
-        let limit = PATIENCE.as_secs();
-        within(PATIENCE, seen)
+        let timeout_seconds = WAIT_TIMEOUT.as_secs();
+        poll_until(WAIT_TIMEOUT, seen)
             .await
-            .with_context(|| format!("no acknowledged write through each of {nodes:?} within {limit} s"))
+            .with_context(|| format!("no acknowledged write through each of {nodes:?} within {timeout_seconds} s"))
     }
 
-    /// The longest time since then in which none of these nodes' clients was told that a row is there.
+    /// Returns the longest interval after `since` in which no write was acknowledged to any client on the given nodes.
     pub fn longest_gap(&self, nodes: &[u8], since: Instant) -> Duration {
         let mut last = since;
         let mut longest = Duration::ZERO;
         for row in self.shared.written().iter() {
-            if row.answered > since && nodes.contains(&row.node) {
-                longest = longest.max(row.answered.duration_since(last));
-                last = row.answered;
+            if row.acknowledged_at > since && nodes.contains(&row.node) {
+                longest = longest.max(row.acknowledged_at.duration_since(last));
+                last = row.acknowledged_at;
             }
         }
         longest
     }
 
-    /// Takes what was written so far.
-    pub fn take(&self) -> Vec<Written> {
+    /// Returns the writes that have been acknowledged so far, and clears the list.
+    pub fn take_writes(&self) -> Vec<AcknowledgedWrite> {
         std::mem::take(&mut *self.shared.written())
     }
 }
@@ -127,12 +127,12 @@ impl Drop for Clients {
     }
 }
 
-/// How many of these rows are not there, by the node of the client that was told they are.
-pub async fn lost<S: Subject>(subject: &S, written: &[Written]) -> Result<BTreeMap<u8, usize>> {
+/// Counts the acknowledged rows that are missing from the database, grouped by the client's node.
+pub async fn count_lost_writes<S: Subject>(subject: &S, written: &[AcknowledgedWrite]) -> Result<BTreeMap<u8, usize>> {
     let Some(first) = written.iter().map(|row| row.id).min() else {
         bail!("nothing was acknowledged");
     };
-    let client = open(&subject.way_to(primary(subject).await?)).await?;
+    let client = open(&subject.direct_config(primary(subject).await?)).await?;
     let rows = client
         .query("SELECT id FROM failover_bench WHERE id >= $1", &[&first])
         .await?;
@@ -144,34 +144,35 @@ pub async fn lost<S: Subject>(subject: &S, written: &[Written]) -> Result<BTreeM
     Ok(lost)
 }
 
-async fn work(shared: &Shared, node: u8, config: &Config) {
+async fn run_client(shared: &WorkloadState, node: u8, config: &Config) {
     let mut client: Option<Client> = None;
     while !shared.stop.load(Ordering::Relaxed) {
         let Some(connected) = &client else {
-            let connecting = tokio::time::timeout(CONNECT_LIMIT, open(config)).await;
+            let connecting = tokio::time::timeout(CONNECT_TIMEOUT, open(config)).await;
             client = connecting.ok().and_then(Result::ok);
             if client.is_none() {
-                tokio::time::sleep(PACE).await;
+                tokio::time::sleep(STATEMENT_INTERVAL).await;
             }
             continue;
         };
-        let id = shared.next.fetch_add(1, Ordering::Relaxed);
+        let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
         let sql = format!("INSERT INTO failover_bench VALUES ({id})");
-        let asked = Instant::now();
-        let done = tokio::time::timeout(STATEMENT_LIMIT, connected.batch_execute(&sql)).await;
-        if matches!(done, Ok(Ok(()))) {
-            // In the order of the answers, for whoever looks for gaps.
+        let sent_at = Instant::now();
+        let result = tokio::time::timeout(STATEMENT_TIMEOUT, connected.batch_execute(&sql)).await;
+        if matches!(result, Ok(Ok(()))) {
+            // The time is read under the lock so that the list is in acknowledgement order, which `longest_gap` relies
+            // on.
             let mut written = shared.written();
-            let answered = Instant::now();
-            written.push(Written {
+            let acknowledged_at = Instant::now();
+            written.push(AcknowledgedWrite {
                 id,
                 node,
-                asked,
-                answered,
+                sent_at,
+                acknowledged_at,
             });
         } else {
             client = None;
         }
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(STATEMENT_INTERVAL).await;
     }
 }

@@ -1,14 +1,14 @@
-//! Three of our managers.
+//! The Conclave benchmark subject: a cluster of three managers.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use conclave_chaos_tests::hosts::{FIRST_HOST, Hosts};
-use conclave_chaos_tests::ledger::Access;
-use conclave_localcluster::{LocalCluster, Progress, Signal, Spec};
+use conclave_chaos_tests::ledger::DatabaseAccess;
+use conclave_localcluster::{ClusterSpec, LocalCluster, Progress, Signal};
 use tokio_postgres::Config;
 
-use crate::subject::{NODES, PATIENCE, Return, Subject, length, since};
+use crate::subject::{NODES, RecoveryMethod, Subject, WAIT_TIMEOUT, log_length, read_log_from};
 
 struct Silent;
 
@@ -16,41 +16,41 @@ impl Progress for Silent {
     fn step(&self, _: &str) {}
 }
 
-/// The cluster, with whole managers: broker, REST API, workflows.
+/// A cluster of complete managers, including the broker, the REST API and workflows.
 pub struct Conclave {
     cluster: LocalCluster,
-    access: Access,
+    access: DatabaseAccess,
 }
 
 impl Conclave {
-    /// Starts it and waits until all is well.
-    pub async fn start(folder: &Path, program: PathBuf, hosts: &Hosts) -> Result<Self> {
-        let spec = Spec {
+    /// Starts the cluster and waits until it is healthy.
+    pub async fn start(dir: &Path, program: PathBuf, hosts: &Hosts) -> Result<Self> {
+        let spec = ClusterSpec {
             nodes: 3,
-            dir: folder.join("cluster"),
+            dir: dir.join("cluster"),
             program,
             config: serde_json::Map::new(),
         };
         let outcome = async {
-            let cluster = LocalCluster::up_in(&spec, FIRST_HOST, &hosts.namespaces(), &Silent).await?;
-            cluster.wait_healthy(1, PATIENCE).await?;
+            let cluster = LocalCluster::up_in_namespaces(&spec, FIRST_HOST, &hosts.namespaces(), &Silent).await?;
+            cluster.wait_healthy(1, WAIT_TIMEOUT).await?;
             Ok(cluster)
         };
         match outcome.await {
             Ok(cluster) => {
-                let access = Access::new(&cluster).await;
+                let access = DatabaseAccess::new(&cluster).await;
                 Ok(Self { cluster, access })
             }
             Err(error) => {
-                if let Ok(half) = LocalCluster::load(&spec.dir) {
-                    half.down(false, &Silent).await?;
+                if let Ok(partial) = LocalCluster::load(&spec.dir) {
+                    partial.down(false, &Silent).await?;
                 }
                 Err(error)
             }
         }
     }
 
-    fn log(&self, node: u8) -> PathBuf {
+    fn log_file(&self, node: u8) -> PathBuf {
         self.cluster.layout().node(node).log_file()
     }
 }
@@ -60,17 +60,17 @@ impl Subject for Conclave {
         "Conclave"
     }
 
-    fn way_to_primary(&self, node: u8) -> Config {
-        self.access.way_through(node)
+    fn primary_config(&self, node: u8) -> Config {
+        self.access.proxy_config(node)
     }
 
-    fn way_to(&self, node: u8) -> Config {
-        self.access.way_to(node)
+    fn direct_config(&self, node: u8) -> Config {
+        self.access.direct_config(node)
     }
 
-    async fn settled(&self) -> Result<()> {
+    async fn wait_healthy(&self) -> Result<()> {
         for node in NODES {
-            self.cluster.wait_healthy(node, PATIENCE).await?;
+            self.cluster.wait_healthy(node, WAIT_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -89,7 +89,7 @@ impl Subject for Conclave {
     }
 
     fn kill_postgres(&self, node: u8) -> Result<()> {
-        let postmaster = self.cluster.postmaster(node).context("PostgreSQL runs")?;
+        let postmaster = self.cluster.postmaster(node).context("PostgreSQL is not running")?;
         postmaster.signal(Signal::SIGKILL);
         Ok(())
     }
@@ -106,23 +106,23 @@ impl Subject for Conclave {
             .arg(self.cluster.layout().node(to).config_file())
             .output()
             .await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "set-active: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "set-active: {stderr}");
         Ok(())
     }
 
-    fn said(&self, node: u8) -> u64 {
-        length(&self.log(node))
+    fn log_offset(&self, node: u8) -> u64 {
+        log_length(&self.log_file(node))
     }
 
-    fn way_back(&self, node: u8, from: u64) -> Return {
-        let said = since(&self.log(node), from);
-        if said.contains("cloning the primary") {
-            Return::Copy
-        } else if said.contains("running pg_rewind") {
-            Return::Rewind
+    fn recovery_method(&self, node: u8, from: u64) -> RecoveryMethod {
+        let log = read_log_from(&self.log_file(node), from);
+        if log.contains("cloning the primary") {
+            RecoveryMethod::Copy
+        } else if log.contains("running pg_rewind") {
+            RecoveryMethod::Rewind
         } else {
-            Return::Plain
+            RecoveryMethod::Plain
         }
     }
 

@@ -1,14 +1,14 @@
-//! How long writes are away when a PostgreSQL's primary is lost, of this manager and of Patroni with etcd, on the same machine in
-//! the same run: docs/benchmarks.md, "Failover".
+//! Compares the write downtime of Conclave and of Patroni with etcd when the PostgreSQL primary fails. Both run on the
+//! same machine in the same run. See "Failover" in docs/benchmarks.md.
 //!
-//! Three machines are network namespaces. A client on each of them writes a row every 20 ms. The primary's node is killed, or its
-//! PostgreSQL, or it is cut off from both others, or another node is made primary as planned; then it comes back.
-//! A table for people goes to standard error; `--json FILE` gets every trial.
+//! Three network namespaces act as hosts, and a client on each writes a row every 20 ms. A trial kills the primary's
+//! node, kills only its PostgreSQL, partitions it from both other nodes, or performs a switchover. The old primary then
+//! rejoins. A table is printed to standard error, and `--json FILE` saves every trial.
 
 mod clients;
 mod conclave;
 mod etcd;
-mod rival;
+mod patroni;
 mod subject;
 mod trial;
 
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::clients::Clients;
 use crate::conclave::Conclave;
-use crate::rival::{Rival, Timings};
+use crate::patroni::{PatroniSubject, Timings};
 use crate::subject::Subject;
 use crate::trial::{Fault, Trials};
 
@@ -37,7 +37,7 @@ struct Arguments {
         value_delimiter = ',',
         default_value = "conclave,patroni-default,patroni-tightest"
     )]
-    subjects: Vec<Who>,
+    subjects: Vec<SubjectKind>,
     /// What goes wrong.
     #[arg(long, value_delimiter = ',', default_value = "node,postgres,cut,switchover")]
     faults: Vec<Fault>,
@@ -56,7 +56,7 @@ struct Arguments {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Who {
+enum SubjectKind {
     Conclave,
     PatroniDefault,
     PatroniTightest,
@@ -66,46 +66,53 @@ enum Who {
 fn main() -> Result<()> {
     conclave_net::install_crypto_provider();
     let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::program_of_bench(arguments.program.as_deref())?;
+    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
     let hosts = Hosts::new(3).context("this benchmark needs root, for its network namespaces")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
-    for who in &arguments.subjects {
-        let folder = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-        open_to_servers(folder.path())?;
+    for kind in &arguments.subjects {
+        let dir = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
+        allow_server_access(dir.path())?;
         let outcome = runtime.block_on(async {
-            match who {
-                Who::Conclave => {
-                    let subject = Conclave::start(folder.path(), program.clone(), &hosts).await?;
-                    all_faults(subject, &hosts, &arguments, arguments.trials).await
+            match kind {
+                SubjectKind::Conclave => {
+                    let subject = Conclave::start(dir.path(), program.clone(), &hosts).await?;
+                    run_all_faults(subject, &hosts, &arguments, arguments.trials).await
                 }
-                Who::PatroniDefault => rival(folder.path(), &hosts, &arguments, &Timings::DEFAULT).await,
-                Who::PatroniTightest => rival(folder.path(), &hosts, &arguments, &Timings::TIGHTEST).await,
-                Who::PatroniSynchronous => rival(folder.path(), &hosts, &arguments, &Timings::SYNCHRONOUS).await,
+                SubjectKind::PatroniDefault => {
+                    benchmark_patroni(dir.path(), &hosts, &arguments, &Timings::DEFAULT).await
+                }
+                SubjectKind::PatroniTightest => {
+                    benchmark_patroni(dir.path(), &hosts, &arguments, &Timings::TIGHTEST).await
+                }
+                SubjectKind::PatroniSynchronous => {
+                    benchmark_patroni(dir.path(), &hosts, &arguments, &Timings::SYNCHRONOUS).await
+                }
             }
         });
-        if let Some(kept) = &arguments.logs {
-            keep_logs(folder.path(), kept)?;
+        if let Some(log_dir) = &arguments.logs {
+            copy_logs(dir.path(), log_dir)?;
         }
-        outcome.with_context(|| format!("{who:?}"))?;
+        outcome.with_context(|| format!("{kind:?}"))?;
     }
     Ok(())
 }
 
-/// The servers' accounts have to pass through.
-fn open_to_servers(path: &Path) -> Result<()> {
+/// Lets the servers' system users traverse the directory.
+fn allow_server_access(path: &Path) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).context("open the folder to the servers")
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
+        .context("failed to make the directory accessible to the servers")
 }
 
-async fn rival(folder: &Path, hosts: &Hosts, arguments: &Arguments, timings: &Timings) -> Result<()> {
-    let subject = Rival::start(folder, timings, hosts).await?;
-    all_faults(subject, hosts, arguments, arguments.patroni_trials).await
+async fn benchmark_patroni(dir: &Path, hosts: &Hosts, arguments: &Arguments, timings: &Timings) -> Result<()> {
+    let subject = PatroniSubject::start(dir, timings, hosts).await?;
+    run_all_faults(subject, hosts, arguments, arguments.patroni_trials).await
 }
 
-async fn all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &Arguments, count: usize) -> Result<()> {
+async fn run_all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &Arguments, count: usize) -> Result<()> {
     eprintln!("\n{}\n", subject.name());
     let outcome = async {
         let clients = Clients::start(&subject, hosts).await?;
@@ -116,12 +123,12 @@ async fn all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &Argum
                 let trial = trial.with_context(|| format!("{fault:?}, trial {number}"))?;
                 eprintln!("{fault:?} {number}: {trial}");
                 trials.add(trial);
-                // Also of a run that does not come to its end.
+                // Results are saved after each trial, so that an aborted run keeps them.
                 if let Some(file) = &arguments.json {
-                    record(file, subject.name(), *fault, &trials)?;
+                    save_results(file, subject.name(), *fault, &trials)?;
                 }
             }
-            trials.show(*fault);
+            trials.print_summary(*fault);
         }
         Ok(())
     }
@@ -130,8 +137,8 @@ async fn all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &Argum
     outcome
 }
 
-/// Puts the trials in the place of what the file says of that subject and fault.
-fn record(file: &Path, subject: &str, fault: Fault, trials: &Trials) -> Result<()> {
+/// Replaces the results for this subject and fault in the JSON file.
+fn save_results(file: &Path, subject: &str, fault: Fault, trials: &Trials) -> Result<()> {
     let mut all: Value = match std::fs::read(file) {
         Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {}", file.display()))?,
         Err(_none_yet) => json!({}),
@@ -140,14 +147,14 @@ fn record(file: &Path, subject: &str, fault: Fault, trials: &Trials) -> Result<(
     std::fs::write(file, serde_json::to_vec_pretty(&all)?).with_context(|| format!("write {}", file.display()))
 }
 
-/// Every log below the folder, under the name of the folder that it lies in.
-fn keep_logs(from: &Path, to: &Path) -> Result<()> {
+/// Copies every `.log` file under `from` into `to`. Each copy is named after the file's original path.
+fn copy_logs(from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let path = entry?.path();
         if path.is_dir() {
             if !path.ends_with("data/postgres/data") {
-                keep_logs(&path, to)?;
+                copy_logs(&path, to)?;
             }
         } else if path.extension().is_some_and(|extension| extension == "log") {
             let name = path.strip_prefix("/tmp").unwrap_or(&path).display().to_string();

@@ -1,71 +1,71 @@
-//! Whoever keeps three PostgreSQLs available.
+//! The interface to a system under test, which keeps three PostgreSQL servers highly available.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use tokio_postgres::Config;
 
-/// The nodes.
+/// The node numbers.
 pub const NODES: [u8; 3] = [1, 2, 3];
-/// For what takes seconds or does not happen at all.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+/// A generous timeout for events that either happen within seconds or never.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// How a node came back.
+/// The method by which a node rejoined as a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Return {
-    /// By receiving what it lacked.
+pub enum RecoveryMethod {
+    /// The node streamed the missing WAL.
     Plain,
-    /// By undoing what it had too much.
+    /// The node undid its diverged WAL with `pg_rewind`.
     Rewind,
-    /// As a copy of the primary.
+    /// The node was re-cloned from the primary.
     Copy,
 }
 
-/// What is measured. Nodes go by their numbers; each is a machine of its own.
+/// A system under test. Nodes are identified by number, and each runs on its own host.
 pub trait Subject {
-    /// Its name in the results.
+    /// Returns the subject's name in the results.
     fn name(&self) -> &str;
 
-    /// How a client on that node reaches the primary, wherever it is.
-    fn way_to_primary(&self, node: u8) -> Config;
+    /// Returns the settings with which a client on the given node reaches the current primary.
+    fn primary_config(&self, node: u8) -> Config;
 
-    /// How the node's own server is reached, whatever it is.
-    fn way_to(&self, node: u8) -> Config;
+    /// Returns the settings for connecting directly to a node's server, whether it is the primary or a standby.
+    fn direct_config(&self, node: u8) -> Config;
 
-    /// Waits until everything is as it should be: one primary and two standbys that receive, and nobody complains.
-    async fn settled(&self) -> Result<()>;
+    /// Waits until there are one primary and two streaming standbys, and no node reports a problem.
+    async fn wait_healthy(&self) -> Result<()>;
 
-    /// Kills all that runs on a node.
+    /// Kills all processes on a node.
     async fn kill_node(&mut self, node: u8) -> Result<()>;
 
-    /// Kills a node's PostgreSQL alone.
+    /// Kills only a node's PostgreSQL.
     fn kill_postgres(&self, node: u8) -> Result<()>;
 
-    /// Starts what was killed with a node.
+    /// Restarts the processes that [`Self::kill_node`] killed.
     async fn start_node(&mut self, node: u8) -> Result<()>;
 
-    /// Makes another node primary as planned.
+    /// Performs a planned switchover to another node.
     async fn switch_over(&self, from: u8, to: u8) -> Result<()>;
 
-    /// What a node has said so far, in bytes.
-    fn said(&self, node: u8) -> u64;
+    /// Returns the current length of a node's log, in bytes.
+    fn log_offset(&self, node: u8) -> u64;
 
-    /// How a node came back, from what it said since.
-    fn way_back(&self, node: u8, since: u64) -> Return;
+    /// Determines how a node rejoined, from its log after the byte offset `offset`.
+    fn recovery_method(&self, node: u8, offset: u64) -> RecoveryMethod;
 
-    /// Ends everything.
+    /// Stops all nodes.
     async fn stop(&mut self) -> Result<()>;
 }
 
-/// The length of a log.
-pub fn length(log: &std::path::Path) -> u64 {
-    std::fs::metadata(log).map_or(0, |facts| facts.len())
+/// Returns the length of a log file in bytes, or 0 if it cannot be read.
+pub fn log_length(log: &std::path::Path) -> u64 {
+    std::fs::metadata(log).map_or(0, |metadata| metadata.len())
 }
 
-/// The part of a log after so many bytes.
-pub fn since(log: &std::path::Path, bytes: u64) -> String {
+/// Returns the contents of a log file from the given byte offset.
+pub fn read_log_from(log: &std::path::Path, offset: u64) -> String {
     let text = std::fs::read(log).unwrap_or_default();
-    let from = usize::try_from(bytes).unwrap_or(usize::MAX).min(text.len());
+    let from = usize::try_from(offset).unwrap_or(usize::MAX).min(text.len());
     String::from_utf8_lossy(&text[from..]).into_owned()
 }

@@ -1,4 +1,4 @@
-//! One fault: what goes wrong, what the clients see of it, and how long it takes until all is as before.
+//! Runs one trial: injects a fault, and measures its effect on clients and the time to recover.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use conclave_chaos_tests::hosts::Hosts;
 use conclave_chaos_tests::ledger::open;
-use conclave_chaos_tests::sample::Sample;
-use conclave_chaos_tests::within;
+use conclave_chaos_tests::poll_until;
+use conclave_chaos_tests::statistics::Sample;
 use serde_json::{Value, json};
 
-use crate::clients::{Clients, lost};
-use crate::subject::{NODES, PATIENCE, Return, Subject};
+use crate::clients::{Clients, count_lost_writes};
+use crate::subject::{NODES, RecoveryMethod, Subject, WAIT_TIMEOUT};
 
-/// Writes have to go on for so long before they count as back.
-const STEADY: Duration = Duration::from_secs(1);
-/// Faults come at any moment of whatever happens periodically.
-const PHASE_MS: std::ops::Range<u64> = 0..700;
+/// Time for which writes must continue before they count as restored.
+const STABILITY_WINDOW: Duration = Duration::from_secs(1);
+/// Range of the random delay before a fault, so that faults are not synchronized with periodic tasks.
+const JITTER_MS: std::ops::Range<u64> = 0..700;
 
 /// What goes wrong with the primary's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -32,7 +32,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Its name in the results.
+    /// Returns the fault's key in the results.
     pub fn key(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -43,47 +43,51 @@ impl Fault {
     }
 }
 
-/// What was seen.
+/// The results of one trial.
 pub struct Trial {
-    /// The longest time in which no client on another node had a write acknowledged.
+    /// The longest interval in which no client on a surviving node had a write acknowledged.
     gap: Duration,
-    /// The same for the one of them that had to wait longest.
+    /// The longest such interval for a single client on a surviving node.
     slowest: Duration,
-    /// Until the old primary was a standby that receives, from its start or the end of the cut on, and how it came to that.
-    back: Option<(Duration, Return)>,
+    /// The time from the old primary's restart, the end of the partition or the switchover until it was a streaming
+    /// standby, and the method it used.
+    recovery: Option<(Duration, RecoveryMethod)>,
     acknowledged: usize,
-    /// Of clients on other nodes.
+    /// Number of lost writes that had been acknowledged to clients on the surviving nodes.
     lost: usize,
-    /// Of the client on the old primary's own node.
-    lost_there: usize,
+    /// Number of lost writes that had been acknowledged to the client on the old primary's node.
+    lost_on_old_primary: usize,
 }
 
 impl fmt::Display for Trial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (gap, slowest) = (self.gap.as_secs_f64(), self.slowest.as_secs_f64());
-        write!(f, "writes away for {gap:.3} s ({slowest:.3} s for the slowest client)")?;
-        if let Some((time, way)) = &self.back {
-            write!(f, ", back after {:.2} s ({way:?})", time.as_secs_f64())?;
-        }
-        let (lost, there) = (self.lost, self.lost_there);
         write!(
             f,
-            ", {} acknowledged, {lost} lost and {there} on its own side",
+            "writes unavailable for {gap:.3} s ({slowest:.3} s for the slowest client)"
+        )?;
+        if let Some((time, method)) = &self.recovery {
+            write!(f, ", rejoined after {:.2} s ({method:?})", time.as_secs_f64())?;
+        }
+        let (lost, on_old_primary) = (self.lost, self.lost_on_old_primary);
+        write!(
+            f,
+            ", {} acknowledged, {lost} lost and {on_old_primary} lost on the old primary's side",
             self.acknowledged
         )
     }
 }
 
-/// Brings the fault over a healthy cluster and waits until it is healthy again.
+/// Injects the fault into a healthy cluster and waits until the cluster is healthy again.
 pub async fn run<S: Subject>(subject: &mut S, hosts: &Hosts, clients: &Clients, fault: Fault) -> Result<Trial> {
-    subject.settled().await?;
+    subject.wait_healthy().await?;
     clients.wait_for_writes(&NODES, Instant::now()).await?;
     let primary = primary(subject).await?;
     let survivors: Vec<u8> = NODES.into_iter().filter(|node| *node != primary).collect();
-    tokio::time::sleep(Duration::from_millis(rand::random_range(PHASE_MS))).await;
-    clients.take();
-    let mark = subject.said(primary);
-    let struck = Instant::now();
+    tokio::time::sleep(Duration::from_millis(rand::random_range(JITTER_MS))).await;
+    clients.take_writes();
+    let log_offset = subject.log_offset(primary);
+    let injected_at = Instant::now();
     match fault {
         Fault::Node => subject.kill_node(primary).await?,
         Fault::Postgres => subject.kill_postgres(primary)?,
@@ -91,54 +95,57 @@ pub async fn run<S: Subject>(subject: &mut S, hosts: &Hosts, clients: &Clients, 
         Fault::Switchover => subject.switch_over(primary, survivors[0]).await?,
     }
     clients.wait_for_writes(&survivors, Instant::now()).await?;
-    // An answer may have been under way: what counts is that writes go on.
-    tokio::time::sleep(STEADY).await;
+    // A response may have been in flight during the fault, so the trial checks that writes continue.
+    tokio::time::sleep(STABILITY_WINDOW).await;
     clients.wait_for_writes(&survivors, Instant::now()).await?;
-    let gap = clients.longest_gap(&survivors, struck);
-    let slowest = survivors.iter().map(|node| clients.longest_gap(&[*node], struck)).max();
+    let gap = clients.longest_gap(&survivors, injected_at);
+    let slowest = survivors
+        .iter()
+        .map(|node| clients.longest_gap(&[*node], injected_at))
+        .max();
     let repaired = Instant::now();
-    let returning_since = match fault {
+    let recovery_start = match fault {
         Fault::Node => {
             subject.start_node(primary).await?;
             Some(repaired)
         }
         Fault::Cut => {
-            hosts.mend();
+            hosts.heal();
             Some(repaired)
         }
-        Fault::Switchover => Some(struck),
-        // It may have been restarted in place.
+        Fault::Switchover => Some(injected_at),
+        // PostgreSQL may have been restarted in place as the primary.
         Fault::Postgres => None,
     };
-    let mut back = None;
-    if let Some(since) = returning_since {
+    let mut recovery = None;
+    if let Some(since) = recovery_start {
         wait_for_standby(subject, primary).await?;
-        back = Some((since.elapsed(), subject.way_back(primary, mark)));
+        recovery = Some((since.elapsed(), subject.recovery_method(primary, log_offset)));
     }
-    subject.settled().await?;
+    subject.wait_healthy().await?;
     clients.wait_for_writes(&NODES, Instant::now()).await?;
-    let written = clients.take();
-    let mut lost = lost(subject, &written).await?;
-    let lost_there = lost.remove(&primary).unwrap_or_default();
+    let written = clients.take_writes();
+    let mut lost = count_lost_writes(subject, &written).await?;
+    let lost_on_old_primary = lost.remove(&primary).unwrap_or_default();
     Ok(Trial {
         gap,
         slowest: slowest.unwrap_or_default(),
-        back,
+        recovery,
         acknowledged: written.len(),
         lost: lost.values().sum(),
-        lost_there,
+        lost_on_old_primary,
     })
 }
 
-/// The node whose own server takes writes.
+/// Returns the node whose server accepts writes.
 pub async fn primary<S: Subject>(subject: &S) -> Result<u8> {
-    let found = within(PATIENCE, || async {
+    let found = poll_until(WAIT_TIMEOUT, || async {
         for node in NODES {
-            let Ok(client) = open(&subject.way_to(node)).await else {
+            let Ok(client) = open(&subject.direct_config(node)).await else {
                 continue;
             };
-            let asked = client.query_one("SELECT NOT pg_is_in_recovery()", &[]).await;
-            if asked.is_ok_and(|row| row.get(0)) {
+            let result = client.query_one("SELECT NOT pg_is_in_recovery()", &[]).await;
+            if result.is_ok_and(|row| row.get(0)) {
                 return Some(node);
             }
         }
@@ -149,12 +156,12 @@ pub async fn primary<S: Subject>(subject: &S) -> Result<u8> {
 
 async fn wait_for_standby<S: Subject>(subject: &S, node: u8) -> Result<()> {
     let sql = "SELECT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')";
-    let receives = within(PATIENCE, || async {
-        let client = open(&subject.way_to(node)).await.ok()?;
+    let streaming = poll_until(WAIT_TIMEOUT, || async {
+        let client = open(&subject.direct_config(node)).await.ok()?;
         let row = client.query_one(sql, &[]).await.ok()?;
         row.get::<_, bool>(0).then_some(())
     });
-    receives
+    streaming
         .await
         .with_context(|| format!("node{node} did not come back as a standby"))
 }
@@ -164,7 +171,6 @@ async fn wait_for_standby<S: Subject>(subject: &S, node: u8) -> Result<()> {
 pub struct Trials(Vec<Trial>);
 
 impl Trials {
-    /// One more.
     pub fn add(&mut self, trial: Trial) {
         self.0.push(trial);
     }
@@ -175,32 +181,37 @@ impl Trials {
         sample
     }
 
-    fn returns(&self, wanted: Return) -> Sample {
-        self.sample(|trial| trial.back.filter(|(_, way)| *way == wanted).map(|(time, _)| time))
+    fn recovery_times(&self, filter_method: RecoveryMethod) -> Sample {
+        self.sample(|trial| {
+            trial
+                .recovery
+                .filter(|(_, method)| *method == filter_method)
+                .map(|(time, _)| time)
+        })
     }
 
-    /// Everything, for a file.
+    /// Returns all results as JSON.
     pub fn json(&self) -> Value {
         let seconds = |sample: &Sample| json!({"figures": sample.json(), "s": sample.0});
         let count = |value: fn(&Trial) -> usize| self.0.iter().map(value).sum::<usize>();
         json!({
             "gap": seconds(&self.sample(|trial| Some(trial.gap))),
             "slowest_client": seconds(&self.sample(|trial| Some(trial.slowest))),
-            "back_plain": seconds(&self.returns(Return::Plain)),
-            "back_rewind": seconds(&self.returns(Return::Rewind)),
-            "back_copy": seconds(&self.returns(Return::Copy)),
+            "back_plain": seconds(&self.recovery_times(RecoveryMethod::Plain)),
+            "back_rewind": seconds(&self.recovery_times(RecoveryMethod::Rewind)),
+            "back_copy": seconds(&self.recovery_times(RecoveryMethod::Copy)),
             "acknowledged": count(|trial| trial.acknowledged),
             "lost": count(|trial| trial.lost),
-            "lost_on_the_primarys_side": self.0.iter().map(|trial| trial.lost_there).collect::<Vec<_>>(),
+            "lost_on_the_primarys_side": self.0.iter().map(|trial| trial.lost_on_old_primary).collect::<Vec<_>>(),
         })
     }
 
-    /// The same in a few lines, for people.
-    pub fn show(&self, fault: Fault) {
-        let figures = |what: &str, sample: &Sample| {
+    /// Prints a summary of the results to standard error.
+    pub fn print_summary(&self, fault: Fault) {
+        let print_quantiles = |label: &str, sample: &Sample| {
             if !sample.0.is_empty() {
                 eprintln!(
-                    "{fault:?}: {what}: p50 {:.3} s, p99 {:.3} s, at most {:.3} s ({} trials)",
+                    "{fault:?}: {label}: p50 {:.3} s, p99 {:.3} s, at most {:.3} s ({} trials)",
                     sample.quantile(0.5),
                     sample.quantile(0.99),
                     sample.quantile(1.0),
@@ -208,15 +219,16 @@ impl Trials {
                 );
             }
         };
-        figures("no write acknowledged", &self.sample(|trial| Some(trial.gap)));
-        figures("the slowest client", &self.sample(|trial| Some(trial.slowest)));
-        figures("back by receiving", &self.returns(Return::Plain));
-        figures("back by a rewind", &self.returns(Return::Rewind));
-        figures("back as a copy", &self.returns(Return::Copy));
-        let (lost, there): (usize, usize) = self
-            .0
-            .iter()
-            .fold((0, 0), |sum, trial| (sum.0 + trial.lost, sum.1 + trial.lost_there));
-        eprintln!("{fault:?}: {lost} acknowledged writes lost, and {there} of the client on the primary's side");
+        print_quantiles("no write acknowledged", &self.sample(|trial| Some(trial.gap)));
+        print_quantiles("the slowest client", &self.sample(|trial| Some(trial.slowest)));
+        print_quantiles("rejoined by streaming", &self.recovery_times(RecoveryMethod::Plain));
+        print_quantiles("rejoined by rewinding", &self.recovery_times(RecoveryMethod::Rewind));
+        print_quantiles("rejoined by re-cloning", &self.recovery_times(RecoveryMethod::Copy));
+        let (lost, on_old_primary): (usize, usize) = self.0.iter().fold((0, 0), |sum, trial| {
+            (sum.0 + trial.lost, sum.1 + trial.lost_on_old_primary)
+        });
+        eprintln!(
+            "{fault:?}: {lost} acknowledged writes lost, and {on_old_primary} of the client on the primary's side"
+        );
     }
 }

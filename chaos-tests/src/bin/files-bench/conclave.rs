@@ -1,22 +1,22 @@
-//! Three of our managers.
+//! The Conclave benchmark subject: a cluster of three managers.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use conclave_chaos_tests::within;
+use conclave_chaos_tests::poll_until;
 use conclave_consensus::identity_dir;
 use conclave_filesync::{Expected, FilePath, FilesClient, Modified};
-use conclave_localcluster::{LocalCluster, Progress, Spec};
+use conclave_localcluster::{ClusterSpec, LocalCluster, Progress};
 use conclave_net::NodeIdentity;
 
-use crate::subject::{FILES_PORT, NODES, PATIENCE, Subject, Way};
-use crate::visible::{Content, Wanted, wait};
+use crate::subject::{FILES_PORT, NODES, Subject, WAIT_TIMEOUT, WriteMethod};
+use crate::visible::{ExpectedContent, ExpectedFile, wait_until_visible};
 
-const FOLDER: &str = "global-resources/bench";
-/// Where the file server takes archives.
-const SETS: &str = "deployments/default_tenant/bench/sets";
+const BENCH_DIR: &str = "global-resources/bench";
+/// The directory to which archives are uploaded through the file server.
+const SETS_DIR: &str = "deployments/default_tenant/bench/sets";
 const MODE: u32 = 0o644;
 
 struct Silent;
@@ -25,7 +25,7 @@ impl Progress for Silent {
     fn step(&self, _: &str) {}
 }
 
-/// The cluster, with whole managers.
+/// A cluster of complete managers.
 pub struct Conclave {
     cluster: LocalCluster,
     clients: Vec<FilesClient>,
@@ -33,24 +33,24 @@ pub struct Conclave {
 }
 
 impl Conclave {
-    /// Starts it and waits until files come through.
-    pub async fn start(folder: &Path, program: PathBuf, first: Ipv4Addr) -> Result<Self> {
+    /// Starts the cluster and waits until files replicate.
+    pub async fn start(dir: &Path, program: PathBuf, first_address: Ipv4Addr) -> Result<Self> {
         let output = std::process::Command::new(&program).arg("--version").output()?;
         let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        let spec = Spec {
+        let spec = ClusterSpec {
             nodes: 3,
-            dir: folder.join("cluster"),
+            dir: dir.join("cluster"),
             program,
             config: serde_json::Map::new(),
         };
         let outcome = async {
-            let cluster = LocalCluster::up_at(&spec, first, &Silent).await?;
-            cluster.wait_healthy(1, PATIENCE).await?;
+            let cluster = LocalCluster::up_at(&spec, first_address, &Silent).await?;
+            cluster.wait_healthy(1, WAIT_TIMEOUT).await?;
             let mut clients = Vec::new();
             for node in NODES {
-                let facts = cluster.node(node);
-                let identity = NodeIdentity::load(&identity_dir(&facts.data_dir))?;
-                clients.push(FilesClient::new(&identity, &facts.address, FILES_PORT)?);
+                let info = cluster.node(node);
+                let identity = NodeIdentity::load(&identity_dir(&info.data_dir))?;
+                clients.push(FilesClient::new(&identity, &info.address, FILES_PORT)?);
             }
             let conclave = Self {
                 cluster,
@@ -62,41 +62,41 @@ impl Conclave {
         };
         let outcome: Result<Self> = outcome.await;
         if outcome.is_err()
-            && let Ok(half) = LocalCluster::load(&spec.dir)
+            && let Ok(partial) = LocalCluster::load(&spec.dir)
         {
-            half.down(false, &Silent).await?;
+            partial.down(false, &Silent).await?;
         }
         outcome
     }
 
-    /// A file by each node, and every disk watched.
+    /// Waits until every node watches its disk, then replicates one file from each node.
     async fn warm_up(&self) -> Result<()> {
         for client in &self.clients {
             let watching = || async {
                 let status = client.status().await.ok()?;
                 (status.watching == "events").then_some(())
             };
-            within(PATIENCE, watching)
+            poll_until(WAIT_TIMEOUT, watching)
                 .await
                 .context("a node does not watch its disk")?;
         }
         let source = self.cluster.layout().dir().join("warm-up");
         std::fs::write(&source, b"warm")?;
-        let mut wanted = Vec::new();
+        let mut expected = Vec::new();
         for node in NODES {
             let name = format!("warm-up-{node}");
             self.put(node, &name, &source).await?;
-            wanted.extend(NODES.map(|node| Wanted {
-                path: self.folder(node).join(&name),
-                content: Content::Bytes(b"warm".to_vec()),
+            expected.extend(NODES.map(|node| ExpectedFile {
+                path: self.dir(node).join(&name),
+                content: ExpectedContent::Bytes(b"warm".to_vec()),
             }));
         }
         let since = std::time::Instant::now();
-        tokio::task::spawn_blocking(move || wait(wanted, since, PATIENCE)).await??;
+        tokio::task::spawn_blocking(move || wait_until_visible(expected, since, WAIT_TIMEOUT)).await??;
         Ok(())
     }
 
-    fn tree(&self, node: u8) -> PathBuf {
+    fn resources_dir(&self, node: u8) -> PathBuf {
         self.cluster.node(node).data_dir.join("resources")
     }
 }
@@ -110,24 +110,27 @@ impl Subject for Conclave {
         &self.version
     }
 
-    fn ways(&self) -> &'static [Way] {
-        &[Way::Api, Way::Disk]
+    fn write_methods(&self) -> &'static [WriteMethod] {
+        &[WriteMethod::Api, WriteMethod::Disk]
     }
 
-    fn folder(&self, node: u8) -> PathBuf {
-        self.tree(node).join(FOLDER)
+    fn dir(&self, node: u8) -> PathBuf {
+        self.resources_dir(node).join(BENCH_DIR)
     }
 
-    fn folder_of_sets(&self, node: u8, way: Way) -> PathBuf {
-        match way {
-            Way::Api => self.tree(node).join(SETS),
-            Way::Disk => self.folder(node),
+    fn sets_dir(&self, node: u8, method: WriteMethod) -> PathBuf {
+        match method {
+            WriteMethod::Api => self.resources_dir(node).join(SETS_DIR),
+            WriteMethod::Disk => self.dir(node),
         }
     }
 
     async fn put(&self, node: u8, name: &str, source: &Path) -> Result<()> {
-        let client = self.clients.get(usize::from(node) - 1).context("a node")?;
-        let path = FilePath::from_text(&format!("{FOLDER}/{name}")).context("a path")?;
+        let client = self
+            .clients
+            .get(usize::from(node) - 1)
+            .context("the node does not exist")?;
+        let path = FilePath::from_text(&format!("{BENCH_DIR}/{name}")).context("the file path is invalid")?;
         let source = File::open(source)?;
         let modified = Modified {
             seconds: 0,
@@ -141,36 +144,36 @@ impl Subject for Conclave {
     }
 
     async fn put_set(&self, node: u8, archive: Vec<u8>) -> Result<()> {
-        let place = format!("/resources/{SETS}?extract=true");
+        let url_path = format!("/resources/{SETS_DIR}?extract=true");
         let client = self.cluster.client(node)?;
-        let answer = client.call("PUT", &place, archive.into(), PATIENCE).await?;
+        let response = client.call("PUT", &url_path, archive.into(), WAIT_TIMEOUT).await?;
         ensure!(
-            answer.status == 200,
-            "the file server says {}: {}",
-            answer.status,
-            answer.body
+            response.status == 200,
+            "the file server responded with {}: {}",
+            response.status,
+            response.body
         );
         Ok(())
     }
 
-    /// It finds everything itself.
-    async fn changed(&self, _node: u8) -> Result<()> {
+    /// Does nothing, because Conclave detects changes itself.
+    async fn notify_change(&self, _node: u8) -> Result<()> {
         Ok(())
     }
 
-    async fn look_now(&self, _node: u8) -> Result<()> {
+    async fn scan_now(&self, _node: u8) -> Result<()> {
         Ok(())
     }
 
-    /// Chunks alone: what is around them is in what the system counts. A node counts as sent what it gives to others unasked, and as
-    /// received what it has asked for, so that each chunk is counted at one end.
-    async fn moved(&self) -> Result<u64> {
-        let mut all = 0;
+    /// Counts only chunk data. Protocol overhead appears in the kernel's count. A node counts the chunks that it pushes
+    /// as sent and the chunks that it fetches as received, so each chunk is counted once.
+    async fn transferred_bytes(&self) -> Result<u64> {
+        let mut total = 0;
         for client in &self.clients {
             let status = client.status().await?;
-            all += status.bytes_sent + status.bytes_received;
+            total += status.bytes_sent + status.bytes_received;
         }
-        Ok(all)
+        Ok(total)
     }
 
     fn addresses(&self) -> Vec<String> {

@@ -1,14 +1,14 @@
-//! How long files take from one node to all nodes, of this manager and of Debian's syncthing, on the same machine in the same run:
-//! docs/benchmarks.md, "Resource files".
+//! Compares the file replication latency of Conclave and of Debian's Syncthing. Both run on the same machine in the
+//! same run. See "Resource files" in docs/benchmarks.md.
 //!
-//! Three nodes on loopback addresses. A file, a set of files, a large file, and a large file with one byte more are brought to one node, through
-//! the API or on its disk; they are there when every node's tree shows them, whole and with the right bytes.
-//! A table for people goes to standard error; `--json FILE` gets every trial.
+//! Three nodes run on loopback addresses. A trial writes a small file, a set of files, a large file, or a large file
+//! with one inserted byte to one node, through the API or directly to disk. It ends when every node has the complete
+//! and correct content. A table is printed to standard error, and `--json FILE` saves every trial.
 
 mod conclave;
 mod content;
-mod figures;
-mod parts;
+mod results;
+mod scenarios;
 mod subject;
 mod syncthing;
 mod visible;
@@ -22,11 +22,11 @@ use conclave_localcluster::FIRST_ADDRESS;
 use serde_json::{Value, json};
 
 use crate::conclave::Conclave;
-use crate::content::Workshop;
-use crate::figures::Trials;
-use crate::parts::Part;
+use crate::content::StagingArea;
+use crate::results::Trials;
+use crate::scenarios::Scenario;
 use crate::subject::Subject;
-use crate::syncthing::{Noticing, Syncthing};
+use crate::syncthing::{ChangeDetection, Syncthing};
 
 /// What is measured, and how often.
 #[derive(Parser)]
@@ -43,10 +43,10 @@ struct Arguments {
         value_delimiter = ',',
         default_value = "conclave,syncthing-default,syncthing-tightest,syncthing-asked"
     )]
-    subjects: Vec<Who>,
+    subjects: Vec<SubjectKind>,
     /// What is brought to the nodes.
     #[arg(long, value_delimiter = ',', default_value = "small,set,large,insert")]
-    parts: Vec<Part>,
+    parts: Vec<Scenario>,
     /// How often a small file, with Conclave and each way.
     #[arg(long, default_value_t = 100)]
     trials: usize,
@@ -65,7 +65,7 @@ struct Arguments {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Who {
+enum SubjectKind {
     Conclave,
     SyncthingDefault,
     SyncthingTightest,
@@ -75,76 +75,82 @@ enum Who {
 fn main() -> Result<()> {
     conclave_net::install_crypto_provider();
     let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::program_of_bench(arguments.program.as_deref())?;
+    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
     let cores = std::thread::available_parallelism()?.get();
-    eprintln!("{cores} cores; times until all three nodes show it\n");
+    eprintln!("{cores} cores; times until all three nodes have the files\n");
     if let Some(file) = &arguments.json {
-        record(file, &["machine"], json!({ "cores": cores }))?;
+        save_result(file, &["machine"], json!({ "cores": cores }))?;
     }
-    figures::head();
-    for who in &arguments.subjects {
-        // Trees and what is prepared are on one disk: things are put into trees by their names.
-        let folder = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-        open_to_servers(folder.path())?;
-        let first = arguments.first_address;
-        let rival = |noticing| Syncthing::start(folder.path(), first, noticing);
+    results::print_header();
+    for kind in &arguments.subjects {
+        // The replicated trees and the staging directory share a file system, so that files can be renamed into a tree.
+        let dir = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
+        allow_server_access(dir.path())?;
+        let first_address = arguments.first_address;
+        let start_syncthing = |detection| Syncthing::start(dir.path(), first_address, detection);
         let outcome = runtime.block_on(async {
-            match who {
-                Who::Conclave => {
-                    let subject = Conclave::start(folder.path(), program.clone(), first).await?;
-                    all_parts(subject, &arguments, folder.path(), arguments.trials).await
+            match kind {
+                SubjectKind::Conclave => {
+                    let subject = Conclave::start(dir.path(), program.clone(), first_address).await?;
+                    run_all_scenarios(subject, &arguments, dir.path(), arguments.trials).await
                 }
-                Who::SyncthingDefault => {
-                    let subject = rival(Noticing::Watching { delay_s: 10 }).await?;
-                    all_parts(subject, &arguments, folder.path(), arguments.syncthing_trials).await
+                SubjectKind::SyncthingDefault => {
+                    let subject = start_syncthing(ChangeDetection::Watcher { delay_s: 10 }).await?;
+                    run_all_scenarios(subject, &arguments, dir.path(), arguments.syncthing_trials).await
                 }
-                Who::SyncthingTightest => {
-                    let subject = rival(Noticing::Watching { delay_s: 1 }).await?;
-                    all_parts(subject, &arguments, folder.path(), arguments.syncthing_trials).await
+                SubjectKind::SyncthingTightest => {
+                    let subject = start_syncthing(ChangeDetection::Watcher { delay_s: 1 }).await?;
+                    run_all_scenarios(subject, &arguments, dir.path(), arguments.syncthing_trials).await
                 }
-                Who::SyncthingAsked => {
-                    let subject = rival(Noticing::Asked).await?;
-                    all_parts(subject, &arguments, folder.path(), arguments.syncthing_trials).await
+                SubjectKind::SyncthingAsked => {
+                    let subject = start_syncthing(ChangeDetection::ExplicitScan).await?;
+                    run_all_scenarios(subject, &arguments, dir.path(), arguments.syncthing_trials).await
                 }
             }
         });
-        outcome.with_context(|| format!("{who:?}"))?;
+        outcome.with_context(|| format!("{kind:?}"))?;
     }
     Ok(())
 }
 
-/// PostgreSQL's and RabbitMQ's accounts have to pass through.
-fn open_to_servers(path: &Path) -> Result<()> {
+/// Lets the system users of PostgreSQL and RabbitMQ traverse the directory.
+fn allow_server_access(path: &Path) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).context("open the folder to the servers")
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
+        .context("failed to make the directory accessible to the servers")
 }
 
-async fn all_parts<S: Subject>(mut subject: S, arguments: &Arguments, folder: &Path, small: usize) -> Result<()> {
+async fn run_all_scenarios<S: Subject>(
+    mut subject: S,
+    arguments: &Arguments,
+    dir: &Path,
+    small_trials: usize,
+) -> Result<()> {
     let outcome = async {
-        let workshop = Workshop::new(&folder.join("workshop"), arguments.mib << 20)?;
+        let staging = StagingArea::new(&dir.join("workshop"), arguments.mib << 20)?;
         let name = subject.name().to_owned();
         if let Some(file) = &arguments.json {
-            record(file, &[&name, "version"], json!(subject.version()))?;
+            save_result(file, &[&name, "version"], json!(subject.version()))?;
         }
-        for part in &arguments.parts {
-            for way in subject.ways() {
-                let count = if *part == Part::Small {
-                    small
+        for scenario in &arguments.parts {
+            for method in subject.write_methods() {
+                let count = if *scenario == Scenario::Small {
+                    small_trials
                 } else {
                     arguments.large_trials
                 };
                 let mut trials = Trials::default();
-                let outcome = part.run(&subject, &workshop, *way, count, &mut trials).await;
-                // Also of a run that does not come to its end.
+                let outcome = scenario.run(&subject, &staging, *method, count, &mut trials).await;
+                // The results are saved even if a trial failed.
                 if let Some(file) = &arguments.json {
-                    record(file, &[&name, part.key(), way.key()], trials.json())?;
+                    save_result(file, &[&name, scenario.key(), method.key()], trials.json())?;
                 }
-                outcome.with_context(|| format!("{}, {}", part.key(), way.key()))?;
-                trials.show(&name, part.what(), *way);
+                outcome.with_context(|| format!("{}, {}", scenario.key(), method.key()))?;
+                trials.print_row(&name, scenario.description(), *method);
             }
         }
         eprintln!("{}", subject.version());
@@ -155,16 +161,16 @@ async fn all_parts<S: Subject>(mut subject: S, arguments: &Arguments, folder: &P
     outcome
 }
 
-/// Puts a value in the place of what the file has under these keys.
-fn record(file: &Path, keys: &[&str], value: Value) -> Result<()> {
+/// Replaces the value at the given key path in the JSON file.
+fn save_result(file: &Path, keys: &[&str], value: Value) -> Result<()> {
     let mut all: Value = match std::fs::read(file) {
         Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {}", file.display()))?,
         Err(_none_yet) => json!({}),
     };
-    let mut place = &mut all;
+    let mut slot = &mut all;
     for key in keys {
-        place = &mut place[*key];
+        slot = &mut slot[*key];
     }
-    *place = value;
+    *slot = value;
     std::fs::write(file, serde_json::to_vec_pretty(&all)?).with_context(|| format!("write {}", file.display()))
 }

@@ -1,28 +1,28 @@
-//! Whoever brings files to three nodes.
+//! The interface to a system under test, which replicates files between three nodes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
 
-/// The nodes.
+/// The node numbers.
 pub const NODES: [u8; 3] = [1, 2, 3];
-/// For what takes seconds or does not happen at all.
-pub const PATIENCE: Duration = Duration::from_secs(120);
-/// Where nodes speak of files; both subjects have the same.
+/// A generous timeout for events that either happen within seconds or never.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The file replication port, which is the same for both subjects.
 pub const FILES_PORT: u16 = 22000;
 
-/// How something comes to a node.
+/// The method by which a file is written to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
-    /// Through its API.
+pub enum WriteMethod {
+    /// Upload through the node's API.
     Api,
-    /// On its disk.
+    /// Write directly to the node's disk.
     Disk,
 }
 
-impl Way {
-    /// Its name in the results.
+impl WriteMethod {
+    /// Returns the method's key in the results.
     pub fn key(self) -> &'static str {
         match self {
             Self::Api => "api",
@@ -31,41 +31,41 @@ impl Way {
     }
 }
 
-/// What is measured. Nodes go by their numbers.
+/// A system under test. Nodes are identified by number.
 pub trait Subject {
-    /// Its name in the results.
+    /// Returns the subject's name in the results.
     fn name(&self) -> &str;
 
-    /// The version of the program.
+    /// Returns the version of the program.
     fn version(&self) -> &str;
 
-    /// How things come to it.
-    fn ways(&self) -> &'static [Way];
+    /// Returns the supported write methods.
+    fn write_methods(&self) -> &'static [WriteMethod];
 
-    /// A folder that is replicated and that everybody may write to.
-    fn folder(&self, node: u8) -> PathBuf;
+    /// Returns a replicated directory that any user may write to.
+    fn dir(&self, node: u8) -> PathBuf;
 
-    /// The folder where a set that comes through the API is seen.
-    fn folder_of_sets(&self, node: u8, way: Way) -> PathBuf;
+    /// Returns the directory in which a file set appears when it is written with the given method.
+    fn sets_dir(&self, node: u8, method: WriteMethod) -> PathBuf;
 
-    /// Puts a file into the folder through the API of a node.
+    /// Uploads a file to the replicated directory through a node's API.
     async fn put(&self, node: u8, name: &str, source: &Path) -> Result<()>;
 
-    /// Puts an archive of files, all in a folder, through the API of a node.
+    /// Uploads an archive that contains one directory of files through a node's API.
     async fn put_set(&self, node: u8, archive: Vec<u8>) -> Result<()>;
 
-    /// Something has changed on a node's disk, and here the node is told, if it is not to find it itself.
-    async fn changed(&self, node: u8) -> Result<()>;
+    /// Notifies a node of a change on its disk, unless the node is meant to detect changes itself.
+    async fn notify_change(&self, node: u8) -> Result<()>;
 
-    /// Has a node look at its disk at once, where it would take its time: for what is not measured.
-    async fn look_now(&self, node: u8) -> Result<()>;
+    /// Makes a node scan its disk immediately if it would otherwise wait. This speeds up steps that are not measured.
+    async fn scan_now(&self, node: u8) -> Result<()>;
 
-    /// Bytes that nodes have brought to each other so far, as they count them.
-    async fn moved(&self) -> Result<u64>;
+    /// Returns the bytes transferred between nodes so far, as reported by the nodes.
+    async fn transferred_bytes(&self) -> Result<u64>;
 
-    /// The nodes' addresses.
+    /// Returns the nodes' addresses.
     fn addresses(&self) -> Vec<String>;
 
-    /// Ends everything.
+    /// Stops all nodes.
     async fn stop(&mut self) -> Result<()>;
 }

@@ -1,4 +1,4 @@
-//! Debian's syncthing: three of them that share one folder with each other.
+//! The Syncthing benchmark subject: three instances of Debian's Syncthing that share one directory.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -7,65 +7,66 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_chaos_tests::within;
+use conclave_chaos_tests::poll_until;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::subject::{FILES_PORT, NODES, PATIENCE, Subject, Way};
-use crate::visible::{Content, Wanted, wait};
+use crate::subject::{FILES_PORT, NODES, Subject, WAIT_TIMEOUT, WriteMethod};
+use crate::visible::{ExpectedContent, ExpectedFile, wait_until_visible};
 
 const PROGRAM: &str = "syncthing";
 const REST_PORT: u16 = 8384;
-const KEY: &str = "bench";
-const FOLDER: &str = "bench";
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+const API_KEY: &str = "bench";
+const SHARE_ID: &str = "bench";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How it comes to know of a change on disk.
+/// The method by which Syncthing detects changes on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Noticing {
-    /// By its watcher, which waits for more before it tells.
-    Watching {
-        /// Whole seconds; at least one.
+pub enum ChangeDetection {
+    /// The file watcher, which debounces events.
+    Watcher {
+        /// The debounce delay in seconds. The minimum is 1.
         delay_s: u32,
     },
-    /// By a call of its API that has it scan the folder at once. Nobody does that after each change, but it shows the transfer alone.
-    Asked,
+    /// An API call that triggers an immediate scan. This is unrealistic after every change, but it isolates the
+    /// transfer time.
+    ExplicitScan,
 }
 
-/// The instances. Dropping them ends them.
+/// The Syncthing instances. Dropping this value stops them.
 pub struct Syncthing {
     name: String,
     version: String,
-    noticing: Noticing,
-    folder: PathBuf,
-    first: Ipv4Addr,
+    detection: ChangeDetection,
+    dir: PathBuf,
+    first_address: Ipv4Addr,
     instances: Vec<Child>,
 }
 
 impl Syncthing {
-    /// Starts them and waits until files come through.
-    pub async fn start(folder: &Path, first: Ipv4Addr, noticing: Noticing) -> Result<Self> {
-        let name = match noticing {
-            Noticing::Watching { delay_s: 10 } => "Syncthing, default settings".to_owned(),
-            Noticing::Watching { delay_s } => format!("Syncthing, watcher delay {delay_s} s"),
-            Noticing::Asked => "Syncthing, told to scan after each change".to_owned(),
+    /// Starts the instances and waits until files replicate.
+    pub async fn start(dir: &Path, first_address: Ipv4Addr, detection: ChangeDetection) -> Result<Self> {
+        let name = match detection {
+            ChangeDetection::Watcher { delay_s: 10 } => "Syncthing, default settings".to_owned(),
+            ChangeDetection::Watcher { delay_s } => format!("Syncthing, watcher delay {delay_s} s"),
+            ChangeDetection::ExplicitScan => "Syncthing, told to scan after each change".to_owned(),
         };
-        let said = output(Command::new(PROGRAM).arg("--version"))?;
-        let version: Vec<&str> = said.split_whitespace().take(2).collect();
+        let version_output = output(Command::new(PROGRAM).arg("--version"))?;
+        let version: Vec<&str> = version_output.split_whitespace().take(2).collect();
         let mut syncthing = Self {
             name,
             version: version.join(" "),
-            noticing,
-            folder: folder.to_owned(),
-            first,
+            detection,
+            dir: dir.to_owned(),
+            first_address,
             instances: Vec::new(),
         };
         syncthing.configure()?;
         for node in NODES {
-            let instance = syncthing.start_one(node)?;
+            let instance = syncthing.start_instance(node)?;
             syncthing.instances.push(instance);
         }
         let outcome = syncthing.warm_up().await;
@@ -81,11 +82,11 @@ impl Syncthing {
     }
 
     fn home(&self, node: u8) -> PathBuf {
-        self.folder.join(format!("home{node}"))
+        self.dir.join(format!("home{node}"))
     }
 
     fn address(&self, node: u8) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.first.to_bits() + u32::from(node) - 1)
+        Ipv4Addr::from_bits(self.first_address.to_bits() + u32::from(node) - 1)
     }
 
     fn configure(&self) -> Result<()> {
@@ -96,12 +97,12 @@ impl Syncthing {
             output(Command::new(PROGRAM).args(flags).arg(&home))?;
             let id = output(Command::new(PROGRAM).args(["--device-id", &home]))?;
             ids.push(id.trim().to_owned());
-            // Without this marker it takes the folder for a disk that is not mounted.
-            std::fs::create_dir_all(self.folder(node).join(".stfolder"))?;
+            // Without this marker, Syncthing treats the directory as an unmounted disk.
+            std::fs::create_dir_all(self.dir(node).join(".stfolder"))?;
         }
-        let delay_s = match self.noticing {
-            Noticing::Watching { delay_s } => delay_s,
-            Noticing::Asked => 10,
+        let delay_s = match self.detection {
+            ChangeDetection::Watcher { delay_s } => delay_s,
+            ChangeDetection::ExplicitScan => 10,
         };
         for node in NODES {
             let file = self.home(node).join("config.xml");
@@ -114,28 +115,33 @@ impl Syncthing {
                     address: self.address(*node),
                 })
                 .collect();
-            let own = configuration(&generated, &self.folder(node), delay_s, self.address(node), &peers);
-            std::fs::write(file, own.context("the generated configuration is not as expected")?)?;
+            let edited = configuration(&generated, &self.dir(node), delay_s, self.address(node), &peers);
+            std::fs::write(file, edited.context("the generated configuration is not as expected")?)?;
         }
         Ok(())
     }
 
-    /// Each is two processes, of which the first one watches over the other and, asked to stop, waits for it.
-    fn end(&mut self) -> Result<()> {
+    /// Stops all instances. Each consists of a monitor process and its child. On SIGTERM, the monitor waits for the
+    /// child to exit.
+    fn stop_instances(&mut self) -> Result<()> {
         for instance in &self.instances {
             kill(Pid::from_raw(i32::try_from(instance.id())?), Signal::SIGTERM)?;
         }
         for mut instance in self.instances.drain(..) {
             let since = Instant::now();
             while instance.try_wait()?.is_none() {
-                ensure!(since.elapsed() < PATIENCE, "process {} does not stop", instance.id());
+                ensure!(
+                    since.elapsed() < WAIT_TIMEOUT,
+                    "process {} does not stop",
+                    instance.id()
+                );
                 std::thread::sleep(Duration::from_millis(20));
             }
         }
         Ok(())
     }
 
-    fn start_one(&self, node: u8) -> Result<Child> {
+    fn start_instance(&self, node: u8) -> Result<Child> {
         let home = self.home(node);
         let log = File::create(home.join("log"))?;
         let flags = ["serve", "--no-browser", "--no-restart", "--no-upgrade", "--logfile=-"];
@@ -149,67 +155,68 @@ impl Syncthing {
             .context("start syncthing")
     }
 
-    /// All of them connected, and a file by each.
+    /// Waits until all instances are connected, then replicates one file from each.
     async fn warm_up(&self) -> Result<()> {
         for node in NODES {
             let connected = || async {
-                let answer = self.ask(node, "GET", "/rest/system/connections").await.ok()?;
-                let others = answer["connections"].as_object()?.values();
+                let response = self.api_request(node, "GET", "/rest/system/connections").await.ok()?;
+                let others = response["connections"].as_object()?.values();
                 (others.filter(|other| other["connected"] == true).count() == NODES.len() - 1).then_some(())
             };
-            within(PATIENCE, connected)
+            poll_until(WAIT_TIMEOUT, connected)
                 .await
-                .context("they do not find each other")?;
+                .context("the Syncthing instances did not connect to each other")?;
         }
-        let mut wanted = Vec::new();
+        let mut expected = Vec::new();
         let since = Instant::now();
         for node in NODES {
             let name = format!("warm-up-{node}");
-            std::fs::write(self.folder(node).join(&name), b"warm")?;
-            self.changed(node).await?;
-            wanted.extend(NODES.map(|node| Wanted {
-                path: self.folder(node).join(&name),
-                content: Content::Bytes(b"warm".to_vec()),
+            std::fs::write(self.dir(node).join(&name), b"warm")?;
+            self.notify_change(node).await?;
+            expected.extend(NODES.map(|node| ExpectedFile {
+                path: self.dir(node).join(&name),
+                content: ExpectedContent::Bytes(b"warm".to_vec()),
             }));
         }
-        tokio::task::spawn_blocking(move || wait(wanted, since, PATIENCE)).await??;
+        tokio::task::spawn_blocking(move || wait_until_visible(expected, since, WAIT_TIMEOUT)).await??;
         Ok(())
     }
 
-    async fn ask(&self, node: u8, method: &str, path: &str) -> Result<Value> {
-        let asking = async {
+    async fn api_request(&self, node: u8, method: &str, path: &str) -> Result<Value> {
+        let exchange = async {
             let mut stream = TcpStream::connect((self.address(node), REST_PORT)).await?;
             let address = self.address(node);
-            // Of HTTP/1.0, because its answers are not in pieces.
+            // The request uses HTTP/1.0 so that the response is not chunked.
             let request =
-                format!("{method} {path} HTTP/1.0\r\nHost: {address}:{REST_PORT}\r\nX-API-Key: {KEY}\r\n\r\n");
+                format!("{method} {path} HTTP/1.0\r\nHost: {address}:{REST_PORT}\r\nX-API-Key: {API_KEY}\r\n\r\n");
             stream.write_all(request.as_bytes()).await?;
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).await?;
-            anyhow::Ok(answer)
+            let mut response = Vec::new();
+            stream.read_to_end(&mut response).await?;
+            anyhow::Ok(response)
         };
-        let answer = tokio::time::timeout(ANSWER_LIMIT, asking)
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
             .await
-            .context("no answer")??;
-        let text = String::from_utf8_lossy(&answer);
-        let (head, body) = text.split_once("\r\n\r\n").context("no whole answer")?;
+            .context("the request timed out")??;
+        let text = String::from_utf8_lossy(&response);
+        let (head, body) = text.split_once("\r\n\r\n").context("the response is incomplete")?;
         let status = head.split(' ').nth(1);
         ensure!(status == Some("200"), "{path}: {head}: {body}");
         if body.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_str(body).with_context(|| format!("the answer to {path}"))
+        serde_json::from_str(body).with_context(|| format!("failed to parse the response to {path}"))
     }
 }
 
-/// One of them, as the others' configurations name it.
+/// An instance, as it is listed in the other instances' configurations.
 struct Peer<'a> {
     id: &'a str,
     address: Ipv4Addr,
 }
 
-/// A generated configuration, with these devices, a folder that they share, and nothing that leaves the machine. Everything that is not
-/// named stays as it comes: what is left out of the file is not what the program's own defaults are.
+/// Edits a generated configuration to add the devices and a shared directory, and to disable all traffic that would
+/// leave the machine. Other settings are kept, because a setting that is omitted from the file does not get Syncthing's
+/// normal default.
 fn configuration(generated: &str, path: &Path, delay_s: u32, address: Ipv4Addr, peers: &[Peer<'_>]) -> Option<String> {
     let (_, defaults) = generated.split_once("<defaults>")?;
     let template = |tag: &str| {
@@ -218,19 +225,19 @@ fn configuration(generated: &str, path: &Path, delay_s: u32, address: Ipv4Addr, 
         let length = defaults.get(from..)?.find(&end)? + end.len();
         defaults.get(from..from + length)
     };
-    let (folder, device) = (template("folder")?, template("device")?);
+    let (dir, device) = (template("folder")?, template("device")?);
     let share: String = peers
         .iter()
         .map(|peer| format!("<device id=\"{}\"></device>", peer.id))
         .collect();
-    let folder = folder
-        .replacen("id=\"\"", &format!("id=\"{FOLDER}\""), 1)
+    let dir = dir
+        .replacen("id=\"\"", &format!("id=\"{SHARE_ID}\""), 1)
         .replacen("path=\"~\"", &format!("path=\"{}\"", path.display()), 1)
         .replacen("fsWatcherDelayS=\"10\"", &format!("fsWatcherDelayS=\"{delay_s}\""), 1);
-    // The first device in it is whoever generated it.
-    let (before, rest) = folder.split_once("<device ")?;
+    // The first device in the template is the instance that generated the file.
+    let (before, rest) = dir.split_once("<device ")?;
     let (_, after) = rest.split_once("</device>")?;
-    let folder = format!("{before}{share}{after}");
+    let dir = format!("{before}{share}{after}");
     let devices: String = peers
         .iter()
         .map(|peer| {
@@ -248,7 +255,7 @@ fn configuration(generated: &str, path: &Path, delay_s: u32, address: Ipv4Addr, 
     let mut rest = rest.to_owned();
     for (tag, value) in [
         ("address", gui.as_str()),
-        ("apikey", KEY),
+        ("apikey", API_KEY),
         ("listenAddress", &listen),
         ("globalAnnounceEnabled", "false"),
         ("localAnnounceEnabled", "false"),
@@ -264,10 +271,10 @@ fn configuration(generated: &str, path: &Path, delay_s: u32, address: Ipv4Addr, 
         let (_, after) = after.split_once(&format!("</{tag}>"))?;
         rest = format!("{before}<{tag}>{value}</{tag}>{after}");
     }
-    Some(format!("{head}{folder}\n{devices}\n<gui {rest}"))
+    Some(format!("{head}{dir}\n{devices}\n<gui {rest}"))
 }
 
-/// What a program prints.
+/// Runs a command and returns its standard output.
 fn output(command: &mut Command) -> Result<String> {
     let Output { status, stdout, stderr } = command.output().context("start syncthing: use deploy/bench")?;
     ensure!(status.success(), "syncthing: {}", String::from_utf8_lossy(&stderr));
@@ -283,49 +290,49 @@ impl Subject for Syncthing {
         &self.version
     }
 
-    fn ways(&self) -> &'static [Way] {
-        &[Way::Disk]
+    fn write_methods(&self) -> &'static [WriteMethod] {
+        &[WriteMethod::Disk]
     }
 
-    fn folder(&self, node: u8) -> PathBuf {
-        self.folder.join(format!("tree{node}"))
+    fn dir(&self, node: u8) -> PathBuf {
+        self.dir.join(format!("tree{node}"))
     }
 
-    fn folder_of_sets(&self, node: u8, _way: Way) -> PathBuf {
-        self.folder(node)
+    fn sets_dir(&self, node: u8, _method: WriteMethod) -> PathBuf {
+        self.dir(node)
     }
 
     async fn put(&self, _node: u8, _name: &str, _source: &Path) -> Result<()> {
-        bail!("it takes no files through its API")
+        bail!("Syncthing does not accept files through its API")
     }
 
     async fn put_set(&self, _node: u8, _archive: Vec<u8>) -> Result<()> {
-        bail!("it takes no files through its API")
+        bail!("Syncthing does not accept files through its API")
     }
 
-    async fn changed(&self, node: u8) -> Result<()> {
-        if self.noticing == Noticing::Asked {
-            self.look_now(node).await?;
+    async fn notify_change(&self, node: u8) -> Result<()> {
+        if self.detection == ChangeDetection::ExplicitScan {
+            self.scan_now(node).await?;
         }
         Ok(())
     }
 
-    /// Deletions would wait for a minute.
-    async fn look_now(&self, node: u8) -> Result<()> {
-        self.ask(node, "POST", &format!("/rest/db/scan?folder={FOLDER}"))
+    /// Without a scan, Syncthing would delay deletions by a minute.
+    async fn scan_now(&self, node: u8) -> Result<()> {
+        self.api_request(node, "POST", &format!("/rest/db/scan?folder={SHARE_ID}"))
             .await?;
         Ok(())
     }
 
-    /// All that came over their connections.
-    async fn moved(&self) -> Result<u64> {
-        let mut all = 0;
+    /// Counts all bytes that the instances have received over their connections.
+    async fn transferred_bytes(&self) -> Result<u64> {
+        let mut total = 0;
         for node in NODES {
-            let answer = self.ask(node, "GET", "/rest/system/connections").await?;
-            let bytes = answer["total"]["inBytesTotal"].as_u64();
-            all += bytes.context("the bytes received")?;
+            let response = self.api_request(node, "GET", "/rest/system/connections").await?;
+            let bytes = response["total"]["inBytesTotal"].as_u64();
+            total += bytes.context("the response has no inBytesTotal")?;
         }
-        Ok(all)
+        Ok(total)
     }
 
     fn addresses(&self) -> Vec<String> {
@@ -333,14 +340,14 @@ impl Subject for Syncthing {
     }
 
     async fn stop(&mut self) -> Result<()> {
-        self.end()
+        self.stop_instances()
     }
 }
 
 impl Drop for Syncthing {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
-            eprintln!("syncthing was not ended: {error}");
+        if let Err(error) = self.stop_instances() {
+            eprintln!("failed to stop syncthing: {error}");
         }
     }
 }

@@ -1,51 +1,56 @@
-//! Waits until files are to be seen.
+//! Waits until replicated files become visible.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// How often is looked: what is measured takes some milliseconds at the least.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// Poll interval. It is precise enough because replication takes at least several milliseconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A file that is to be seen.
-pub struct Wanted {
-    /// Where.
+/// A file that is expected to appear.
+pub struct ExpectedFile {
     pub path: PathBuf,
-    /// With what.
-    pub content: Content,
+    pub content: ExpectedContent,
 }
 
-/// What is to be seen of a file.
-pub enum Content {
-    /// All of its bytes.
+/// The condition that a file's content must meet.
+pub enum ExpectedContent {
+    /// The file has exactly these bytes.
     Bytes(Vec<u8>),
-    /// So many of them. Which they are is looked at later: reading them would take from whoever is measured.
+    /// The file has this length. Its content is verified later, because reading it now would slow down the system under
+    /// test.
     Length(u64),
 }
 
-impl Wanted {
-    fn is_there(&self) -> bool {
+impl ExpectedFile {
+    fn is_visible(&self) -> bool {
         match &self.content {
-            Content::Bytes(bytes) => std::fs::read(&self.path).is_ok_and(|found| found == *bytes),
-            Content::Length(length) => std::fs::metadata(&self.path).is_ok_and(|about| about.len() == *length),
+            ExpectedContent::Bytes(bytes) => std::fs::read(&self.path).is_ok_and(|found| found == *bytes),
+            ExpectedContent::Length(length) => {
+                std::fs::metadata(&self.path).is_ok_and(|metadata| metadata.len() == *length)
+            }
         }
     }
 }
 
-/// How long after `since` all of them were seen; never before everything of it was looked at once. Blocks.
-pub fn wait(mut wanted: Vec<Wanted>, since: Instant, limit: Duration) -> Result<Duration> {
+/// Blocks until all files have been seen, and returns the time since `since`. Every file is checked at least once.
+pub fn wait_until_visible(mut expected: Vec<ExpectedFile>, since: Instant, timeout: Duration) -> Result<Duration> {
     loop {
-        // From the end: what came first does not have to be moved.
-        while wanted.last().is_some_and(Wanted::is_there) {
-            wanted.pop();
+        // The list is checked from the end so that removing an entry does not move the others.
+        while expected.last().is_some_and(ExpectedFile::is_visible) {
+            expected.pop();
         }
-        let Some(next) = wanted.last() else {
+        let Some(next) = expected.last() else {
             return Ok(since.elapsed());
         };
-        if since.elapsed() > limit {
-            bail!("{} and {} more are not there", next.path.display(), wanted.len() - 1);
+        if since.elapsed() > timeout {
+            bail!(
+                "timed out waiting for {} and {} more files",
+                next.path.display(),
+                expected.len() - 1
+            );
         }
-        std::thread::sleep(LOOK_AGAIN);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,4 +1,4 @@
-//! Every command that the program's help names, as each account of a node's machine.
+//! Runs every command in the program's help as each system account on a node.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -10,8 +10,8 @@ use nix::unistd::{Uid, User};
 
 const ACCOUNTS: [&str; 4] = ["nobody", "conclave-operations", "postgres", "rabbitmq"];
 
-/// The commands below these words, each with its help.
-fn commands(words: &str) -> Vec<(String, String)> {
+/// Returns all leaf commands below the command path `words`, each with its help text.
+fn list_commands(words: &str) -> Vec<(String, String)> {
     let help = Command::new(program())
         .args(words.split_whitespace())
         .arg("-h")
@@ -22,13 +22,15 @@ fn commands(words: &str) -> Vec<(String, String)> {
     };
     let names = listed.lines().map_while(|line| line.split_whitespace().next());
     let names = names.filter(|name| *name != "help");
-    names.flat_map(|name| commands(&format!("{words} {name}"))).collect()
+    names
+        .flat_map(|name| list_commands(&format!("{words} {name}")))
+        .collect()
 }
 
-/// What a command can't do without, so that it gets as far as the node.
-fn arguments(help: &str, file: &str, token: &str) -> Vec<String> {
+/// Returns the arguments that a command requires, so that it passes argument parsing and accesses the node.
+fn required_arguments(help: &str, file: &str, token: &str) -> Vec<String> {
     let usage = help.lines().find_map(|line| line.split_once("[OPTIONS]")).unwrap().1;
-    let needed = usage.split_whitespace().filter(|word| !word.starts_with('['));
+    let required = usage.split_whitespace().filter(|word| !word.starts_with('['));
     let value = |word| match word {
         "<FILE>" => file,
         "<TOKEN>" => token,
@@ -40,12 +42,17 @@ fn arguments(help: &str, file: &str, token: &str) -> Vec<String> {
         "<ID>" | "<KEEP>" | "<VALUE>" => "300",
         option => option,
     };
-    let consent = help.split_whitespace().find(|word| word.starts_with("--i-"));
-    needed.chain(consent).map(value).map(str::to_owned).collect()
+    let confirmation_flag = help.split_whitespace().find(|word| word.starts_with("--i-"));
+    required
+        .chain(confirmation_flag)
+        .map(value)
+        .map(str::to_owned)
+        .collect()
 }
 
-/// Holds them against the table of docs/permissions.md: what takes a node's configuration is refused to all but who runs the manager.
-pub async fn are_for_operators(test: &TestCluster) {
+/// Checks the commands against the table in docs/permissions.md. A command that reads a node's configuration must fail
+/// for every account except the manager's.
+pub async fn check_only_operators_can_run(test: &TestCluster) {
     if !Uid::effective().is_root() {
         return;
     }
@@ -53,7 +60,7 @@ pub async fn are_for_operators(test: &TestCluster) {
     let table = page.split_once("\n## Commands\n").unwrap().1;
     let (conclave, config) = (test.dir().join("conclave"), test.dir().join("node.yaml"));
     std::fs::copy(program(), &conclave).unwrap();
-    // The configuration is no secret: it is not what keeps them out.
+    // The configuration file is readable, so it is not what denies these accounts access.
     let text = std::fs::read_to_string(test.cluster.layout().node(1).config_file()).unwrap();
     let backups = test.cluster.node(1).data_dir.join("identity/backups");
     std::fs::write(&config, format!("{text}backup: {{target: {}}}\n", backups.display())).unwrap();
@@ -61,8 +68,8 @@ pub async fn are_for_operators(test: &TestCluster) {
     test.conclave(1, &["cluster", "backup", &file]).unwrap();
     std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
     let token = test.conclave(1, &["cluster", "join-token", "create"]).unwrap();
-    let mut asked = Vec::new();
-    for (words, help) in commands("") {
+    let mut invocations = Vec::new();
+    for (words, help) in list_commands("") {
         let group = format!("`{}`", words.split(' ').next().unwrap());
         let row = table.lines().find(|row| row.starts_with('|') && row.contains(&group));
         let is_open = row
@@ -73,28 +80,30 @@ pub async fn are_for_operators(test: &TestCluster) {
             let account = User::from_name(name).unwrap().unwrap();
             let mut command = Command::new("/usr/bin/timeout");
             command.arg("10").arg(&conclave).args(words.split(' '));
-            command.args(arguments(&help, &file, token["token"].as_str().unwrap()));
+            command.args(required_arguments(&help, &file, token["token"].as_str().unwrap()));
             command.env("CONCLAVE_CONFIG", &config).current_dir("/");
             command.uid(account.uid.as_raw()).gid(account.gid.as_raw());
-            asked.push((format!("{words} as {name}"), command));
+            invocations.push((format!("{words} as {name}"), command));
         }
     }
-    // Some are for a node that does not run, and say that first.
-    asked.retain_mut(|(what, command)| refusal(what, command, &["already in use"]).contains("already in use"));
+    // Some commands require a stopped node, and report that before any permission error.
+    invocations.retain_mut(|(description, command)| {
+        assert_denied(description, command, &["already in use"]).contains("already in use")
+    });
     test.stop(1).await;
-    for (what, command) in &mut asked {
-        refusal(what, command, &["must be restored on a new node"]);
+    for (description, command) in &mut invocations {
+        assert_denied(description, command, &["must be restored on a new node"]);
     }
 }
 
-/// What a command says that must fail for lack of rights, or with one of the `other` words.
-fn refusal(what: &str, command: &mut Command, other: &[&str]) -> String {
-    let ended = command.output().unwrap();
-    let said = String::from_utf8_lossy(&ended.stderr).into_owned();
+/// Runs a command that must fail with a permission error or one of the `other` messages. Returns its stderr.
+fn assert_denied(description: &str, command: &mut Command, other: &[&str]) -> String {
+    let output = command.output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     let mut reasons = ["ermission denied", "not permitted"].iter().chain(other);
     assert!(
-        !ended.status.success() && reasons.any(|words| said.contains(words)),
-        "{what}: {said}"
+        !output.status.success() && reasons.any(|words| stderr.contains(words)),
+        "{description}: {stderr}"
     );
-    said
+    stderr
 }

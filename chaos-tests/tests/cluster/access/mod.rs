@@ -1,4 +1,4 @@
 //! A real node rejects unauthenticated clients on every port and in every command.
 
 mod commands;
-mod doors;
+mod ports;

@@ -1,21 +1,21 @@
-//! What the password of an agent opens.
+//! Checks that an agent's broker credentials give access only to that agent's resources.
 
 use conclave_chaos_tests::{package_dir, python_program};
 
-use super::{Site, text};
+use super::{Testbed, expect_string};
 
-pub(super) async fn reach_nothing_else(site: &Site) {
-    let (cluster, agents) = (&site.test.cluster, site.items("agents").await);
+pub(super) async fn check_limited_access(testbed: &Testbed) {
+    let (cluster, agents) = (&testbed.test.cluster, testbed.items("agents").await);
     assert!(
         agents
             .iter()
             .all(|agent| agent.get("rabbitmq_password").is_none() && agent["last_seen"].is_string()),
         "{agents:?}"
     );
-    let own = site
-        .ask(
+    let first_agent = testbed
+        .request(
             "GET",
-            &format!("agents/{}", text(&agents[0]["name"])),
+            &format!("agents/{}", expect_string(&agents[0]["name"])),
             serde_json::Value::Null,
         )
         .await;
@@ -25,12 +25,12 @@ pub(super) async fn reach_nothing_else(site: &Site) {
         .arg(cluster.ca_file())
         .args(
             [
-                &own["rabbitmq_username"],
-                &own["rabbitmq_password"],
+                &first_agent["rabbitmq_username"],
+                &first_agent["rabbitmq_password"],
                 &agents[1]["rabbitmq_exchange"],
-                &own["host_id"],
+                &first_agent["host_id"],
             ]
-            .map(text),
+            .map(expect_string),
         )
         .output()
         .unwrap();

@@ -1,4 +1,4 @@
-//! What takes long, or needs the release build (`CONCLAVE_PROGRAM`).
+//! Agent tests that take long or need the release build (`CONCLAVE_PROGRAM`).
 
 use std::time::{Duration, Instant};
 
@@ -7,21 +7,21 @@ use conclave_chaos_tests::{Cfy, call};
 use conclave_localcluster::Signal;
 use serde_json::{Value, json};
 
-use super::installing::{agent_of, expecting};
-use super::{Site, text, with_site};
+use super::installing::{agent_of, start_provided_install};
+use super::{Testbed, expect_string, with_testbed};
 
-fn by_ssh(heartbeat: u8) -> Value {
+fn ssh_agent_config(heartbeat: u8) -> Value {
     json!({"install_method": "remote", "user": "deploy", "key": {"get_secret": "key"}, "heartbeat": heartbeat})
 }
 
-fn again() -> Value {
+fn rerun_start_parameters() -> Value {
     json!({"operation": "cloudify.interfaces.lifecycle.start", "node_ids": ["guest"]})
 }
 
-/// Resident MiB and seconds of processor time of some processes together.
+/// Returns the total resident memory in MiB and the total CPU time in seconds of some processes.
 fn usage(pids: &[i32]) -> [f64; 2] {
-    let number = |file: std::path::PathBuf, at| {
-        std::fs::read_to_string(file).map_or(0.0, |line| line.split(' ').nth(at).unwrap().parse().unwrap())
+    let number = |file: std::path::PathBuf, index| {
+        std::fs::read_to_string(file).map_or(0.0, |line| line.split(' ').nth(index).unwrap().parse().unwrap())
     };
     let threads = pids
         .iter()
@@ -39,52 +39,66 @@ fn usage(pids: &[i32]) -> [f64; 2] {
     ]
 }
 
-/// MiB and percent of a core of the manager, the broker and all agents, over two heartbeats.
-async fn at_rest(site: &Site) -> [[f64; 2]; 3] {
+/// Measures the memory (MiB) and CPU use (percent of a core) of the idle manager, the broker and all agents, over two
+/// heartbeat intervals.
+async fn idle_usage(testbed: &Testbed) -> [[f64; 2]; 3] {
     let is_agent = |process: &conclave_runtime::process::Process| {
-        process.name().is_some_and(|name| name == "conclave-agent") && process.names(".cfy-agent".as_ref())
+        process.name().is_some_and(|name| name == "conclave-agent")
+            && process.command_line_contains(".cfy-agent".as_ref())
     };
     let agents = conclave_runtime::process::find(is_agent)
         .iter()
         .map(|agent| agent.pid)
         .collect();
     let groups = [
-        vec![site.test.cluster.manager(1).unwrap().pid],
-        vec![site.test.cluster.broker(1).unwrap().pid],
+        vec![testbed.test.cluster.manager(1).unwrap().pid],
+        vec![testbed.test.cluster.broker(1).unwrap().pid],
         agents,
     ];
-    // Idle threads end after ten seconds, and take their times with them.
+    // Idle threads exit after ten seconds, and their CPU time then disappears from the total.
     tokio::time::sleep(Duration::from_secs(15)).await;
     let before = groups.each_ref().map(|pids| usage(pids)[1]);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    std::array::from_fn(|at| [usage(&groups[at])[0], (usage(&groups[at])[1] - before[at]) / 0.6])
+    std::array::from_fn(|index| {
+        [
+            usage(&groups[index])[0],
+            (usage(&groups[index])[1] - before[index]) / 0.6,
+        ]
+    })
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn two_hundred_agents_work() {
     const COUNT: u8 = 200;
-    with_site(1, 1, async |site| {
-        let (alone, begun) = (at_rest(site).await, Instant::now());
-        site.ends(
-            &site
-                .install(
-                    "one",
-                    "crowd",
-                    json!({"ip": address(2), "agent": by_ssh(30), "count": COUNT}),
-                )
-                .await,
-            "terminated",
-        )
-        .await;
-        let (installed, begun) = (begun.elapsed(), Instant::now());
-        site.ends(&site.start("crowd", "execute_operation", again()).await, "terminated")
+    with_testbed(1, 1, async |testbed| {
+        let (baseline, started_at) = (idle_usage(testbed).await, Instant::now());
+        testbed
+            .assert_ends_with(
+                &testbed
+                    .install(
+                        "one",
+                        "crowd",
+                        json!({"ip": address(2), "agent": ssh_agent_config(30), "count": COUNT}),
+                    )
+                    .await,
+                "terminated",
+            )
+            .await;
+        let (installed, started_at) = (started_at.elapsed(), Instant::now());
+        testbed
+            .assert_ends_with(
+                &testbed
+                    .start("crowd", "execute_operation", rerun_start_parameters())
+                    .await,
+                "terminated",
+            )
             .await;
         eprintln!(
             "{COUNT} agents: installed in {installed:.1?}, a script on each in {:.1?}",
-            begun.elapsed()
+            started_at.elapsed()
         );
-        let guests = site.items("node-instances?node_id=guest").await;
+        let guests = testbed.items("node-instances?node_id=guest").await;
         assert_eq!(
             guests
                 .iter()
@@ -94,29 +108,29 @@ fn two_hundred_agents_work() {
         );
         for (name, (with, without)) in ["manager", "broker", "host"]
             .iter()
-            .zip(at_rest(site).await.iter().zip(alone))
+            .zip(idle_usage(testbed).await.iter().zip(baseline))
         {
-            let each = |at: usize| (with[at] - without[at]) / f64::from(COUNT);
+            let per_agent = |index: usize| (with[index] - without[index]) / f64::from(COUNT);
             eprintln!(
-                "an agent at rest costs its {name} {:.2} MiB and {:.4} % of a core",
-                each(0),
-                each(1)
+                "an idle agent costs its {name} {:.2} MiB and {:.4} % of a core",
+                per_agent(0),
+                per_agent(1)
             );
         }
-        site.run("crowd", "uninstall").await;
-        site.is_clean(&address(2).to_string()).await;
+        testbed.run("crowd", "uninstall").await;
+        testbed.wait_until_clean(&address(2).to_string()).await;
     });
 }
 
-/// Much as Alpine is: BusyBox, no glibc, and a helper for TLS.
+/// The host resembles Alpine: it has BusyBox and a TLS helper, but no glibc.
 #[test]
 #[ignore = "needs the static agent"]
-fn a_host_needs_no_more_than_busybox() {
-    with_site(1, 1, async |site| {
+fn a_host_needs_only_busybox() {
+    with_testbed(1, 1, async |testbed| {
         let address = address(2).to_string();
-        let (install, link) = expecting(site, "bare", &address, "detach").await;
-        let ca = site.test.cluster.ca_file();
-        site.machines[&address].run(&format!(
+        let (install, link) = start_provided_install(testbed, "bare", &address, "detach").await;
+        let ca = testbed.test.cluster.ca_file();
+        testbed.machines[&address].run(&format!(
             r#"mkdir /run/bare; cd /run/bare; mkdir -p var/spool/cron/crontabs bin etc proc dev root tmp helper
             cp /bin/busybox bin; chroot . /bin/busybox --install -s /bin; echo root:x:0:0::/root:/bin/sh > etc/passwd; echo 127.0.0.1 localhost > etc/hosts
             mount -t proc none proc; for one in null random urandom; do touch dev/$one; mount --bind /dev/$one dev/$one; done
@@ -125,35 +139,46 @@ fn a_host_needs_no_more_than_busybox() {
             curl -sS --cacert {} -o tmp/install '{link}'; chroot . sh /tmp/install"#,
             ca.display()
         ));
-        site.ends(&install, "terminated").await;
-        assert_eq!(agent_of(site, "bare").await, site.instance("bare", "host").await["id"]);
+        testbed.assert_ends_with(&install, "terminated").await;
+        assert_eq!(
+            agent_of(testbed, "bare").await,
+            testbed.instance("bare", "host").await["id"]
+        );
     });
 }
 
 #[test]
-#[ignore = "takes two clusters"]
-fn an_agent_follows_its_cluster_and_moves_to_another() {
-    with_site(3, 2, async |site| {
-        site.ends(
-            &site
-                .install("one", "moved", json!({"ip": address(4), "agent": by_ssh(1)}))
-                .await,
-            "terminated",
-        )
-        .await;
-        let record = || site.machines[&address(4).to_string()].run("cat /home/deploy/.cfy-agent/*");
+#[ignore = "needs two clusters"]
+fn an_agent_tracks_membership_and_moves_to_another_cluster() {
+    with_testbed(3, 2, async |testbed| {
+        testbed
+            .assert_ends_with(
+                &testbed
+                    .install("one", "moved", json!({"ip": address(4), "agent": ssh_agent_config(1)}))
+                    .await,
+                "terminated",
+            )
+            .await;
+        let agent_config = || testbed.machines[&address(4).to_string()].run("cat /home/deploy/.cfy-agent/*");
         let third = format!("\"{}\"", address(3));
-        assert!(record().contains(&third));
-        site.test.conclave(1, &["cluster", "remove", "node3"]).unwrap();
-        site.until("an agent that knows of it", async || {
-            (!record().contains(&third)).then_some(())
-        })
-        .await;
-        site.ends(&site.start("moved", "execute_operation", again()).await, "terminated")
+        assert!(agent_config().contains(&third));
+        testbed.test.conclave(1, &["cluster", "remove", "node3"]).unwrap();
+        testbed
+            .wait_for("the agent to forget the removed node", async || {
+                (!agent_config().contains(&third)).then_some(())
+            })
+            .await;
+        testbed
+            .assert_ends_with(
+                &testbed
+                    .start("moved", "execute_operation", rerun_start_parameters())
+                    .await,
+                "terminated",
+            )
             .await;
 
-        let other = site.test.another(&site.hosts, 5).await;
-        let (theirs, ca) = (
+        let other = testbed.test.start_second_cluster(&testbed.hosts, 5).await;
+        let (other_cfy, ca) = (
             Cfy::admin(&other, "user", 1),
             other.cluster.ca_file().display().to_string(),
         );
@@ -165,89 +190,103 @@ fn an_agent_follows_its_cluster_and_moves_to_another() {
             "--manager_certificate",
             &ca,
         ];
-        site.cfy
-            .refuses(&transfer, "must first restore a snapshot that contains this agent");
+        testbed
+            .cfy
+            .assert_fails(&transfer, "must first restore a snapshot that contains this agent");
         let file = other.dir().join("all.zip").display().to_string();
-        site.ends(
-            &text(&site.ask("PUT", "snapshots/all", json!({})).await["id"]),
-            "terminated",
-        )
-        .await;
-        site.cfy.shows(&["snapshots", "download", "all", "-o", &file], &[]);
-        theirs.shows(&["snapshots", "upload", &file, "-s", "all"], &[]);
-        theirs.shows(&["snapshots", "restore", "all"], &[]);
+        testbed
+            .assert_ends_with(
+                &expect_string(&testbed.request("PUT", "snapshots/all", json!({})).await["id"]),
+                "terminated",
+            )
+            .await;
+        testbed
+            .cfy
+            .assert_output(&["snapshots", "download", "all", "-o", &file], &[]);
+        other_cfy.assert_output(&["snapshots", "upload", &file, "-s", "all"], &[]);
+        other_cfy.assert_output(&["snapshots", "restore", "all"], &[]);
         let node = other.cluster.node(1);
         let client =
-            conclave_localcluster::RestClient::new(&node.rest, &node.status, ca.as_ref(), site.test.cluster.admin())
+            conclave_localcluster::RestClient::new(&node.rest, &node.status, ca.as_ref(), testbed.test.cluster.admin())
                 .unwrap();
-        let first = async |path: &str| {
+        let first_item = async |path: &str| {
             call(&client, "GET", &format!("/api/v3.1/{path}"), Value::Null)
                 .await
                 .ok()?["items"]
                 .get(0)
                 .cloned()
         };
-        site.until("the restored agent", async || first("agents?state=restored").await)
+        testbed
+            .wait_for("the restored agent", async || first_item("agents?state=restored").await)
             .await;
-        site.cfy.shows(&transfer, &["has moved to the cluster at"]);
-        (1..=2).for_each(|number| site.test.cluster.kill(number));
-        let run = json!({"deployment_id": "moved", "workflow_id": "execute_operation", "parameters": again()});
+        testbed.cfy.assert_output(&transfer, &["has moved to the cluster at"]);
+        (1..=2).for_each(|number| testbed.test.cluster.kill(number));
+        let run = json!({"deployment_id": "moved", "workflow_id": "execute_operation", "parameters": rerun_start_parameters()});
         let ended = format!(
             "executions?status=terminated&id={}",
-            text(&call(&client, "POST", "/api/v3.1/executions", run).await.unwrap()["id"])
+            expect_string(&call(&client, "POST", "/api/v3.1/executions", run).await.unwrap()["id"])
         );
-        conclave_chaos_tests::wait_for("an operation of the other cluster", super::LONG, || first(&ended)).await;
+        conclave_chaos_tests::wait_for("an operation of the other cluster", super::TIMEOUT, || {
+            first_item(&ended)
+        })
+        .await;
     });
 }
 
-/// No registry has it: `CONCLAVE_PYTHON_AGENT` names the `cfy-agent` of an environment that was made from its sources.
+/// No registry has Cloudify's Python agent. `CONCLAVE_PYTHON_AGENT` is the path of `cfy-agent` in a virtualenv that was
+/// built from its sources.
 #[test]
-#[ignore = "needs the original's agent"]
+#[ignore = "needs Cloudify's Python agent"]
 fn the_python_agent_works_unchanged() {
     let Ok(program) = std::env::var("CONCLAVE_PYTHON_AGENT") else {
         return eprintln!("NOT TESTED: CONCLAVE_PYTHON_AGENT is not set");
     };
-    with_site(3, 1, async |site| {
+    with_testbed(3, 1, async |testbed| {
         let address = address(4).to_string();
-        let (install, _) = expecting(site, "python", &address, "detach").await;
+        let (install, _) = start_provided_install(testbed, "python", &address, "detach").await;
         let (name, token) = (
-            text(&site.instance("python", "host").await["id"]),
-            text(&site.ask("POST", "tokens", json!({})).await["value"]),
+            expect_string(&testbed.instance("python", "host").await["id"]),
+            expect_string(&testbed.request("POST", "tokens", json!({})).await["value"]),
         );
-        let (manager, ca) = (site.test.cluster.node(1).address, site.test.cluster.ca_file());
-        site.machines[&address].run(&format!(
+        let (manager, ca) = (testbed.test.cluster.node(1).address, testbed.test.cluster.ca_file());
+        testbed.machines[&address].run(&format!(
             "export HOME=/home/root; cd; ca=$HOME/agent/cloudify/ssl/cloudify_internal_cert.pem; install -D {} $ca
             {program} setup --name {name} --rest-hosts {manager} --rest-port 53333 --rest-ca-path $ca --tenant-name default_tenant \
                 --rest-token {token} --agent-dir $HOME/agent --process-management detach
             {program} daemons create --name {name}; {program} daemons start --name {name} > start.log 2>&1 || cat start.log nothing",
             ca.display()
         ));
-        site.ends(&install, "terminated").await;
-        assert_eq!(agent_of(site, "python").await, name);
-        site.cfy.shows(&["agents", "validate"], &["succeeded"]);
+        testbed.assert_ends_with(&install, "terminated").await;
+        assert_eq!(agent_of(testbed, "python").await, name);
+        testbed.cfy.assert_output(&["agents", "validate"], &["succeeded"]);
 
-        let pool = site.pool.display();
+        let pool = testbed.pool.display();
         let source = format!(
             "#!/bin/sh -e\necho wait $(ctx execution-id) >> {pool}/ledger\nuntil [ -e {pool}/go ]; do sleep 1; done\nctx logger info done"
         );
-        let mut parameters = again();
+        let mut parameters = rerun_start_parameters();
         parameters["operation_kwargs"] = json!({"script_path": null, "script_source": source});
         parameters["allow_kwargs_override"] = json!(true);
-        let execution = site.start("python", "execute_operation", parameters).await;
-        site.until("an operation that waits", async || site.steps(&execution).pop())
+        let execution = testbed.start("python", "execute_operation", parameters).await;
+        testbed
+            .wait_for("the operation to start waiting", async || {
+                testbed.steps(&execution).pop()
+            })
             .await;
-        site.test
+        testbed
+            .test
             .cluster
-            .manager(site.owner(&execution).await)
+            .manager(testbed.owner(&execution).await)
             .unwrap()
             .signal(Signal::SIGKILL);
-        site.until("another owner", async || {
-            site.has_said(&execution, "Resuming").await.then_some(())
-        })
-        .await;
-        std::fs::write(site.pool.join("go"), "").unwrap();
-        site.ends(&execution, "terminated").await;
-        assert_eq!(site.steps(&execution).len(), 1);
-        site.run("python", "uninstall").await;
+        testbed
+            .wait_for("another owner", async || {
+                testbed.has_logged(&execution, "Resuming").await.then_some(())
+            })
+            .await;
+        std::fs::write(testbed.pool.join("go"), "").unwrap();
+        testbed.assert_ends_with(&execution, "terminated").await;
+        assert_eq!(testbed.steps(&execution).len(), 1);
+        testbed.run("python", "uninstall").await;
     });
 }

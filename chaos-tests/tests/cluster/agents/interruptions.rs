@@ -1,98 +1,113 @@
-//! What happens to an operation in the middle of its run on a host.
+//! Operations that are interrupted while they run on a host.
 
 use serde_json::json;
 
-use super::Site;
+use super::Testbed;
 
-async fn attempt(site: &Site, execution: &str, number: u8) {
-    let mark = site.pool.join(format!("waits-{execution}-{number}"));
-    site.until("an operation that waits", async || mark.exists().then_some(()))
+async fn wait_for_attempt(testbed: &Testbed, execution: &str, number: u8) {
+    let marker_file = testbed.pool.join(format!("waits-{execution}-{number}"));
+    testbed
+        .wait_for("the operation to start waiting", async || {
+            marker_file.exists().then_some(())
+        })
         .await;
 }
 
-async fn waiting(site: &Site) -> String {
-    let execution = site
+async fn start_waiting_operation(testbed: &Testbed) -> String {
+    let execution = testbed
         .start(
             "shop",
             "execute_operation",
             json!({"operation": "chores.wait", "node_ids": ["database"]}),
         )
         .await;
-    attempt(site, &execution, 0).await;
+    wait_for_attempt(testbed, &execution, 0).await;
     execution
 }
 
-async fn goes_on(site: &Site, execution: &str, runs: usize) {
-    std::fs::write(site.pool.join(format!("go-{execution}")), "").unwrap();
-    site.ends(execution, "terminated").await;
-    assert_eq!(site.steps(execution).len(), runs);
+async fn release_and_finish(testbed: &Testbed, execution: &str, runs: usize) {
+    std::fs::write(testbed.pool.join(format!("go-{execution}")), "").unwrap();
+    testbed.assert_ends_with(execution, "terminated").await;
+    assert_eq!(testbed.steps(execution).len(), runs);
     assert_eq!(
-        site.instance("shop", "database").await["runtime_properties"]["waited"],
+        testbed.instance("shop", "database").await["runtime_properties"]["waited"],
         execution
     );
 }
 
-/// With its database and its broker; and the agent's broker dies too.
-pub(super) async fn the_owner_dies(site: &Site) {
-    let execution = waiting(site).await;
+/// Kills the execution's owner together with its database and broker, and also the broker that the agent is connected
+/// to.
+pub(super) async fn check_owner_failure(testbed: &Testbed) {
+    let execution = start_waiting_operation(testbed).await;
     let (owner, machine) = (
-        site.owner(&execution).await,
-        &site.machines[&site.address("database_host").await],
+        testbed.owner(&execution).await,
+        &testbed.machines[&testbed.address("database_host").await],
     );
     let connection = || machine.run("ss -Htn state established dport = 5671");
     let before = connection();
     let used = (1..=3)
-        .find(|number| before.contains(&format!("{}:5671", site.test.cluster.node(*number).address)))
+        .find(|number| before.contains(&format!("{}:5671", testbed.test.cluster.node(*number).address)))
         .unwrap();
-    site.test
+    testbed
+        .test
         .cluster
         .broker(used)
         .unwrap()
         .signal(conclave_localcluster::Signal::SIGKILL);
-    site.test.cluster.kill(owner);
-    site.until("another owner", async || {
-        site.has_said(&execution, "Resuming").await.then_some(())
-    })
-    .await;
-    site.until("another broker", async || {
-        Some(connection()).filter(|now| !now.is_empty() && *now != before)
-    })
-    .await;
-    goes_on(site, &execution, 1).await;
-    site.revive(owner).await;
+    testbed.test.cluster.kill(owner);
+    testbed
+        .wait_for("another owner", async || {
+            testbed.has_logged(&execution, "Resuming").await.then_some(())
+        })
+        .await;
+    testbed
+        .wait_for("another broker", async || {
+            Some(connection()).filter(|current| !current.is_empty() && *current != before)
+        })
+        .await;
+    release_and_finish(testbed, &execution, 1).await;
+    testbed.restart_manager(owner).await;
 }
 
-pub(super) async fn users_cancel(site: &Site) {
+pub(super) async fn check_cancel_and_resume(testbed: &Testbed) {
     for action in ["cancel", "kill"] {
-        let execution = waiting(site).await;
-        site.ask("POST", &format!("executions/{execution}"), json!({"action": action}))
+        let execution = start_waiting_operation(testbed).await;
+        testbed
+            .request("POST", &format!("executions/{execution}"), json!({"action": action}))
             .await;
-        site.ends(&execution, "cancelled").await;
-        let said = async || {
-            (site.instance("shop", "database").await["runtime_properties"]["last_words"] == execution).then_some(())
+        testbed.assert_ends_with(&execution, "cancelled").await;
+        let has_cleaned_up = async || {
+            (testbed.instance("shop", "database").await["runtime_properties"]["last_words"] == execution).then_some(())
         };
-        site.until("the script's last words", said).await;
-        site.ask(
-            "POST",
-            &format!("executions/{execution}"),
-            json!({"action": "force-resume"}),
-        )
-        .await;
-        goes_on(site, &execution, 2).await;
+        testbed
+            .wait_for("the cancelled script to store its last property", has_cleaned_up)
+            .await;
+        testbed
+            .request(
+                "POST",
+                &format!("executions/{execution}"),
+                json!({"action": "force-resume"}),
+            )
+            .await;
+        release_and_finish(testbed, &execution, 2).await;
     }
 }
 
-pub(super) async fn the_agent_crashes_and_the_host_reboots(site: &mut Site) {
-    let (execution, address) = (waiting(site).await, site.address("database_host").await);
-    site.machines[&address].run("kill -9 $(/etc/init.d/cloudify-worker-* status | sed 's/.* //')");
-    attempt(site, &execution, 1).await;
-    let machine = site.machines.get_mut(&address).unwrap();
+pub(super) async fn check_agent_crash_and_host_reboot(testbed: &mut Testbed) {
+    let (execution, address) = (
+        start_waiting_operation(testbed).await,
+        testbed.address("database_host").await,
+    );
+    testbed.machines[&address].run("kill -9 $(/etc/init.d/cloudify-worker-* status | sed 's/.* //')");
+    wait_for_attempt(testbed, &execution, 1).await;
+    let machine = testbed.machines.get_mut(&address).unwrap();
     machine.kill();
     machine.boot().await;
-    attempt(site, &execution, 2).await;
+    wait_for_attempt(testbed, &execution, 2).await;
     assert!(
-        site.has_said(&execution, "or its host restarted while the operation ran")
+        testbed
+            .has_logged(&execution, "or its host restarted while the operation ran")
             .await
     );
-    goes_on(site, &execution, 3).await;
+    release_and_finish(testbed, &execution, 3).await;
 }

@@ -1,21 +1,21 @@
-//! Metrics, as dashboards ask for them.
+//! Metrics queries as dashboards send them.
 
 use std::process::Command;
 
-use conclave_chaos_tests::frozen::Frozen;
+use conclave_chaos_tests::suspended_processes::FrozenProcesses;
 use conclave_chaos_tests::{call, package_dir};
 use conclave_runtime::process::find;
 use serde_json::{Value, json};
 
-use super::{Site, text};
+use super::{Testbed, expect_string};
 
-/// Status and answer of a request that is made on a manager's own machine.
-fn curl(site: &Site, node: u8, url: &str, form: &[(&str, &str)]) -> (u16, Value) {
+/// Sends a request from a manager's own network namespace, and returns the status and the body.
+fn curl(testbed: &Testbed, node: u8, url: &str, form: &[(&str, &str)]) -> (u16, Value) {
     let mut command = Command::new("nsenter");
-    command.arg(format!("--net={}", site.hosts.namespace(node).display()));
+    command.arg(format!("--net={}", testbed.hosts.namespace(node).display()));
     command
         .args(["curl", "-s", "--noproxy", "*", "-w", "%{http_code}", url, "--cacert"])
-        .arg(site.test.cluster.ca_file());
+        .arg(testbed.test.cluster.ca_file());
     command.args(
         form.iter()
             .flat_map(|(name, value)| ["--data-urlencode".to_owned(), format!("{name}={value}")]),
@@ -25,7 +25,7 @@ fn curl(site: &Site, node: u8, url: &str, form: &[(&str, &str)]) -> (u16, Value)
     (status.parse().unwrap(), serde_json::from_str(body).unwrap_or_default())
 }
 
-fn queries(dashboard: &str, key: &str) -> Vec<String> {
+fn dashboard_queries(dashboard: &str, key: &str) -> Vec<String> {
     let dashboard: Value = serde_json::from_slice(
         &std::fs::read(package_dir().join(format!("../deploy/grafana/{dashboard}.json"))).unwrap(),
     )
@@ -34,15 +34,15 @@ fn queries(dashboard: &str, key: &str) -> Vec<String> {
         .as_array()
         .unwrap()
         .iter()
-        .map(|panel| text(&panel["targets"][0][key]))
+        .map(|panel| expect_string(&panel["targets"][0][key]))
         .collect()
 }
 
-pub(super) async fn are_on_every_node(site: &Site) {
-    let password = &site.test.cluster.admin().password;
-    let ask = |node, login: &str, db: &str, q: &str| {
+pub(super) async fn check_available_on_every_node(testbed: &Testbed) {
+    let password = &testbed.test.cluster.admin().password;
+    let run_query = |node, login: &str, db: &str, q: &str| {
         curl(
-            site,
+            testbed,
             node,
             &format!("http://127.0.0.1:8086/query?{login}"),
             &[("db", db), ("q", q)],
@@ -50,23 +50,24 @@ pub(super) async fn are_on_every_node(site: &Site) {
     };
     let admin = format!("u=admin&p={password}");
     let series = |node, q: &str| {
-        ask(node, &admin, "cloudify", q).1["results"][0]["series"]
+        run_query(node, &admin, "cloudify", q).1["results"][0]["series"]
             .get(0)
             .cloned()
     };
-    let host = text(&site.instance("shop", "application_host").await["id"]);
+    let host = expect_string(&testbed.instance("shop", "application_host").await["id"]);
     for node in 1..=3 {
         let query = format!("SELECT last(value) FROM \"shop.application_host.{host}.example_my_example_metric\"");
         assert_eq!(
-            site.until("a heartbeat", async || series(node, &query)).await["values"][0][1],
+            testbed.wait_for("a heartbeat", async || series(node, &query)).await["values"][0][1],
             42
         );
         assert_eq!(
-            site.until("a plugin's point", async || series(
-                node,
-                "SELECT value FROM /till_takings/"
-            ))
-            .await["values"][0][1],
+            testbed
+                .wait_for("a plugin's point", async || series(
+                    node,
+                    "SELECT value FROM /till_takings/"
+                ))
+                .await["values"][0][1],
             7
         );
     }
@@ -74,33 +75,36 @@ pub(super) async fn are_on_every_node(site: &Site) {
         series(1, "SHOW RETENTION POLICIES on \"cloudify\"").unwrap()["values"][0][1],
         "720h0m0s"
     );
-    for query in queries("hosts", "query") {
+    for query in dashboard_queries("hosts", "query") {
         let query = query
             .replace("$timeFilter", "time > now() - 5m")
             .replace("$__interval", "10s")
             .replace("${deployment:regex}", "shop");
-        site.until(&query, async || series(1, &query)).await;
+        testbed.wait_for(&query, async || series(1, &query)).await;
     }
 
-    site.ask("POST", "tenants/others", json!({})).await;
-    site.ask(
-        "PUT",
-        "users",
-        json!({"username": "eve", "password": "of-others-1", "role": "default"}),
-    )
-    .await;
-    site.ask(
-        "PUT",
-        "tenants/users",
-        json!({"username": "eve", "tenant_name": "others", "role": "viewer"}),
-    )
-    .await;
-    let eve = |db, q| ask(1, "u=eve&p=of-others-1", db, q);
+    testbed.request("POST", "tenants/others", json!({})).await;
+    testbed
+        .request(
+            "PUT",
+            "users",
+            json!({"username": "eve", "password": "of-others-1", "role": "default"}),
+        )
+        .await;
+    testbed
+        .request(
+            "PUT",
+            "tenants/users",
+            json!({"username": "eve", "tenant_name": "others", "role": "viewer"}),
+        )
+        .await;
+    let eve = |db, q| run_query(1, "u=eve&p=of-others-1", db, q);
     assert_eq!(
         eve("others", "SELECT * FROM /.*/"),
         (200, json!({"results": [{"statement_id": 0}]}))
     );
-    let databases = |login: &str| ask(1, login, "", "show  DATABASES;").1["results"][0]["series"][0]["values"].take();
+    let databases =
+        |login: &str| run_query(1, login, "", "show  DATABASES;").1["results"][0]["series"][0]["values"].take();
     assert_eq!(databases("u=eve&p=of-others-1"), json!([["_managers"], ["others"]]));
     assert_eq!(
         databases(&admin),
@@ -109,20 +113,22 @@ pub(super) async fn are_on_every_node(site: &Site) {
     for (db, query) in [
         ("default_tenant", "SHOW MEASUREMENTS"),
         ("others", "SHOW USERS"),
+        ("_managers", "SHOW CONTINUOUS QUERIES"),
         ("others", "DELETE FROM a"),
         ("others", "SELECT * FROM default_tenant..a"),
     ] {
-        let (status, answer) = eve(db, query);
-        assert!(status == 403 && answer["error"].is_string(), "{query}: {answer}");
+        let (status, response) = eve(db, query);
+        assert!(status == 403 && response["error"].is_string(), "{query}: {response}");
     }
-    assert_eq!(ask(1, "", "cloudify", "SHOW MEASUREMENTS").0, 401);
+    assert_eq!(run_query(1, "", "cloudify", "SHOW MEASUREMENTS").0, 401);
 }
 
-/// Rollups answer what InfluxDB would: of points that came at once, of those that go on coming, and after managers have died.
-pub(super) async fn a_day_is_recalled(site: &Site) {
+/// Checks that rollups return the same results as InfluxDB: for points that arrived in bulk, for points that are still
+/// arriving, and after managers were killed.
+pub(super) async fn check_rollups_match_influxdb(testbed: &Testbed) {
     let url = format!(
         "http://127.0.0.1:8086/query?u=admin&p={}",
-        site.test.cluster.admin().password
+        testbed.test.cluster.admin().password
     );
     let minute = conclave_runtime::clock::now().as_second() / 60;
     let (day, noon) = (minute - 1440, minute - 700);
@@ -140,54 +146,72 @@ pub(super) async fn a_day_is_recalled(site: &Site) {
         ),
     ] {
         let query = format!("SELECT mean(value) FROM /past_n.$|example_metric$/ WHERE {rest}");
-        let ask = |query: &str| curl(site, node, &url, &[("q", query), ("epoch", epoch)]).1;
-        let recalled = async || {
-            let status = site.test.client(node).get_status("/v1/cluster/status").await.ok()?;
+        let run_query = |query: &str| curl(testbed, node, &url, &[("q", query), ("epoch", epoch)]).1;
+        let rollup_hits = async || {
+            let status = testbed.test.client(node).get_status("/v1/cluster/status").await.ok()?;
             status["nodes"][usize::from(node - 1)]["report"]["parts"]["metrics"]["details"]["recalled"].as_u64()
         };
-        site.until(&query, async || {
-            ask(&query);
-            recalled().await.filter(|count| *count > 0)
-        })
-        .await;
-        // The limit is more than rollups understand. A point may come between the two.
-        let alike = async || Some(ask(&query)).filter(|answer| *answer == ask(&format!("{query} LIMIT 9999")));
-        let answer = site.until("the same from InfluxDB", alike).await;
-        assert!(answer["results"][0]["series"][2]["values"][9].is_array(), "{answer}");
+        testbed
+            .wait_for(&query, async || {
+                run_query(&query);
+                rollup_hits().await.filter(|count| *count > 0)
+            })
+            .await;
+        // Rollups do not support `LIMIT`, so the second query goes to InfluxDB. A point may arrive between the two
+        // queries.
+        let matching_response =
+            async || Some(run_query(&query)).filter(|response| *response == run_query(&format!("{query} LIMIT 9999")));
+        let response = testbed
+            .wait_for("the same result from InfluxDB", matching_response)
+            .await;
+        assert!(
+            response["results"][0]["series"][2]["values"][9].is_array(),
+            "{response}"
+        );
     }
 }
 
-/// The InfluxDB of the third node hangs while something else is tested: it is replaced, and gets the points of that time.
-pub(super) async fn a_hang_leaves_no_gap(site: &mut Site, meanwhile: impl AsyncFnOnce(&mut Site)) {
-    let folder = site.test.cluster.node(3).data_dir.join("influxdb");
-    let server = find(|process| process.working_dir().as_ref() == Some(&folder))[0];
-    let (mut frozen, since) = (Frozen::default(), conclave_runtime::clock::now().as_second());
+/// Suspends the third node's InfluxDB while `meanwhile` runs. Checks that it is restarted and receives the points that
+/// it missed.
+pub(super) async fn check_influxdb_hang_leaves_no_gap(
+    testbed: &mut Testbed,
+    meanwhile: impl AsyncFnOnce(&mut Testbed),
+) {
+    let dir = testbed.test.cluster.node(3).data_dir.join("influxdb");
+    let server = find(|process| process.working_dir().as_ref() == Some(&dir))[0];
+    let (mut frozen, since) = (FrozenProcesses::default(), conclave_runtime::clock::now().as_second());
     frozen.freeze(server);
-    meanwhile(site).await;
-    site.until("its end", async || (!server.is_running()).then_some(()))
+    meanwhile(testbed).await;
+    testbed
+        .wait_for("the suspended InfluxDB to be killed", async || {
+            (!server.is_running()).then_some(())
+        })
         .await;
     let url = format!(
         "http://127.0.0.1:8086/query?u=admin&p={}",
-        site.test.cluster.admin().password
+        testbed.test.cluster.admin().password
     );
     let query = format!("SELECT value FROM /example_metric$/ WHERE time >= {since}s AND time < {since}s + 20s");
-    let ask = |node| curl(site, node, &url, &[("q", &query)]).1;
-    let alike = async || Some(ask(1)).filter(|answer| *answer == ask(3));
-    let answer = site.until("the points of that time", alike).await;
-    assert!(answer["results"][0]["series"][0]["values"][0].is_array(), "{answer}");
+    let run_query = |node| curl(testbed, node, &url, &[("q", &query)]).1;
+    let matching_response = async || Some(run_query(1)).filter(|response| *response == run_query(3));
+    let response = testbed.wait_for("the missed points to arrive", matching_response).await;
+    assert!(
+        response["results"][0]["series"][0]["values"][0].is_array(),
+        "{response}"
+    );
 }
 
-/// Every panel of the managers' dashboard shows something.
-pub(super) async fn managers_measure_themselves(site: &Site) {
-    let rest = site
+/// Checks that every panel of the managers' dashboard has data.
+pub(super) async fn check_manager_metrics(testbed: &Testbed) {
+    let rest = testbed
         .test
         .cluster
         .node(1)
         .rest
-        .replace("://", &format!("://admin:{}@", site.test.cluster.admin().password));
+        .replace("://", &format!("://admin:{}@", testbed.test.cluster.admin().password));
     let now = conclave_runtime::clock::now().as_second();
     let (start, end) = ((now - 900).to_string(), (now + 900).to_string());
-    for query in queries("managers", "expr") {
+    for query in dashboard_queries("managers", "expr") {
         let query = query.replace("$__rate_interval", "80s");
         let form = [
             ("query", query.as_str()),
@@ -195,15 +219,20 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
             ("end", &end),
             ("step", "20"),
         ];
-        let (status, answer) = curl(site, 1, &format!("{rest}/api/v3.1/metrics/api/v1/query_range"), &form);
+        let (status, response) = curl(
+            testbed,
+            1,
+            &format!("{rest}/api/v3.1/metrics/api/v1/query_range"),
+            &form,
+        );
         assert!(
-            status == 200 && answer["data"]["result"][0]["values"][0][1].is_string(),
-            "{query}: {answer}"
+            status == 200 && response["data"]["result"][0]["values"][0][1].is_string(),
+            "{query}: {response}"
         );
     }
     let get = async |path: &str| {
         call(
-            &site.test.client(1),
+            &testbed.test.client(1),
             "GET",
             &format!("/api/v3.1/metrics/api/v1/{path}"),
             Value::Null,
@@ -224,7 +253,7 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
             .unwrap()
             .contains(&json!("conclave_ready"))
     );
-    // What Grafana's editor asks for.
+    // Grafana's query editor sends these requests.
     for (path, data) in [
         ("labels?match[]=up&start=0", json!(["__name__", "instance"])),
         ("label/instance/values?limit=2", json!(["node1", "node2"])),
@@ -237,7 +266,7 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
         assert_eq!(get(path).await.unwrap()["data"], data, "{path}");
     }
     assert!(get("query?query=up&timeout=60s").await.is_ok());
-    // What is thinned has the same peak and the same end as all samples have.
+    // Downsampled data has the same maximum and the same last value as the raw samples.
     let (memory, earlier) = (
         r#"process_resident_memory_bytes{instance=~"node[1-3]|/'"}"#,
         (now - 30).to_string(),
@@ -247,33 +276,33 @@ pub(super) async fn managers_measure_themselves(site: &Site) {
         format!("count(last_over_time({memory}[200h]) == last_over_time({memory}[1h]))"),
     ] {
         let form = [("query", query.as_str()), ("time", &earlier)];
-        let (_, answer) = curl(site, 1, &format!("{rest}/api/v3.1/metrics/api/v1/query"), &form);
-        assert_eq!(answer["data"]["result"][0]["value"][1], "3", "{query}: {answer}");
+        let (_, response) = curl(testbed, 1, &format!("{rest}/api/v3.1/metrics/api/v1/query"), &form);
+        assert_eq!(response["data"]["result"][0]["value"][1], "3", "{query}: {response}");
         assert_eq!(
-            answer["infos"],
+            response["infos"],
             json!(["this long time range was downsampled to one sample per 360 s"])
         );
     }
-    let refusal = get("query?query=hour()").await.unwrap_err();
-    assert!(refusal.contains("the function hour is not supported"), "{refusal}");
+    let rejection = get("query?query=hour()").await.unwrap_err();
+    assert!(rejection.contains("the function hour is not supported"), "{rejection}");
 }
 
-pub(super) fn a_program_is_no_policy(site: &Site) {
-    let folder = site.test.dir().join("policy");
-    std::fs::create_dir(&folder).unwrap();
+pub(super) fn check_unsupported_clojure_policy_is_rejected(testbed: &Testbed) {
+    let dir = testbed.test.dir().join("policy");
+    std::fs::create_dir(&dir).unwrap();
     let blueprint = json!({
         "tosca_definitions_version": "cloudify_dsl_1_3", "node_types": {"t": {}}, "node_templates": {"n": {"type": "t"}},
         "policy_types": {"own": {"source": "own.clj"}}, "groups": {"g": {"members": ["n"], "policies": {"p": {"type": "own"}}}},
     });
-    std::fs::write(folder.join("blueprint.yaml"), blueprint.to_string()).unwrap();
-    std::fs::write(folder.join("own.clj"), "\n(throttle 1 60 process-policy-triggers)").unwrap();
-    site.cfy.refuses(
+    std::fs::write(dir.join("blueprint.yaml"), blueprint.to_string()).unwrap();
+    std::fs::write(dir.join("own.clj"), "\n(throttle 1 60 process-policy-triggers)").unwrap();
+    testbed.cfy.assert_fails(
         &[
             "blueprints",
             "upload",
             "-b",
             "policy",
-            folder.join("blueprint.yaml").to_str().unwrap(),
+            dir.join("blueprint.yaml").to_str().unwrap(),
         ],
         "groups.g.policies.p: own.clj: line 2: `throttle` is not supported. Set the type's source to",
     );

@@ -1,4 +1,4 @@
-//! Agents on machines with an `sshd` of their own, and what their metrics make policies do.
+//! Agents on hosts that run their own `sshd`, and the policies that their metrics trigger.
 
 mod credentials;
 mod extended;
@@ -12,16 +12,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use conclave_chaos_tests::agent_host::Machine;
 use conclave_chaos_tests::hosts::Hosts;
-use conclave_chaos_tests::machine::Machine;
-use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, within};
+use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, poll_until};
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Managers, and machines beside them.
-struct Site {
-    /// By their addresses.
+/// A cluster of managers, and hosts for agents.
+struct Testbed {
+    /// The agent hosts, keyed by address.
     machines: BTreeMap<String, Machine>,
     pool: PathBuf,
     cfy: Cfy,
@@ -29,15 +29,15 @@ struct Site {
     hosts: Hosts,
 }
 
-/// The machines have the networks after the managers'.
-fn with_site(managers: u8, machines: u8, work: impl AsyncFnOnce(&mut Site)) {
+/// Runs `work` on a new testbed. The agent hosts use the network namespaces that follow the managers'.
+fn with_testbed(managers: u8, machines: u8, work: impl AsyncFnOnce(&mut Testbed)) {
     let Some(hosts) = Hosts::new(managers + machines) else {
         return;
     };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let test = TestCluster::among(&hosts, managers).await;
+        let test = TestCluster::on_first_hosts(&hosts, managers).await;
         let (pool, cfy) = (test.dir().join("pool"), Cfy::admin(&test, "user", 1));
-        let mut site = Site {
+        let mut testbed = Testbed {
             machines: BTreeMap::new(),
             pool,
             cfy,
@@ -45,48 +45,49 @@ fn with_site(managers: u8, machines: u8, work: impl AsyncFnOnce(&mut Site)) {
             hosts,
         };
         for number in managers + 1..=managers + machines {
-            let machine = Machine::new(&site.hosts, number, &site.pool).await;
-            site.machines.insert(machine.address.clone(), machine);
+            let machine = Machine::new(&testbed.hosts, number, &testbed.pool).await;
+            testbed.machines.insert(machine.address.clone(), machine);
         }
-        std::fs::write(site.pool.join("ledger"), "").unwrap();
-        std::fs::set_permissions(site.pool.join("ledger"), PermissionsExt::from_mode(0o666)).unwrap();
+        std::fs::write(testbed.pool.join("ledger"), "").unwrap();
+        std::fs::set_permissions(testbed.pool.join("ledger"), PermissionsExt::from_mode(0o666)).unwrap();
         for (name, value) in [
-            ("key", Machine::key(&site.pool).as_str()),
+            ("key", Machine::key(&testbed.pool).as_str()),
             ("password", Machine::PASSWORD),
         ] {
-            site.ask("PUT", &format!("secrets/{name}"), json!({"value": value}))
+            testbed
+                .request("PUT", &format!("secrets/{name}"), json!({"value": value}))
                 .await;
         }
-        site.upload("one");
-        work(&mut site).await;
+        testbed.upload("one");
+        work(&mut testbed).await;
     });
 }
 
-fn text(value: &Value) -> String {
+fn expect_string(value: &Value) -> String {
     value
         .as_str()
-        .unwrap_or_else(|| panic!("{value} is no text"))
+        .unwrap_or_else(|| panic!("{value} is not a string"))
         .to_owned()
 }
 
-impl Site {
+impl Testbed {
     fn upload(&self, name: &str) {
         let blueprint = package_dir().join(format!("blueprints/hosts/{name}.yaml"));
-        self.cfy.shows(
+        self.cfy.assert_output(
             &["blueprints", "upload", "-b", name, blueprint.to_str().unwrap()],
             &["uploaded"],
         );
     }
 
-    fn living(&self) -> u8 {
+    fn live_manager(&self) -> u8 {
         (1..=3)
             .find(|number| self.test.cluster.manager(*number).is_some())
             .unwrap()
     }
 
-    async fn ask(&self, method: &str, path: &str, body: Value) -> Value {
+    async fn request(&self, method: &str, path: &str, body: Value) -> Value {
         call(
-            &self.test.client(self.living()),
+            &self.test.client(self.live_manager()),
             method,
             &format!("/api/v3.1/{path}"),
             body,
@@ -95,11 +96,11 @@ impl Site {
         .unwrap()
     }
 
-    /// Also while managers die.
+    /// Returns the items of a list. Retries, so that it also works while managers are killed.
     async fn items(&self, path: &str) -> Vec<Value> {
-        let look = || async {
+        let poll = || async {
             call(
-                &self.test.client(self.living()),
+                &self.test.client(self.live_manager()),
                 "GET",
                 &format!("/api/v3.1/{path}"),
                 Value::Null,
@@ -107,35 +108,35 @@ impl Site {
             .await
             .ok()
         };
-        conclave_chaos_tests::wait_for(path, LONG, look).await["items"]
+        conclave_chaos_tests::wait_for(path, TIMEOUT, poll).await["items"]
             .as_array()
             .unwrap()
             .clone()
     }
 
-    async fn fail(&self, why: &str) -> ! {
+    async fn fail(&self, reason: &str) -> ! {
         for event in self.items("events?_sort=-_storage_id&_size=40").await.iter().rev() {
             eprintln!(
                 "{} [{}] {}",
                 event["timestamp"], event["node_instance_id"], event["message"]
             );
         }
-        self.test.fail(&why)
+        self.test.fail(&reason)
     }
 
-    async fn until<T>(&self, what: &str, look: impl AsyncFn() -> Option<T>) -> T {
-        eprintln!("{:.0} waiting for {what}", conclave_runtime::clock::now());
-        let slowly = || async { tokio::join!(look(), tokio::time::sleep(Duration::from_millis(200))).0 };
-        match within(LONG, slowly).await {
-            Some(found) => found,
-            None => self.fail(&format!("waited in vain for {what}")).await,
+    async fn wait_for<T>(&self, description: &str, poll: impl AsyncFn() -> Option<T>) -> T {
+        eprintln!("{:.0} waiting for {description}", conclave_runtime::clock::now());
+        let throttled_poll = || async { tokio::join!(poll(), tokio::time::sleep(Duration::from_millis(200))).0 };
+        match poll_until(TIMEOUT, throttled_poll).await {
+            Some(value) => value,
+            None => self.fail(&format!("timed out waiting for {description}")).await,
         }
     }
 
     async fn start(&self, deployment: &str, workflow: &str, parameters: Value) -> String {
-        text(
+        expect_string(
             &self
-                .ask(
+                .request(
                     "POST",
                     "executions",
                     json!({"deployment_id": deployment, "workflow_id": workflow, "parameters": parameters}),
@@ -145,7 +146,7 @@ impl Site {
     }
 
     async fn install(&self, blueprint: &str, deployment: &str, inputs: Value) -> String {
-        self.ask(
+        self.request(
             "PUT",
             &format!("deployments/{deployment}"),
             json!({"blueprint_id": blueprint, "inputs": inputs}),
@@ -154,15 +155,15 @@ impl Site {
         self.start(deployment, "install", json!({})).await
     }
 
-    /// Its error.
-    async fn ends(&self, execution: &str, status: &str) -> String {
+    /// Waits for an execution to end with `status`, and returns its error.
+    async fn assert_ends_with(&self, execution: &str, status: &str) -> String {
         let ended = async || {
             self.items(&format!("executions?_include_system_workflows=true&id={execution}"))
                 .await
                 .pop()
-                .filter(|one| !one["ended_at"].is_null())
+                .filter(|item| !item["ended_at"].is_null())
         };
-        let ended = self.until("the end of an execution", ended).await;
+        let ended = self.wait_for("the execution to end", ended).await;
         if ended["status"] != status {
             self.fail(&format!("not {status}: {ended}")).await;
         }
@@ -170,30 +171,30 @@ impl Site {
     }
 
     async fn run(&self, deployment: &str, workflow: &str) {
-        self.ends(&self.start(deployment, workflow, json!({})).await, "terminated")
+        self.assert_ends_with(&self.start(deployment, workflow, json!({})).await, "terminated")
             .await;
     }
 
-    /// The first instance of a node.
+    /// Returns the first instance of a node.
     async fn instance(&self, deployment: &str, node: &str) -> Value {
         self.items(&format!("node-instances?deployment_id={deployment}&node_id={node}"))
             .await
             .remove(0)
     }
 
-    /// That of a host of the shop.
+    /// Returns the address of a host in the `shop` deployment.
     async fn address(&self, node: &str) -> String {
-        text(&self.instance("shop", node).await["runtime_properties"]["ip"])
+        expect_string(&self.instance("shop", node).await["runtime_properties"]["ip"])
     }
 
-    async fn has_said(&self, execution: &str, part: &str) -> bool {
+    async fn has_logged(&self, execution: &str, part: &str) -> bool {
         self.items(&format!("events?execution_id={execution}"))
             .await
             .iter()
-            .any(|event| text(&event["message"]).contains(part))
+            .any(|event| expect_string(&event["message"]).contains(part))
     }
 
-    /// The steps that hosts have run for an execution, sorted.
+    /// Returns the steps that hosts have run for an execution, sorted.
     fn steps(&self, execution: &str) -> Vec<String> {
         let ledger = std::fs::read_to_string(self.pool.join("ledger")).unwrap();
         let mut steps: Vec<_> = ledger
@@ -205,29 +206,29 @@ impl Site {
         steps
     }
 
-    /// The manager that has an execution.
+    /// Returns the number of the manager that owns an execution.
     async fn owner(&self, execution: &str) -> u8 {
         let path = format!("events?execution_id={execution}&event_type=workflow_started");
-        let begun = self.until("an owner", async || self.items(&path).await.pop()).await;
-        text(&begun["manager_name"])["node".len()..].parse().unwrap()
+        let event = self.wait_for("an owner", async || self.items(&path).await.pop()).await;
+        expect_string(&event["manager_name"])["node".len()..].parse().unwrap()
     }
 
-    async fn revive(&self, number: u8) {
-        self.until("the manager's end", async || {
+    async fn restart_manager(&self, number: u8) {
+        self.wait_for("the manager to exit", async || {
             self.test.cluster.manager(number).is_none().then_some(())
         })
         .await;
         self.test.cluster.start(number).await.unwrap();
         self.test
             .cluster
-            .wait_healthy(number, LONG)
+            .wait_healthy(number, TIMEOUT)
             .await
             .unwrap_or_else(|error| self.test.fail(&error));
     }
 
-    async fn is_clean(&self, address: &str) {
+    async fn wait_until_clean(&self, address: &str) {
         let traces = "find /home -mindepth 2; find /etc -name '*cloudify*'; find /var/spool -type f; grep -l 'conclave-agen[t]' /proc/*/comm || true";
-        self.until(&format!("no trace on {address}"), async || {
+        self.wait_for(&format!("the agent to be fully removed from {address}"), async || {
             self.machines[address]
                 .run(&format!("set +e; {traces}"))
                 .is_empty()
@@ -238,30 +239,30 @@ impl Site {
 }
 
 #[test]
-fn a_shop_on_hosts_lives_through_the_deaths_of_managers_and_hosts() {
-    with_site(3, 5, async |site| {
-        metrics::a_program_is_no_policy(site);
-        shop::installs(site).await;
-        credentials::reach_nothing_else(site).await;
-        metrics::are_on_every_node(site).await;
-        interruptions::the_owner_dies(site).await;
-        shop::grows(site).await;
-        let dead = shop::heals(site).await;
-        metrics::a_hang_leaves_no_gap(site, async |site| {
-            interruptions::users_cancel(site).await;
-            interruptions::the_agent_crashes_and_the_host_reboots(site).await;
-            shop::gets_new_agents(site).await;
+fn deployment_with_agents_survives_manager_and_host_failures() {
+    with_testbed(3, 5, async |testbed| {
+        metrics::check_unsupported_clojure_policy_is_rejected(testbed);
+        shop::check_install(testbed).await;
+        credentials::check_limited_access(testbed).await;
+        metrics::check_available_on_every_node(testbed).await;
+        interruptions::check_owner_failure(testbed).await;
+        shop::check_scale_out(testbed).await;
+        let dead = shop::check_heal(testbed).await;
+        metrics::check_influxdb_hang_leaves_no_gap(testbed, async |testbed| {
+            interruptions::check_cancel_and_resume(testbed).await;
+            interruptions::check_agent_crash_and_host_reboot(testbed).await;
+            shop::check_agent_reinstall(testbed).await;
         })
         .await;
-        shop::gets_a_plugin_in_advance(site).await;
-        installing::by_proxy(site).await;
-        metrics::managers_measure_themselves(site).await;
-        metrics::a_day_is_recalled(site).await;
-        shop::goes(site, &dead).await;
-        let spare = site.machines.keys().find(|address| **address != dead).unwrap();
-        installing::refusals(site, spare).await;
-        installing::provided(site, spare).await;
-        installing::under_systemd(site, spare).await;
-        installing::by_a_plugin_with_two_workers(site, spare).await;
+        shop::check_plugin_preinstall(testbed).await;
+        installing::check_proxy_agent(testbed).await;
+        metrics::check_manager_metrics(testbed).await;
+        metrics::check_rollups_match_influxdb(testbed).await;
+        shop::check_uninstall(testbed, &dead).await;
+        let spare = testbed.machines.keys().find(|address| **address != dead).unwrap();
+        installing::check_install_failures(testbed, spare).await;
+        installing::check_provided_agent(testbed, spare).await;
+        installing::check_systemd_agent(testbed, spare).await;
+        installing::check_plugin_installed_agent_with_two_workers(testbed, spare).await;
     });
 }

@@ -1,4 +1,5 @@
-//! The file server, as curl sees it: who may have what, ranges, conditions, folders, uploads, and a node that lacks the file yet.
+//! The file server, tested with curl: authorization, range and conditional requests, directories, uploads, and reads
+//! from a node that does not have the file yet.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -10,18 +11,18 @@ use conclave_localcluster::{Admin, RestClient};
 use conclave_testkit::wait_until;
 use serde_json::{Value, json};
 
-/// How long a call may take on a busy machine.
-const SOON: Duration = Duration::from_secs(30);
-/// Where agents and workers fetch files.
+/// Timeout for a request on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The port from which agents and workers fetch files.
 const INTERNAL_PORT: u16 = 53333;
 
-struct Answer {
+struct CurlResponse {
     status: u16,
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl CurlResponse {
     fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
@@ -34,12 +35,12 @@ struct Curl<'a> {
 }
 
 impl Curl<'_> {
-    fn get(&self, path: &str, options: &[&str]) -> Answer {
+    fn get(&self, path: &str, options: &[&str]) -> CurlResponse {
         self.get_at(&self.test.cluster.node(self.node).rest, path, options)
     }
 
-    /// On another port.
-    fn get_at(&self, server: &str, path: &str, options: &[&str]) -> Answer {
+    /// Sends the request to `server` instead of the node's REST address.
+    fn get_at(&self, server: &str, path: &str, options: &[&str]) -> CurlResponse {
         let url = format!("{server}/resources/{path}");
         let mut curl = Command::new("curl");
         curl.args([
@@ -59,9 +60,9 @@ impl Curl<'_> {
         let output = curl.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let mut rest = output.stdout;
-        // An interim answer (100 Continue) has a head of its own.
+        // An interim response (100 Continue) has its own header block.
         loop {
-            let end = rest.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
+            let end = rest.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
             let head = String::from_utf8(rest[..end].to_vec()).unwrap();
             rest.drain(..end + 4);
             let mut lines = head.lines();
@@ -73,7 +74,7 @@ impl Curl<'_> {
                 let (name, value) = line.split_once(": ")?;
                 Some((name.to_ascii_lowercase(), value.to_owned()))
             };
-            return Answer {
+            return CurlResponse {
                 status,
                 headers: lines.filter_map(header).collect(),
                 body: rest,
@@ -82,14 +83,16 @@ impl Curl<'_> {
     }
 }
 
-fn shown_on(test: &TestCluster, node: u8, path: &str, content: &[u8]) {
+fn wait_for_file_on(test: &TestCluster, node: u8, path: &str, content: &[u8]) {
     let file = test.cluster.node(node).data_dir.join("resources").join(path);
-    let what = format!("{} on node{node}", file.display());
-    wait_until(&what, || std::fs::read(&file).is_ok_and(|found| found == content));
+    let description = format!("{} on node{node}", file.display());
+    wait_until(&description, || {
+        std::fs::read(&file).is_ok_and(|actual| actual == content)
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_are_served_to_whom_they_may() {
+async fn file_server_serves_files_to_authorized_users() {
     let test = TestCluster::in_process(3).await;
     let admin = test.cluster.admin();
     let login = format!("{}:{}", admin.username, admin.password);
@@ -102,7 +105,7 @@ async fn files_are_served_to_whom_they_may() {
         .flat_map(|number| (number / 7).to_le_bytes())
         .collect();
     let resources = |node: u8| test.cluster.node(node).data_dir.join("resources");
-    // Put there by a person, on one node.
+    // These files are written directly to one node's disk.
     for (path, content) in [
         ("global-resources/large.bin", large.as_slice()),
         ("tenant-resources/default_tenant/a b.txt", b"hello"),
@@ -111,26 +114,26 @@ async fn files_are_served_to_whom_they_may() {
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, content).unwrap();
         for node in 1..=3 {
-            shown_on(&test, node, path, content);
+            wait_for_file_on(&test, node, path, content);
         }
     }
 
-    // Whole and in parts, from every node, with the same tag.
-    let mut tags = Vec::new();
+    // Every node serves the complete file and ranges of it, with the same ETag.
+    let mut etags = Vec::new();
     for node in 1..=3 {
         let curl = as_admin(node);
-        let whole = curl.get("global-resources/large.bin", &[]);
-        assert_eq!((whole.status, whole.body == large), (200, true), "node{node}");
-        assert_eq!(whole.header("content-length"), large.len().to_string());
+        let full = curl.get("global-resources/large.bin", &[]);
+        assert_eq!((full.status, full.body == large), (200, true), "node{node}");
+        assert_eq!(full.header("content-length"), large.len().to_string());
         assert_eq!(
             (
-                whole.header("content-security-policy"),
-                whole.header("x-content-type-options")
+                full.header("content-security-policy"),
+                full.header("x-content-type-options")
             ),
             ("sandbox", "nosniff"),
-            "a page of a user's runs nothing in the name of the API"
+            "an uploaded page must not run scripts in the API's origin"
         );
-        tags.push(whole.header("etag").to_owned());
+        etags.push(full.header("etag").to_owned());
         let part = curl.get("global-resources/large.bin", &["--range", "1000000-9000000"]);
         assert_eq!((part.status, part.body == large[1_000_000..=9_000_000]), (206, true));
         assert_eq!(
@@ -140,15 +143,15 @@ async fn files_are_served_to_whom_they_may() {
         let end = curl.get("global-resources/large.bin", &["--range", "-5"]);
         assert_eq!((end.status, end.body.as_slice()), (206, &large[large.len() - 5..]));
     }
-    tags.dedup();
-    assert_eq!(tags.len(), 1, "the tag is the content's: {tags:?}");
+    etags.dedup();
+    assert_eq!(etags.len(), 1, "the ETag must depend only on the content: {etags:?}");
     let curl = as_admin(2);
     let header = |name: &str, value: &str| format!("{name}: {value}");
-    let known = curl.get(
+    let not_modified = curl.get(
         "global-resources/large.bin",
-        &["--header", &header("If-None-Match", &tags[0])],
+        &["--header", &header("If-None-Match", &etags[0])],
     );
-    assert_eq!((known.status, known.body.len()), (304, 0));
+    assert_eq!((not_modified.status, not_modified.body.len()), (304, 0));
     let other = curl.get("global-resources/large.bin", &["--header", "If-Match: \"another\""]);
     assert_eq!(other.status, 412);
     let stale = ["--range", "0-4", "--header", "If-Range: \"another\""];
@@ -162,7 +165,7 @@ async fn files_are_served_to_whom_they_may() {
     assert_eq!((head.status, head.body.len()), (200, 0));
     assert_eq!(head.header("content-length"), large.len().to_string());
 
-    // No way out, however it is written.
+    // Path traversal fails, however the path is encoded.
     for path in [
         "global-resources/../../../../etc/passwd",
         "global-resources/%2e%2e/%2e%2e/etc/passwd",
@@ -176,13 +179,13 @@ async fn files_are_served_to_whom_they_may() {
         assert_eq!(curl.get(path, &[]).status, 404, "{path}");
     }
 
-    may_and_may_not(&test, &as_admin(3), &login).await;
-    tokens(&test).await;
-    folders_and_uploads(&test, &as_admin(1)).await;
+    check_authorization(&test, &as_admin(3), &login).await;
+    check_tokens(&test).await;
+    check_dirs_and_uploads(&test, &as_admin(1)).await;
 }
 
-/// Privileges by path.
-async fn may_and_may_not(test: &TestCluster, admin: &Curl<'_>, login: &str) {
+/// Checks authorization for each kind of path.
+async fn check_authorization(test: &TestCluster, admin: &Curl<'_>, login: &str) {
     let as_user = |login: Option<&str>| Curl {
         test,
         node: 2,
@@ -190,7 +193,11 @@ async fn may_and_may_not(test: &TestCluster, admin: &Curl<'_>, login: &str) {
     };
     let user = json!({"username": "guest", "password": "guest-password", "role": "default"});
     let body = serde_json::to_vec(&user).unwrap().into();
-    let created = test.client(1).call("PUT", "/api/v3.1/users", body, SOON).await.unwrap();
+    let created = test
+        .client(1)
+        .call("PUT", "/api/v3.1/users", body, TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!(created.status, 201);
     let spaced = "tenant-resources/default_tenant/a%20b.txt";
     let guest = as_user(Some("guest:guest-password"));
@@ -205,13 +212,14 @@ async fn may_and_may_not(test: &TestCluster, admin: &Curl<'_>, login: &str) {
     assert_eq!(status(&as_user(Some("admin:wrong")), "global-resources/large.bin"), 401);
     assert_eq!(status(&as_user(None), "cloudify_agent/none"), 404, "open to all");
     let put = as_user(Some(login)).get("global-resources/x", &["--upload-file", "/etc/hostname"]);
-    assert_eq!(put.status, 403, "written by nobody");
+    assert_eq!(put.status, 403, "no user may write this path");
     let put = guest.get("deployments/default_tenant/d/x", &["--upload-file", "/etc/hostname"]);
     assert_eq!(put.status, 403);
 }
 
-/// With a token in place of a password, on the port of agents and workers: what its user may have, as long as it holds.
-async fn tokens(test: &TestCluster) {
+/// Checks token authentication on the port for agents and workers. A token gives its user's access for as long as it is
+/// valid.
+async fn check_tokens(test: &TestCluster) {
     let status = |node: u8, path: &str, token: &str| {
         let curl = Curl {
             test,
@@ -227,64 +235,75 @@ async fn tokens(test: &TestCluster) {
         username: "guest".into(),
         password: "guest-password".into(),
     };
-    let facts = test.cluster.node(1);
-    let as_guest = RestClient::new(&facts.rest, &facts.status, &test.cluster.ca_file(), &guest).unwrap();
-    let make = async |client: &RestClient| {
+    let node_info = test.cluster.node(1);
+    let as_guest = RestClient::new(&node_info.rest, &node_info.status, &test.cluster.ca_file(), &guest).unwrap();
+    let create_token = async |client: &RestClient| {
         let body = json!({"description": "for the file server", "expiration_date": "+1h"});
         call(client, "POST", "/api/v3.1/tokens", body).await.unwrap()
     };
-    let (of_admin, of_guest) = (make(&test.client(1)).await, make(&as_guest).await);
-    let (of_tenant, of_all) = (
+    let (admin_token, guest_token) = (create_token(&test.client(1)).await, create_token(&as_guest).await);
+    let (tenant_file, global_file) = (
         "tenant-resources/default_tenant/a%20b.txt",
         "global-resources/large.bin",
     );
-    assert_eq!(on_all(of_tenant, &of_admin), [200; 3]);
-    assert_eq!(on_all(of_tenant, &of_guest), [403; 3], "no role in the tenant");
-    assert_eq!(on_all(of_all, &of_guest), [200; 3]);
-    assert_eq!(status(1, of_all, "ctok-nonsense"), 401);
+    assert_eq!(on_all(tenant_file, &admin_token), [200; 3]);
+    assert_eq!(on_all(tenant_file, &guest_token), [403; 3], "no role in the tenant");
+    assert_eq!(on_all(global_file, &guest_token), [200; 3]);
+    assert_eq!(status(1, global_file, "ctok-nonsense"), 401);
 
-    // From the moment on at which it is deleted or over, on every node.
-    let path = format!("/api/v3.1/tokens/{}", of_admin["id"].as_str().unwrap());
-    let deleted = test.client(2).call("DELETE", &path, Bytes::new(), SOON).await.unwrap();
+    // Every node rejects a token as soon as it is deleted or has expired.
+    let path = format!("/api/v3.1/tokens/{}", admin_token["id"].as_str().unwrap());
+    let deleted = test
+        .client(2)
+        .call("DELETE", &path, Bytes::new(), TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!(deleted.status, 204);
-    assert_eq!(on_all(of_tenant, &of_admin), [401; 3], "deleted");
-    let id = of_guest["id"].as_str().unwrap();
-    let over = format!("UPDATE tokens SET expires_at = now() - interval '1 second' WHERE id = '{id}' RETURNING id");
-    assert_eq!(test.database(3).run(&over).await, Ok(vec![id.to_owned()]));
-    assert_eq!(on_all(of_all, &of_guest), [401; 3], "over");
+    assert_eq!(on_all(tenant_file, &admin_token), [401; 3], "deleted");
+    let id = guest_token["id"].as_str().unwrap();
+    let expire = format!("UPDATE tokens SET expires_at = now() - interval '1 second' WHERE id = '{id}' RETURNING id");
+    assert_eq!(test.database(3).run(&expire).await, Ok(vec![id.to_owned()]));
+    assert_eq!(on_all(global_file, &guest_token), [401; 3], "expired");
 }
 
-/// What workers without the shared tree do.
-async fn folders_and_uploads(test: &TestCluster, curl: &Curl<'_>) {
+/// Checks the requests that workers make when they cannot access the replicated directory.
+async fn check_dirs_and_uploads(test: &TestCluster, curl: &Curl<'_>) {
     let upload_file = test.dir().join("upload");
     std::fs::write(&upload_file, "made by a plugin").unwrap();
     let source = upload_file.display().to_string();
-    let place = "deployments/default_tenant/d";
-    let put = curl.get(&format!("{place}/deep/result.txt"), &["--upload-file", &source]);
+    let deployment_dir = "deployments/default_tenant/d";
+    let put = curl.get(
+        &format!("{deployment_dir}/deep/result.txt"),
+        &["--upload-file", &source],
+    );
     assert_eq!(put.status, 200, "{}", String::from_utf8_lossy(&put.body));
     let part = format!("file=@{source}");
     let form = ["--request", "PUT", "--form", &part, "--form", "mtime=1600000000"];
-    assert_eq!(curl.get(&format!("{place}/dated.txt"), &form).status, 200);
-    // Readable at once on another node, wherever its copy is.
-    let elsewhere = Curl {
+    assert_eq!(curl.get(&format!("{deployment_dir}/dated.txt"), &form).status, 200);
+    // Another node can serve the file, even before it has its own copy.
+    let other_node = Curl {
         node: 3,
         login: curl.login.clone(),
         test,
     };
     wait_until("the file on another node", || {
-        elsewhere.get(&format!("{place}/deep/result.txt"), &[]).body == b"made by a plugin"
+        other_node.get(&format!("{deployment_dir}/deep/result.txt"), &[]).body == b"made by a plugin"
     });
     let list = |curl: &Curl<'_>| {
-        let listed = curl.get(&format!("{place}/"), &[]);
+        let listed = curl.get(&format!("{deployment_dir}/"), &[]);
         assert_eq!(listed.status, 200);
         serde_json::from_slice::<Value>(&listed.body).unwrap()
     };
     let listed = list(curl);
     assert_eq!(listed["dated.txt"], "2020-09-13T12:26:40+00:00", "{listed}");
     assert!(listed["deep/result.txt"].is_string(), "{listed}");
-    assert_eq!(curl.get(place, &[]).status, 404, "a folder is no file");
+    assert_eq!(
+        curl.get(deployment_dir, &[]).status,
+        404,
+        "a directory must not be served as a file"
+    );
 
-    let packed = curl.get(&format!("{place}/?archive=true"), &[]);
+    let packed = curl.get(&format!("{deployment_dir}/?archive=true"), &[]);
     assert_eq!(packed.status, 200);
     let archive = test.dir().join("folder.tar.gz");
     std::fs::write(&archive, &packed.body).unwrap();
@@ -298,7 +317,7 @@ async fn folders_and_uploads(test: &TestCluster, curl: &Curl<'_>) {
     names.sort_unstable();
     assert_eq!(names, [".cloudify-index.json", "dated.txt", "deep/result.txt"]);
 
-    // And what was packed can be put elsewhere in one change.
+    // A downloaded archive can be extracted to another path in one change.
     let source = archive.display().to_string();
     let put = curl.get(
         "deployments/default_tenant/e/copy?extract=true",
@@ -316,11 +335,13 @@ async fn folders_and_uploads(test: &TestCluster, curl: &Curl<'_>) {
     assert_eq!(broken.status, 400);
 
     assert_eq!(
-        curl.get(&format!("{place}/dated.txt"), &["--request", "DELETE"]).status,
+        curl.get(&format!("{deployment_dir}/dated.txt"), &["--request", "DELETE"])
+            .status,
         204
     );
     assert_eq!(
-        curl.get(&format!("{place}/dated.txt"), &["--request", "DELETE"]).status,
+        curl.get(&format!("{deployment_dir}/dated.txt"), &["--request", "DELETE"])
+            .status,
         404
     );
     assert!(list(curl)["dated.txt"].is_null());

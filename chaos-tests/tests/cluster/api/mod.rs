@@ -1,12 +1,14 @@
 //! API behaviour, tested against managers that run inside the test process.
 
+mod execution_commands;
 mod file_server;
-mod kinds;
+mod isolation;
+mod operations;
 mod permissions;
 mod plugins;
+mod privilege_escalation;
 mod progress;
 mod resources;
-mod steering;
 mod tokens;
 mod tutorial;
 mod users;

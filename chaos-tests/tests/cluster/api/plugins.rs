@@ -1,4 +1,5 @@
-//! Code of blueprints, in Python with unmodified libraries below it and in the shell: everything that `ctx` offers, against the real API.
+//! Blueprint scripts use everything that `ctx` offers against the real API, both in Python with Cloudify's unmodified
+//! libraries and in the shell.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +50,7 @@ node_templates:
             establish: {implementation: connect.py}
 ";
 
-/// A blueprint that the other one imports, with a script beside it.
+/// A blueprint that `BLUEPRINT` imports, with its own script.
 const PARTS: &str = "
 tosca_definitions_version: cloudify_dsl_1_5
 imports: [cloudify/types/types.yaml]
@@ -129,7 +130,7 @@ ctx.target.instance.runtime_properties['source'] = ctx.source.node.name
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn python_code_has_all_of_ctx() {
+async fn scripts_can_use_the_entire_ctx_api() {
     let config = json!({"operations": {"environment": {"GREETING": "from the configuration"}}});
     let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
     let client = test.client(1);
@@ -157,7 +158,7 @@ async fn python_code_has_all_of_ctx() {
     let execution = install(&client, "bp", "dep").await.unwrap();
     let get = async |path: &str| call(&client, "GET", path, Value::Null).await.unwrap();
     let path = format!("/api/v3.1/executions/{execution}");
-    let ended = wait_for("the end of the install", Duration::from_secs(90), || async {
+    let ended = wait_for("the install to end", Duration::from_secs(90), || async {
         let execution = get(&path).await;
         (!execution["ended_at"].is_null()).then_some(execution)
     })

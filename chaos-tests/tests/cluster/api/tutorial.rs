@@ -15,12 +15,12 @@ async fn the_example_installs_as_described() {
     let cfy = Cfy::admin(&test, "reader", 1);
     let blueprint = docs.join("examples/shop/blueprint.yaml");
     let install = ["install", blueprint.to_str().unwrap(), "-b", "shop", "-d", "staging"];
-    cfy.shows(
+    cfy.assert_output(
         &install,
         &[
             "listening on database.example:5432",
             "Finished executing workflow install",
         ],
     );
-    cfy.shows(&["deployments", "outputs", "staging"], &["Value: web.example:8080"]);
+    cfy.assert_output(&["deployments", "outputs", "staging"], &["Value: web.example:8080"]);
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use conclave_chaos_tests::{Scripted, TestCluster, call, wait_for};
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(120);
-const SERVED: &str = "/resources/deployments/default_tenant/stack";
+const TIMEOUT: Duration = Duration::from_secs(120);
+const DEPLOYMENT_PATH: &str = "/resources/deployments/default_tenant/stack";
 
 const PLUGIN: &str = "
 import os, pathlib
@@ -38,14 +38,14 @@ async fn operations_and_the_file_server_share_the_resource_directory() {
     let test = TestCluster::in_process(1).await;
     let client = test.client(1);
     let stack = Scripted::create(&client, "stack").await;
-    // An agent uploads its whole copy as an archive.
+    // An agent uploads its entire copy as an archive.
     let copy = tempfile::tempdir().unwrap();
     std::fs::write(copy.path().join("before"), "uploaded").unwrap();
     let archive = Bytes::from(conclave_archive::pack_tar_gz(copy.path(), "uploaded").unwrap());
-    let root = format!("{SERVED}/");
+    let root = format!("{DEPLOYMENT_PATH}/");
     for method in ["PUT", "DELETE"] {
-        let refused = client.call(method, &root, archive.clone(), LONG).await.unwrap();
-        assert_eq!(refused.status, 403, "{method}");
+        let rejected = client.call(method, &root, archive.clone(), TIMEOUT).await.unwrap();
+        assert_eq!(rejected.status, 403, "{method}");
     }
     client
         .expect("PUT", &format!("{root}?extract=yes"), archive)
@@ -86,7 +86,7 @@ async fn a_working_directory_is_limited_restored_from_snapshots_and_deleted() {
 
     let snapshot = request("PUT", "snapshots/saved", json!({})).await.unwrap();
     let execution = format!("executions/{}", snapshot["id"].as_str().unwrap());
-    wait_for("the snapshot", LONG, || async {
+    wait_for("the snapshot", TIMEOUT, || async {
         (request("GET", &execution, Value::Null).await?["status"] == "terminated").then_some(())
     })
     .await;
@@ -98,7 +98,7 @@ async fn a_working_directory_is_limited_restored_from_snapshots_and_deleted() {
     request("POST", "snapshots/saved/restore", json!({"force": true}))
         .await
         .unwrap();
-    wait_for("the restore", LONG, || async {
+    wait_for("the restore", TIMEOUT, || async {
         let deployments = request("GET", "deployments", Value::Null).await?;
         let status = request("GET", "snapshot-status", Value::Null).await?;
         (deployments["items"].as_array()?.len() == 1 && status["status"] == "not-running").then_some(())
@@ -117,7 +117,7 @@ async fn a_working_directory_is_limited_restored_from_snapshots_and_deleted() {
         "operations/deployments/default_tenant/later",
         "operations/resources/blueprints/default_tenant/scripted",
     ] {
-        wait_for(path, LONG, || async { (!data.join(path).exists()).then_some(()) }).await;
+        wait_for(path, TIMEOUT, || async { (!data.join(path).exists()).then_some(()) }).await;
     }
     Scripted::create(&client, "stack")
         .await

@@ -1,4 +1,4 @@
-//! Workflows as users start and steer them, on a whole manager.
+//! The built-in workflows, started and controlled through the API of a complete manager.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use conclave_chaos_tests::{TestCluster, call, upload, wait_for};
 use conclave_localcluster::RestClient;
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_3
@@ -40,7 +40,7 @@ const HOSTED: &str = "
     interfaces: {cloudify.interfaces.lifecycle: {create: say.sh}}
 ";
 
-/// A deployment whose workflows are run.
+/// A deployment on which the test runs workflows.
 struct Deployment<'c> {
     client: &'c RestClient,
     id: &'static str,
@@ -60,45 +60,47 @@ impl<'c> Deployment<'c> {
             ),
         ]);
         upload(client, id, &files).await.unwrap();
-        let made = call(
+        let created = call(
             client,
             "PUT",
             &format!("/api/v3.1/deployments/{id}"),
             json!({"blueprint_id": id}),
         )
         .await;
-        made.unwrap();
+        created.unwrap();
         Self { client, id }
     }
 
-    async fn start(&self, workflow: &str, more: Value) -> Result<Value, String> {
+    async fn start(&self, workflow: &str, extra_fields: Value) -> Result<Value, String> {
         let mut body = json!({"deployment_id": self.id, "workflow_id": workflow});
-        body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        body.as_object_mut()
+            .unwrap()
+            .extend(extra_fields.as_object().unwrap().clone());
         call(self.client, "POST", "/api/v3.1/executions", body).await
     }
 
-    /// Runs a workflow to its end; answers its status and its error.
-    async fn run(&self, workflow: &str, more: Value) -> (String, String) {
-        let started = self.start(workflow, more).await.unwrap();
-        self.end(&started).await
+    /// Runs a workflow until it ends, and returns its status and its error.
+    async fn run(&self, workflow: &str, extra_fields: Value) -> (String, String) {
+        let started = self.start(workflow, extra_fields).await.unwrap();
+        self.wait_for_end(&started).await
     }
 
-    async fn end(&self, execution: &Value) -> (String, String) {
+    async fn wait_for_end(&self, execution: &Value) -> (String, String) {
         let path = format!("/api/v3.1/executions/{}", execution["id"].as_str().unwrap());
-        let look = || async {
-            let now = call(self.client, "GET", &path, Value::Null).await.ok()?;
-            let text = |key: &str| now[key].as_str().unwrap_or_default().to_owned();
-            let ended = ["terminated", "failed", "cancelled"].contains(&now["status"].as_str()?);
+        let poll = || async {
+            let current = call(self.client, "GET", &path, Value::Null).await.ok()?;
+            let text = |key: &str| current[key].as_str().unwrap_or_default().to_owned();
+            let ended = ["terminated", "failed", "cancelled"].contains(&current["status"].as_str()?);
             ended.then(|| (text("status"), text("error")))
         };
-        wait_for("the end of an execution", LONG, look).await
+        wait_for("the execution to end", TIMEOUT, poll).await
     }
 
-    /// The states of a node's instances.
+    /// Returns the states of a node's instances.
     async fn states(&self, node: &str) -> Vec<String> {
         let path = format!("/api/v3.1/node-instances?deployment_id={}&node_id={node}", self.id);
-        let found = call(self.client, "GET", &path, Value::Null).await.unwrap();
-        let items = found["items"].as_array().unwrap().iter();
+        let response = call(self.client, "GET", &path, Value::Null).await.unwrap();
+        let items = response["items"].as_array().unwrap().iter();
         items
             .map(|instance| instance["state"].as_str().unwrap().to_owned())
             .collect()
@@ -110,7 +112,7 @@ fn ok() -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workflows_do_what_they_say() {
+async fn builtin_workflows_change_instances_as_expected() {
     let test = TestCluster::in_process(1).await;
     let client = test.client(1);
     let garden = Deployment::new(&client, "garden", BLUEPRINT.into()).await;
@@ -146,8 +148,8 @@ async fn workflows_do_what_they_say() {
     let bed = &bed["items"][0];
     assert_eq!(bed["system_properties"]["status"]["ok"], true, "{bed}");
     let path = format!("/api/v3.1/node-instances/{}", bed["id"].as_str().unwrap());
-    let ill = json!({"version": bed["version"], "runtime_properties": {"ill": "yes"}});
-    call(&client, "PATCH", &path, ill).await.unwrap();
+    let mark_unhealthy = json!({"version": bed["version"], "runtime_properties": {"ill": "yes"}});
+    call(&client, "PATCH", &path, mark_unhealthy).await.unwrap();
     let heal = json!({"parameters": {"node_instance_id": bed["id"]}});
     assert_eq!(garden.run("heal", heal).await, ok());
     let events = call(
@@ -167,7 +169,7 @@ async fn workflows_do_what_they_say() {
     assert_eq!(
         deletions.count(),
         3,
-        "two by scaling in, and the ill one that was installed anew"
+        "two deletions from scaling in, and one from reinstalling the unhealthy instance"
     );
 
     let later = garden
@@ -180,15 +182,18 @@ async fn workflows_do_what_they_say() {
         .await
         .unwrap();
     assert_eq!(cancelled["status"], "cancelled");
-    let refused = garden
+    let rejected = garden
         .start("uninstall", json!({"force_status": "terminated"}))
         .await
         .unwrap_err();
-    assert!(refused.contains("does not support force_status here"), "{refused}");
+    assert!(rejected.contains("does not support force_status here"), "{rejected}");
 
     let first = garden.start("uninstall", json!({})).await.unwrap();
     let second = garden.start("install", json!({"queue": true})).await.unwrap();
-    assert_eq!((garden.end(&first).await, garden.end(&second).await), (ok(), ok()));
+    assert_eq!(
+        (garden.wait_for_end(&first).await, garden.wait_for_end(&second).await),
+        (ok(), ok())
+    );
     assert_eq!(garden.states("bed").await, ["started"]);
 
     let shed = Deployment::new(&client, "shed", format!("{BLUEPRINT}{HOSTED}")).await;

@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 
 /// The accessibility rules to check.
 #[derive(Clone, Copy)]
-pub(crate) enum Rules {
+pub(crate) enum AxeRules {
     All,
     Colors,
     ExceptColors,
 }
 
-/// A browser with a profile of its own, which ends with it.
+/// A browser with a temporary profile, which is deleted when the browser exits.
 pub(crate) struct Browser(Mutex<Child>);
 
 impl Drop for Browser {
@@ -41,7 +41,7 @@ impl Browser {
         ))
     }
 
-    /// Code for Playwright, which has `page`, and the values as `a` and `b`.
+    /// Runs Playwright code, which can use `page` and receives `values` as `a` and `b`.
     #[track_caller]
     pub(crate) fn run(&self, code: &str, values: &[&str]) -> Value {
         let (mut driver, mut line) = (self.0.lock().unwrap(), String::new());
@@ -50,26 +50,26 @@ impl Browser {
             .read_line(&mut line)
             .unwrap();
         drop(driver);
-        let mut answer: Value = serde_json::from_str(&line).unwrap();
-        assert!(answer["error"].is_null(), "{}", answer["error"].as_str().unwrap());
-        answer["value"].take()
+        let mut response: Value = serde_json::from_str(&line).unwrap();
+        assert!(response["error"].is_null(), "{}", response["error"].as_str().unwrap());
+        response["value"].take()
     }
 
-    /// What code in the page returns.
-    pub(crate) fn ask(&self, code: &str, given: &str) -> Value {
+    /// Evaluates JavaScript in the page and returns the result. The code receives `argument` as the variable `given`.
+    pub(crate) fn evaluate(&self, code: &str, argument: &str) -> Value {
         self.run(
             "return page.evaluate(a)",
-            &[&format!("(async (given) => {{ {code} }})({})", json!(given))],
+            &[&format!("(async (given) => {{ {code} }})({})", json!(argument))],
         )
     }
 
-    pub(crate) fn go(&self, address: &str) {
-        self.run("await page.goto(a)", &[address]);
+    pub(crate) fn goto(&self, url: &str) {
+        self.run("await page.goto(a)", &[url]);
     }
 
-    /// Waits until the page says this, by itself.
+    /// Waits, without reloading, until a visible element that matches `selector` contains `text`.
     #[track_caller]
-    pub(crate) fn shows(&self, selector: &str, text: &str) {
+    pub(crate) fn wait_for_text(&self, selector: &str, text: &str) {
         self.run("await shows(a, b); await page.waitForLoadState()", &[selector, text]);
     }
 
@@ -81,12 +81,12 @@ impl Browser {
         self.run("await page.fill(a, b)", &[selector, text]);
     }
 
-    /// A file or a folder.
-    pub(crate) fn choose(&self, selector: &str, path: &str) {
+    /// Selects a file or directory in a file input.
+    pub(crate) fn choose_file(&self, selector: &str, path: &str) {
         self.run("await page.setInputFiles(a, b)", &[selector, path]);
     }
 
-    /// Presses keys, whose names are separated by blanks.
+    /// Presses a sequence of keys, given as space-separated key names.
     pub(crate) fn keys(&self, keys: &str) {
         self.run(
             "for (const key of a.split(' ')) await page.keyboard.press(key)",
@@ -94,25 +94,25 @@ impl Browser {
         );
     }
 
-    /// Presses a button as those do who have no mouse.
+    /// Activates a button or link with the Enter key.
     pub(crate) fn press(&self, selector: &str) {
         self.run("await page.press(a, 'Enter')", &[selector]);
     }
 
-    /// Fills a field, and sends its form with the key for that.
-    pub(crate) fn enter(&self, selector: &str, text: &str) {
+    /// Fills in a field and submits its form with the Enter key.
+    pub(crate) fn fill_and_submit(&self, selector: &str, text: &str) {
         self.fill(selector, text);
         self.press(selector);
     }
 
-    pub(crate) fn log_in(&self, address: &str, username: &str, password: &str) {
+    pub(crate) fn log_in(&self, url: &str, username: &str, password: &str) {
         self.run(
             "await page.goto('about:blank'); await page.context().clearCookies()",
             &[],
         );
-        self.go(address);
+        self.goto(url);
         self.fill("#username", username);
-        self.enter("#password", password);
+        self.fill_and_submit("#password", password);
     }
 
     pub(crate) fn resize(&self, width: u16, height: u16) {
@@ -122,45 +122,45 @@ impl Browser {
         );
     }
 
-    /// What axe-core finds wrong with the page: people could not read or use it.
-    pub(crate) fn barriers(&self) -> Vec<String> {
-        self.violations(Rules::All)
+    /// Returns all accessibility violations that axe-core finds on the page.
+    pub(crate) fn accessibility_violations(&self) -> Vec<String> {
+        self.violations(AxeRules::All)
     }
 
-    pub(crate) fn violations(&self, rules: Rules) -> Vec<String> {
-        if self.ask("return !window.axe;", "") == true {
+    pub(crate) fn violations(&self, rules: AxeRules) -> Vec<String> {
+        if self.evaluate("return !window.axe;", "") == true {
             let axe = std::fs::read_to_string(cached("console-tools/node_modules/axe-core/axe.min.js"));
             self.run(
                 "await page.evaluate(a)",
                 &[&axe.expect("axe-core is installed by deploy/test")],
             );
         }
-        let find = "const { violations } = await axe.run(document, { ...JSON.parse(given), resultTypes: ['violations'] });
+        let script = "const { violations } = await axe.run(document, { ...JSON.parse(given), resultTypes: ['violations'] });
             return violations.map(({ id, nodes }) => `${id}: ${nodes.slice(0, 3).map(({ html }) => html.slice(0, 160)).join(' | ')}`);";
         let tags = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"];
         let options = match rules {
-            Rules::All => json!({"runOnly": tags}),
-            Rules::Colors => json!({"runOnly": ["color-contrast", "link-in-text-block"]}),
-            Rules::ExceptColors => json!({"runOnly": tags, "rules": {"color-contrast": {"enabled": false}}}),
+            AxeRules::All => json!({"runOnly": tags}),
+            AxeRules::Colors => json!({"runOnly": ["color-contrast", "link-in-text-block"]}),
+            AxeRules::ExceptColors => json!({"runOnly": tags, "rules": {"color-contrast": {"enabled": false}}}),
         };
-        serde_json::from_value(self.ask(find, &options.to_string())).unwrap()
+        serde_json::from_value(self.evaluate(script, &options.to_string())).unwrap()
     }
 
-    /// Errors of the script, and what the page's policy has forbidden.
-    pub(crate) fn complaints(&self) -> Vec<String> {
+    /// Returns the page's JavaScript errors and Content Security Policy violations.
+    pub(crate) fn page_errors(&self) -> Vec<String> {
         serde_json::from_value(self.run("return complaints", &[])).unwrap()
     }
 
-    /// A picture of the page, where `CONCLAVE_PICTURES` names a folder for them: `docs/images` for the book.
-    pub(crate) fn photograph(&self, name: &str) {
-        self.photograph_into("CONCLAVE_PICTURES", name);
+    /// Saves a screenshot if `CONCLAVE_PICTURES` names a directory. Use `docs/images` to update the documentation.
+    pub(crate) fn screenshot(&self, name: &str) {
+        self.screenshot_into("CONCLAVE_PICTURES", name);
     }
 
-    pub(crate) fn photograph_into(&self, variable: &str, name: &str) {
-        if let Ok(folder) = std::env::var(variable) {
+    pub(crate) fn screenshot_into(&self, variable: &str, name: &str) {
+        if let Ok(dir) = std::env::var(variable) {
             self.run(
                 "await page.screenshot({ path: a, caret: 'initial' })",
-                &[&format!("{folder}/console-{name}.png")],
+                &[&format!("{dir}/console-{name}.png")],
             );
         }
     }

@@ -12,11 +12,11 @@ use conclave_net::HttpsClient;
 use http_body_util::Full;
 use serde_json::Value;
 
-const LONG: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 async fn get(client: &RestClient, path: &str) -> Value {
-    let answer = call(client, "GET", &format!("/api/v3.1/{path}"), Value::Null).await;
-    answer.unwrap_or_else(|error| panic!("{path}: {error}"))
+    let response = call(client, "GET", &format!("/api/v3.1/{path}"), Value::Null).await;
+    response.unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 async fn assert_succeeds(client: &RestClient, execution: &str) {
@@ -25,7 +25,7 @@ async fn assert_succeeds(client: &RestClient, execution: &str) {
         let status = get(client, &path).await["status"].as_str()?.to_owned();
         matches!(status.as_str(), "terminated" | "failed" | "cancelled").then_some(status)
     };
-    assert_eq!(wait_for("the end of the workflow", LONG, ended).await, "terminated");
+    assert_eq!(wait_for("the workflow to end", TIMEOUT, ended).await, "terminated");
 }
 
 async fn assert_token_is_valid(test: &TestCluster, token: &str) {
@@ -34,5 +34,5 @@ async fn assert_token_is_valid(test: &TestCluster, token: &str) {
         .body(Full::<Bytes>::default())
         .unwrap();
     let client = HttpsClient::trusting_file(&test.cluster.ca_file()).unwrap();
-    assert_eq!(client.send(request, LONG).await.unwrap().status, 200);
+    assert_eq!(client.send(request, TIMEOUT).await.unwrap().status, 200);
 }

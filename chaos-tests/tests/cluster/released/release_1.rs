@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{assert_succeeds, assert_token_is_valid, get};
 
-/// These fields of everything that a list shows, in the order of the first one.
+/// Returns the given fields of every item in a list, sorted by the first field.
 async fn list(client: &RestClient, path: &str, fields: &[&str]) -> Value {
     let page = get(client, &format!("{path}?_size=5000")).await;
     let row = |item: &Value| -> Vec<Value> { fields.iter().map(|field| item[field].clone()).collect() };
@@ -15,27 +15,27 @@ async fn list(client: &RestClient, path: &str, fields: &[&str]) -> Value {
     json!(rows)
 }
 
-/// What the database holds of a tenant.
-async fn compare_tenant(client: &RestClient, wanted: &Value) {
+/// Checks a tenant's data in the database.
+async fn compare_tenant(client: &RestClient, expected: &Value) {
     let blueprints = list(client, "blueprints", &["id"]).await;
     let ids: Vec<&Value> = blueprints.as_array().unwrap().iter().map(|row| &row[0]).collect();
-    assert_eq!(json!(ids), wanted["blueprints"]);
+    assert_eq!(json!(ids), expected["blueprints"]);
     let mut outputs = serde_json::Map::new();
     for row in list(client, "deployments", &["id"]).await.as_array().unwrap() {
         let id = row[0].as_str().unwrap();
-        let said = get(client, &format!("deployments/{id}/outputs")).await;
-        outputs.insert(id.to_owned(), said["outputs"].clone());
+        let response = get(client, &format!("deployments/{id}/outputs")).await;
+        outputs.insert(id.to_owned(), response["outputs"].clone());
     }
-    assert_eq!(Value::Object(outputs), wanted["deployments"]);
+    assert_eq!(Value::Object(outputs), expected["deployments"]);
     let instances = list(client, "node-instances", &["id", "state", "runtime_properties"]).await;
-    assert_eq!(instances, wanted["instances"]);
+    assert_eq!(instances, expected["instances"]);
     let executions = list(client, "executions", &["id", "workflow_id", "status"]).await;
-    assert_eq!(executions, wanted["executions"]);
+    assert_eq!(executions, expected["executions"]);
     let events = get(client, "events?type=cloudify_event&type=cloudify_log&_size=5000").await;
-    assert_eq!(events["items"].as_array().unwrap().len(), wanted["events"]);
+    assert_eq!(events["items"].as_array().unwrap().len(), expected["events"]);
 }
 
-/// What Raft holds: keys, and a lock with its session.
+/// Checks the data in the Raft state: the keys, and a lock with its session.
 async fn compare_keys(test: &TestCluster, facts: &Value) {
     assert_eq!(test.consul_token(), facts["consul_token"]);
     let consul = test.consul(2);
@@ -46,14 +46,14 @@ async fn compare_keys(test: &TestCluster, facts: &Value) {
         .iter()
         .map(|key| json!([key["Key"], key["Flags"]]))
         .collect();
-    let wanted: Vec<Value> = (0..200)
+    let expected: Vec<Value> = (0..200)
         .map(|number| json!([format!("app/key{number:03}"), number]))
         .collect();
-    assert_eq!(keys, wanted);
+    assert_eq!(keys, expected);
     assert_eq!(consul.entry("lock/leader").await.unwrap()["Session"], facts["session"]);
 }
 
-/// What each node shows of the resource files.
+/// Checks the resource files on each node.
 fn compare_files(test: &TestCluster, facts: &Value) {
     for number in 1..=3 {
         let tree = test.cluster.node(number).data_dir.join("resources");
@@ -66,8 +66,8 @@ fn compare_files(test: &TestCluster, facts: &Value) {
     }
 }
 
-/// All was a superuser's then.
-async fn the_database_has_changed_hands(test: &TestCluster) {
+/// In release 1 a superuser owned all tables. Checks that the unprivileged `conclave_manager` role now owns them.
+async fn check_database_ownership(test: &TestCluster) {
     let others =
         "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'v', 'S')
         AND pg_get_userbyid(relowner) <> 'conclave_manager'";
@@ -78,18 +78,18 @@ async fn the_database_has_changed_hands(test: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_release_1_stored_opens_whole() {
+async fn stored_data_is_complete_and_usable() {
     let release = package_dir().join("released/1");
     let facts: Value = serde_json::from_slice(&std::fs::read(release.join("facts.json")).unwrap()).unwrap();
-    let test = TestCluster::stored(&release.join("cluster.tar.xz")).await;
+    let test = TestCluster::from_archive(&release.join("cluster.tar.xz")).await;
     assert_token_is_valid(&test, facts["api_token"].as_str().unwrap()).await;
     compare_keys(&test, &facts).await;
     compare_files(&test, &facts);
-    the_database_has_changed_hands(&test).await;
-    for (tenant, wanted) in facts["record"].as_object().unwrap() {
+    check_database_ownership(&test).await;
+    for (tenant, expected) in facts["record"].as_object().unwrap() {
         let client = test.client(3).in_tenant(tenant);
-        compare_tenant(&client, wanted).await;
-        // What was installed then can be uninstalled now, and its blueprint be installed anew.
+        compare_tenant(&client, expected).await;
+        // A deployment that release 1 installed can be uninstalled, and its blueprint can be installed again.
         let uninstall = json!({"deployment_id": "d1", "workflow_id": "uninstall"});
         let started = call(&client, "POST", "/api/v3.1/executions", uninstall).await.unwrap();
         assert_succeeds(&client, started["id"].as_str().unwrap()).await;

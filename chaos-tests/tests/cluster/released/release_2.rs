@@ -9,7 +9,7 @@ use conclave_localcluster::{Admin, RestClient};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{LONG, assert_succeeds, assert_token_is_valid, get};
+use super::{TIMEOUT, assert_succeeds, assert_token_is_valid, get};
 
 #[derive(Deserialize)]
 struct Facts {
@@ -84,7 +84,7 @@ fn log_in(test: &TestCluster, base_url: &str, username: &str) -> RestClient {
 }
 
 async fn download(client: &RestClient, path: &str) -> Bytes {
-    let response = client.call_raw("GET", path, Bytes::new(), LONG).await.unwrap();
+    let response = client.call_raw("GET", path, Bytes::new(), TIMEOUT).await.unwrap();
     assert_eq!(response.status, 200, "{path}");
     response.body
 }
@@ -125,7 +125,7 @@ async fn settings_and_consul_keys_are_unchanged(test: &TestCluster, facts: &Fact
 async fn stored_data_is_complete_and_usable() {
     let release = package_dir().join("released/2");
     let facts: Facts = serde_json::from_slice(&std::fs::read(release.join("facts.json")).unwrap()).unwrap();
-    let test = TestCluster::stored(&release.join("cluster.tar.xz")).await;
+    let test = TestCluster::from_archive(&release.join("cluster.tar.xz")).await;
     objects_are_unchanged(&test, &facts).await;
     for (tenant, failed_install) in &facts.resumable {
         tenant_is_usable(&test.client(3).in_tenant(tenant), tenant, failed_install).await;

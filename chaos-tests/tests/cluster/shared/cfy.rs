@@ -1,4 +1,4 @@
-//! The unmodified command line of Cloudify 7.0.5, and the Python client below it, against each node.
+//! Runs the unmodified Cloudify 7.0.5 command line, and thereby its Python client, against each node.
 
 use conclave_chaos_tests::{Cfy, TestCluster, package_dir};
 use serde_json::Value;
@@ -10,9 +10,9 @@ async fn cfy_works_against_every_node() {
     let example = example.to_str().unwrap();
     let use_node = &|number: u8| {
         let cfy = Cfy::admin(&test, &format!("user{number}"), number);
-        cfy.shows(&["status"], &["Active"]);
+        cfy.assert_output(&["status"], &["Active"]);
         let work_dir = format!("work_dir={}", test.dir().join(format!("work{number}")).display());
-        use_blueprint(&cfy, example, &format!("hello{number}"), &work_dir);
+        check_deployment_lifecycle(&cfy, example, &format!("hello{number}"), &work_dir);
     };
     std::thread::scope(|scope| {
         for number in 1..=3 {
@@ -21,10 +21,10 @@ async fn cfy_works_against_every_node() {
     });
 }
 
-/// The life of a deployment, as a user of `cfy` goes through it.
-fn use_blueprint(cfy: &Cfy, example: &str, id: &str, work_dir: &str) {
-    cfy.shows(&["blueprints", "upload", example, "-b", id], &["Blueprint uploaded"]);
-    cfy.shows(&["blueprints", "list"], &[id, "blueprint.yaml", "uploaded"]);
+/// Runs through the lifecycle of a deployment with `cfy`.
+fn check_deployment_lifecycle(cfy: &Cfy, example: &str, id: &str, work_dir: &str) {
+    cfy.assert_output(&["blueprints", "upload", example, "-b", id], &["Blueprint uploaded"]);
+    cfy.assert_output(&["blueprints", "list"], &[id, "blueprint.yaml", "uploaded"]);
     let create = [
         "deployments",
         "create",
@@ -36,9 +36,9 @@ fn use_blueprint(cfy: &Cfy, example: &str, id: &str, work_dir: &str) {
         "-i",
         work_dir,
     ];
-    cfy.shows(&create, &["created"]);
-    cfy.shows(&["deployments", "list"], &[id]);
-    cfy.shows(
+    cfy.assert_output(&create, &["created"]);
+    cfy.assert_output(&["deployments", "list"], &[id]);
+    cfy.assert_output(
         &["executions", "start", "install", "-d", id],
         &[
             "Starting 'install'",
@@ -53,7 +53,7 @@ fn use_blueprint(cfy: &Cfy, example: &str, id: &str, work_dir: &str) {
     };
     assert_eq!(created["workflow_id"], "create_deployment_environment");
     let execution = installed["id"].as_str().unwrap();
-    cfy.shows(
+    cfy.assert_output(
         &["events", "list", execution],
         &[
             "Task succeeded",
@@ -62,12 +62,12 @@ fn use_blueprint(cfy: &Cfy, example: &str, id: &str, work_dir: &str) {
             "execution succeeded",
         ],
     );
-    cfy.shows(&["deployments", "outputs", id], &["index.html", "Hello, Conclave!"]);
-    cfy.shows(&["node-instances", "list", "-d", id], &["folder_", "page_", "started"]);
-    cfy.shows(&["nodes", "list", "-d", id], &["hello.nodes.Page"]);
-    cfy.refuses(&["deployments", "create", "other", "-b", "nothing"], "404");
-    cfy.refuses(&["blueprints", "upload", example, "-b", id], "409");
-    cfy.shows(
+    cfy.assert_output(&["deployments", "outputs", id], &["index.html", "Hello, Conclave!"]);
+    cfy.assert_output(&["node-instances", "list", "-d", id], &["folder_", "page_", "started"]);
+    cfy.assert_output(&["nodes", "list", "-d", id], &["hello.nodes.Page"]);
+    cfy.assert_fails(&["deployments", "create", "other", "-b", "nothing"], "404");
+    cfy.assert_fails(&["blueprints", "upload", example, "-b", id], "409");
+    cfy.assert_output(
         &["uninstall", id],
         &[
             "'uninstall' workflow execution succeeded",

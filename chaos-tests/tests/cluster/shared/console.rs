@@ -1,4 +1,5 @@
-//! Every page as every role: nothing is offered that is refused, and everybody can read and use what there is.
+//! Visits every page with every role. No link may lead to a rejected request, and every page must pass the
+//! accessibility checks.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,7 @@ use conclave_chaos_tests::{Quiet, TestCluster, call, package_dir};
 use conclave_localcluster::run_demo;
 use serde_json::{Value, json};
 
-use crate::console::browser::{Browser, Rules};
+use crate::console::browser::{AxeRules, Browser};
 
 const ROLES: [&str; 4] = ["viewer", "operations", "user", "manager"];
 const PASSWORD: &str = "secret-enough";
@@ -28,16 +29,17 @@ const FETCH_LINKS: &str = "
     return [request.status, links.map((url) => url.pathname + url.search)];";
 
 impl Browser {
-    /// Follows all that the visitor is offered. Answers the pages, with one for each kind of thing.
-    fn explore(&self) -> BTreeSet<String> {
+    /// Follows every link that the current user is offered, and returns the pages visited. Links that differ only in a
+    /// filter count as one page.
+    fn crawl(&self) -> BTreeSet<String> {
         let (mut seen, mut next) = (BTreeSet::new(), vec![TENANT.to_owned()]);
         while let Some(page) = next.pop() {
             if !seen.insert(page.clone()) {
                 continue;
             }
-            let fetched = self.ask(FETCH_LINKS, &json!([page, TENANT]).to_string());
+            let fetched = self.evaluate(FETCH_LINKS, &json!([page, TENANT]).to_string());
             let (status, links): (u16, Vec<String>) = serde_json::from_value(fetched).unwrap();
-            assert_eq!(status, 200, "{page} is offered");
+            assert_eq!(status, 200, "{page} is linked but failed to load");
             next.extend(links);
         }
         seen
@@ -45,74 +47,77 @@ impl Browser {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_role_is_offered_what_it_may_do_and_can_read_it() {
+async fn pages_match_role_permissions_and_are_accessible() {
     let test = TestCluster::shared("console").await;
     let (client, admin) = (test.client(1), test.cluster.admin());
     let example = package_dir().join("../docs/examples/hello-world");
     let inputs = json!({"work_dir": test.dir().join("page")});
     run_demo(&client, &example, inputs, &Quiet).await.unwrap();
-    let make = async |method: &str, path: &str, body: Value| {
+    let request = async |method: &str, path: &str, body: Value| {
         call(&client, method, &format!("/api/v3.1{path}"), body).await.unwrap();
     };
-    make("PUT", "/secrets/pass", json!({"value": "swordfish"})).await;
-    make("PUT", "/sites/north", json!({"location": "52.5, 13.4"})).await;
-    make("PUT", "/snapshots/monday", json!({})).await;
+    request("PUT", "/secrets/pass", json!({"value": "swordfish"})).await;
+    request("PUT", "/sites/north", json!({"location": "52.5, 13.4"})).await;
+    request("PUT", "/snapshots/monday", json!({})).await;
     for role in ROLES {
-        make("PUT", "/users", json!({"username": role, "password": PASSWORD})).await;
+        request("PUT", "/users", json!({"username": role, "password": PASSWORD})).await;
         let member = json!({"tenant_name": "console", "username": role, "role": role});
-        make("PUT", "/tenants/users", member).await;
+        request("PUT", "/tenants/users", member).await;
     }
     let browser = Browser::start();
     let base = test.cluster.node(1).rest;
-    let people = ROLES.map(|role| (role, PASSWORD));
-    let people = people
+    let users = ROLES.map(|role| (role, PASSWORD));
+    let users = users
         .into_iter()
         .chain([(admin.username.as_str(), admin.password.as_str())]);
     let mut pages = BTreeSet::new();
-    for (name, password) in people {
+    for (name, password) in users {
         browser.log_in(&format!("{base}{TENANT}"), name, password);
-        browser.shows(".bar", name);
-        let offered = browser.explore();
+        browser.wait_for_text(".bar", name);
+        let offered = browser.crawl();
         let may_upload = offered.contains(&format!("{TENANT}/upload"));
         assert_eq!(
             may_upload,
             !["viewer", "operations"].contains(&name),
             "{name}: {offered:?}"
         );
-        assert!(offered.is_superset(&pages), "{name} is offered less than who may less");
+        assert!(
+            offered.is_superset(&pages),
+            "{name} sees fewer pages than a less privileged role"
+        );
         pages = offered;
     }
 
-    // The administrator has seen all of them. Workflows have one form.
+    // The administrator came last and saw every page. All workflows share one form, so only `scale` is checked.
     pages.retain(|page| !page.contains("workflow=") || page.ends_with("=scale"));
-    let mut barriers = Vec::new();
+    let mut failures = Vec::new();
     for (number, page) in pages.iter().enumerate() {
-        browser.go(&format!("{base}{page}"));
+        browser.goto(&format!("{base}{page}"));
         // The theme changes only colours, and the width changes only the layout.
         for (theme, width, rules) in [
-            ("light", 1280, Rules::All),
-            ("dark", 1280, Rules::Colors),
-            ("light", 320, Rules::ExceptColors),
+            ("light", 1280, AxeRules::All),
+            ("dark", 1280, AxeRules::Colors),
+            ("light", 320, AxeRules::ExceptColors),
         ] {
             browser.resize(width, 760);
-            let is_cut = browser.ask(
+            let overflows = browser.evaluate(
                 "root.dataset.theme = given; return root.scrollWidth > innerWidth;",
                 theme,
             );
-            browser.photograph_into("CONCLAVE_ALL_PICTURES", &format!("{theme}-{width}-{number:02}"));
+            browser.screenshot_into("CONCLAVE_ALL_PICTURES", &format!("{theme}-{width}-{number:02}"));
             let found = browser.violations(rules);
-            if is_cut == true || !found.is_empty() {
-                barriers.push(format!(
-                    "{page}, {theme}, {width}: wider than the window: {is_cut}; {found:#?}"
+            if overflows == true || !found.is_empty() {
+                failures.push(format!(
+                    "{page}, {theme}, {width}: wider than the window: {overflows}; {found:#?}"
                 ));
             }
         }
     }
-    assert!(barriers.is_empty(), "{}", barriers.join("\n"));
-    assert_eq!(browser.complaints(), Vec::<String>::new());
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert_eq!(browser.page_errors(), Vec::<String>::new());
     browser.resize(1280, 660);
     for (name, page) in [("overview", ""), ("deployment", "/deployments/hello-world?node=page")] {
-        browser.go(&format!("{base}{TENANT}{page}"));
-        browser.photograph(name);
+        browser.goto(&format!("{base}{TENANT}{page}"));
+        browser.screenshot(name);
     }
 }

@@ -8,5 +8,5 @@ use crate::consul::{Script, python};
 async fn py_consul_works_against_every_node() {
     let python = python();
     let test = TestCluster::shared("consul").await;
-    Script::start(&python, &test, "calls").end(&test).await;
+    Script::start(&python, &test, "calls").wait_for_success(&test).await;
 }

@@ -1,4 +1,4 @@
-//! Tests that need real nodes but do not harm them. They share one cluster, with a tenant each.
+//! Tests that need real nodes but do not disrupt them. They share one cluster, and each has its own tenant.
 
 mod cfy;
 mod console;

@@ -1,10 +1,11 @@
-//! Who may do what: every route as every role, in the own and in a foreign tenant, and every route to a single thing with a private one, one of the
-//! tenant and a global one. What has to be answered stands in docs/permissions.md and nowhere else.
+//! Authorization tests. They call every route as every role, in the user's own tenant and in another one. They call
+//! every route for a single resource with a private, a tenant and a global resource. The expected results come only
+//! from docs/permissions.md.
 
-mod page;
-mod people;
+mod permissions_doc;
+mod resources;
 mod scripts;
-mod things;
+mod users;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,131 +15,132 @@ use conclave_chaos_tests::TestCluster;
 use conclave_localcluster::RestClient;
 use serde_json::{Value, json};
 
-use page::{Beholder, Page, Route, Sight};
-use people::{ABROAD, HOME, Person};
-use things::{Things, VISIBILITIES, filled};
+use permissions_doc::{AccessLevel, PermissionsDoc, Route, UserRelation};
+use resources::{TestResources, VISIBILITIES, fill_placeholders};
+use users::{HOME_TENANT, OTHER_TENANT, TestUser};
 
-/// How long a call may take on a busy machine.
-const SOON: Duration = Duration::from_secs(30);
+/// Timeout for a request on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What an answer says of access.
+/// The authorization result that a response indicates.
 #[derive(Debug, PartialEq, Eq)]
-enum Answer {
-    /// Who are you?
-    LogIn,
-    /// You may not.
-    Refused,
-    /// There is no such thing.
-    Unseen,
-    /// It is another tenant's.
-    Foreign,
-    /// Access was no matter: it is done, or something else is wrong.
-    Passed,
-    /// The manager has failed.
-    Broken,
+enum AccessResult {
+    /// Status 401.
+    Unauthenticated,
+    /// Status 403.
+    Forbidden,
+    /// Status 404.
+    NotFound,
+    /// The resource belongs to another tenant.
+    OtherTenant,
+    /// The request was authorized. It succeeded, or failed for another reason.
+    Authorized,
+    /// The manager returned a 5xx status.
+    ServerError,
 }
 
-/// What is not as the page says. All of it is shown at the end.
+/// Differences between the API and the documentation. The test reports all of them at the end.
 #[derive(Default)]
 struct Differences(Vec<String>);
 
 impl Differences {
-    fn look<T: PartialEq + std::fmt::Debug>(&mut self, who: &str, found: &T, expected: &T, response: &Value) {
-        if found != expected {
-            self.0
-                .push(format!("{who}: {found:?}, and by the page {expected:?}: {response}"));
+    fn compare<T: PartialEq + std::fmt::Debug>(&mut self, context: &str, actual: &T, expected: &T, response: &Value) {
+        if actual != expected {
+            self.0.push(format!(
+                "{context}: got {actual:?}, but the documentation specifies {expected:?}: {response}"
+            ));
         }
     }
 }
 
-async fn ask(client: &RestClient, method: &str, path: &str, body: &Value) -> (Answer, Value) {
+async fn send_request(client: &RestClient, method: &str, path: &str, body: &Value) -> (AccessResult, Value) {
     let body = if method == "GET" {
         Bytes::new()
     } else {
         body.to_string().into()
     };
-    let response = client.call(method, path, body, SOON).await.unwrap();
+    let response = client.call(method, path, body, TIMEOUT).await.unwrap();
     let message = response.body["message"].as_str().unwrap_or_default();
-    let answer = match response.status {
-        401 => Answer::LogIn,
-        403 => Answer::Refused,
-        404 => Answer::Unseen,
-        400 if message.contains("from another tenant than its own") => Answer::Foreign,
+    let access = match response.status {
+        401 => AccessResult::Unauthenticated,
+        403 => AccessResult::Forbidden,
+        404 => AccessResult::NotFound,
+        400 if message.contains("from another tenant than its own") => AccessResult::OtherTenant,
         // The in-process manager has no InfluxDB, which it reports only after it has authorized the request.
-        503 if message.starts_with("InfluxDB on this node") => Answer::Passed,
-        500.. => Answer::Broken,
-        _ => Answer::Passed,
+        503 if message.starts_with("InfluxDB on this node") => AccessResult::Authorized,
+        500.. => AccessResult::ServerError,
+        _ => AccessResult::Authorized,
     };
-    (answer, response.body)
+    (access, response.body)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everybody_may_what_the_page_says_and_no_more() {
-    let page = Page::read();
+async fn authorization_matches_the_documentation() {
+    let doc = PermissionsDoc::read();
     for route in conclave_rest::routes() {
         let is_route = |line: &Route| line.method == route.method.as_str() && line.path == route.path;
         assert!(
-            page.routes.iter().any(is_route),
+            doc.routes.iter().any(is_route),
             "docs/permissions.md has no line for {route:?}"
         );
     }
     let test = TestCluster::in_process(1).await;
-    let people = Person::all(&test).await;
+    let users = TestUser::create_all(&test).await;
     let mut differences = Differences::default();
-    routes_ask_for_roles(&page, &people, &mut differences).await;
-    let things = Things::make(&test, &people).await;
-    lists_show_what_is_seen(&page, &people, &mut differences).await;
-    files_are_shown_with_what_they_belong_to(&page, &people, &things, &mut differences).await;
-    single_things_are_seen_and_changed(&page, &people, &things, &mut differences).await;
+    check_route_roles(&doc, &users, &mut differences).await;
+    let resources = TestResources::create(&test, &users).await;
+    check_list_visibility(&doc, &users, &mut differences).await;
+    check_file_access(&doc, &users, &resources, &mut differences).await;
+    check_single_resource_access(&doc, &users, &resources, &mut differences).await;
     assert!(differences.0.is_empty(), "{}", differences.0.join("\n"));
-    scripts::are_the_blueprints(&people).await;
+    scripts::check_scripts_come_from_blueprint(&users).await;
 }
 
-/// Every route, about something that is not there.
-async fn routes_ask_for_roles(page: &Page, people: &[Person], differences: &mut Differences) {
-    for route in &page.routes {
-        for tenant in [HOME, ABROAD] {
-            // Tenants are the places where one has a role: they are there.
+/// Calls every route with a resource that does not exist, and checks which roles are authorized.
+async fn check_route_roles(doc: &PermissionsDoc, users: &[TestUser], differences: &mut Differences) {
+    for route in &doc.routes {
+        for tenant in [HOME_TENANT, OTHER_TENANT] {
+            // Tenant routes use an existing tenant, because that is where the user has a role.
             let id = if route.path.starts_with("/tenants/") {
                 tenant
             } else {
                 "nothing"
             };
-            // A stream would never end.
+            // A stream would never end, so an unknown parameter makes the request fail.
             let query = if route.path.ends_with("/stream") {
                 "?nothing=true"
             } else {
                 ""
             };
-            let path = format!("/api/v3.1{}{query}", filled(&route.path, id));
+            let path = format!("/api/v3.1{}{query}", fill_placeholders(&route.path, id));
             let body = match route.path.as_str() {
                 "/tenants/users" => json!({"tenant_name": tenant, "username": "nobody"}),
                 "/tenants/user-groups" => json!({"tenant_name": tenant, "group_name": "nobody"}),
-                // Their handlers ask for the permission, and an unknown field is refused before.
+                // These routes check the permission in their handlers, and would reject an unknown field before that.
                 "/users/{name}" | "/plugins/{id}" => json!({}),
                 _ => json!({"nothing": true}),
             };
-            for person in people {
-                let (answer, response) = ask(&person.client(tenant), &route.method, &path, &body).await;
-                // Whoever is admitted hears that there is no such thing, or that the request is none.
-                let found = match answer {
-                    Answer::Unseen | Answer::Foreign => Answer::Passed,
+            for user in users {
+                let (access, response) = send_request(&user.client(tenant), &route.method, &path, &body).await;
+                // An authorized user gets a 404 or a validation error.
+                let actual = match access {
+                    AccessResult::NotFound | AccessResult::OtherTenant => AccessResult::Authorized,
                     other => other,
                 };
-                let expected = match person.is_logged_in() {
-                    _ if route.is_open() => Answer::Passed,
-                    false => Answer::LogIn,
-                    true if route.admits(person.role(tenant)) => Answer::Passed,
-                    true => Answer::Refused,
+                let expected = match user.is_logged_in() {
+                    _ if route.is_public() => AccessResult::Authorized,
+                    false => AccessResult::Unauthenticated,
+                    true if route.allows(user.role(tenant)) => AccessResult::Authorized,
+                    true => AccessResult::Forbidden,
                 };
-                let who = format!("{:?} in {tenant}: {} {path}", person.name, route.method);
-                differences.look(&who, &found, &expected, &response);
+                let context = format!("{:?} in {tenant}: {} {path}", user.name, route.method);
+                differences.compare(&context, &actual, &expected, &response);
             }
         }
     }
 }
 
-/// Lists of what has a visibility, and the field that tells of which it is.
+/// The lists of resources that have a visibility, each with the field that reveals an item's visibility.
 const LISTS: [(&str, &str); 16] = [
     ("/blueprints", "id"),
     ("/deployments", "id"),
@@ -158,52 +160,54 @@ const LISTS: [(&str, &str); 16] = [
     ("/filters/deployments", "id"),
 ];
 
-fn is_doing(path: &str) -> bool {
+fn is_execution_data(path: &str) -> bool {
     ["/executions", "/operations", "/events"]
         .iter()
-        .any(|doing| path.starts_with(doing))
+        .any(|prefix| path.starts_with(prefix))
 }
 
-async fn lists_show_what_is_seen(page: &Page, people: &[Person], differences: &mut Differences) {
+async fn check_list_visibility(doc: &PermissionsDoc, users: &[TestUser], differences: &mut Differences) {
     for (path, field) in LISTS {
-        let route = page
+        let route = doc
             .routes
             .iter()
             .find(|route| route.method == "GET" && route.path == path)
             .unwrap();
-        for tenant in [HOME, ABROAD] {
-            for person in people
+        for tenant in [HOME_TENANT, OTHER_TENANT] {
+            for user in users
                 .iter()
-                .filter(|person| person.is_logged_in() && route.admits(person.role(tenant)))
+                .filter(|user| user.is_logged_in() && route.allows(user.role(tenant)))
             {
-                for is_everywhere in [false, true] {
-                    let address = format!("/api/v3.1{path}?_all_tenants={is_everywhere}");
-                    let (_, response) = ask(&person.client(tenant), "GET", &address, &Value::Null).await;
+                for all_tenants in [false, true] {
+                    let url = format!("/api/v3.1{path}?_all_tenants={all_tenants}");
+                    let (_, response) = send_request(&user.client(tenant), "GET", &url, &Value::Null).await;
                     let items = response["items"].as_array().into_iter().flatten();
-                    let shown = items.filter_map(|item| item[field].as_str());
-                    // Filters that everybody has are called so.
-                    let shown: BTreeSet<&str> = shown.filter(|name| !name.starts_with("csys-")).collect();
-                    // Over all tenants one sees what one sees from the best of them.
-                    let from = if is_everywhere && person.role(HOME).is_some() {
-                        HOME
+                    let listed = items.filter_map(|item| item[field].as_str());
+                    // Built-in filters have this prefix.
+                    let listed: BTreeSet<&str> = listed.filter(|name| !name.starts_with("csys-")).collect();
+                    // With `_all_tenants`, users see what they would see from their most privileged tenant.
+                    let from = if all_tenants && user.role(HOME_TENANT).is_some() {
+                        HOME_TENANT
                     } else {
                         tenant
                     };
-                    let sight = |visibility| page.sight(visibility, is_doing(path), person.beholder(from));
+                    let access_level =
+                        |visibility| doc.access_level(visibility, is_execution_data(path), user.relation(from));
                     let expected = VISIBILITIES
                         .into_iter()
-                        .filter(|visibility| sight(visibility) >= Sight::Sees);
-                    let who = format!("{} in {tenant}: {address}", person.name);
-                    differences.look(&who, &shown, &expected.collect(), &Value::Null);
+                        .filter(|visibility| access_level(visibility) >= AccessLevel::Read);
+                    let context = format!("{} in {tenant}: {url}", user.name);
+                    differences.compare(&context, &listed, &expected.collect(), &Value::Null);
                 }
             }
         }
     }
 }
 
-/// What is asked of a single thing so that nothing about it changes; `None` when the route is about nothing that has a visibility.
-fn harmless(route: &Route) -> Option<Value> {
-    const WITHOUT: [&str; 14] = [
+/// Returns a request body that leaves the resource unchanged, or `None` if the route is not about a resource that has a
+/// visibility.
+fn harmless_body(route: &Route) -> Option<Value> {
+    const WITHOUT_VISIBILITY: [&str; 14] = [
         "users",
         "managers",
         "tenants",
@@ -216,16 +220,18 @@ fn harmless(route: &Route) -> Option<Value> {
         "permissions",
         "agents",
         "metrics",
-        // For administrators alone.
+        // These routes are for administrators only.
         "snapshots",
         "log-bundles",
     ];
     let (method, path) = (route.method.as_str(), route.path.as_str());
-    if !path.contains('{') || WITHOUT.contains(&path.split('/').nth(1)?) {
+    if !path.contains('{') || WITHOUT_VISIBILITY.contains(&path.split('/').nth(1)?) {
         return None;
     }
     Some(match (method, path) {
         ("GET" | "DELETE", _) => json!({}),
+        // This is the only change that is allowed on another user's schedule.
+        ("PATCH", "/execution-schedules/{id}") => json!({"enabled": false}),
         ("PATCH", _) if path.ends_with("/set-visibility") => json!({"visibility": "private"}),
         (
             "PATCH",
@@ -237,12 +243,11 @@ fn harmless(route: &Route) -> Option<Value> {
             | "/filters/blueprints/{id}"
             | "/filters/deployments/{id}"
             | "/deployment-groups/{id}"
-            | "/execution-groups/{id}"
-            | "/execution-schedules/{id}",
+            | "/execution-groups/{id}",
         ) => {
             json!({})
         }
-        // Of a version that has passed.
+        // The version is outdated.
         ("PATCH", "/node-instances/{id}") => json!({"version": 0}),
         ("PATCH", "/plugins/{id}") => json!({"labels": {}}),
         ("PUT", "/plugins/{id}") => json!({"manager": "elsewhere", "state": "installed"}),
@@ -252,7 +257,7 @@ fn harmless(route: &Route) -> Option<Value> {
         ("POST", "/sites/{name}" | "/deployments/{id}/set-site") => json!({}),
         ("POST", _) if path.ends_with("/update/finalize") => json!({}),
         ("POST", "/executions/{id}" | "/execution-groups/{id}") => json!({"action": "nothing"}),
-        // They make something new,
+        // These routes create a resource.
         (
             "PUT",
             "/blueprints/{id}"
@@ -265,99 +270,116 @@ fn harmless(route: &Route) -> Option<Value> {
             | "/filters/blueprints/{id}"
             | "/filters/deployments/{id}",
         ) => return None,
-        // or refuse everybody but the process of a workflow,
+        // These routes reject every caller except a workflow process.
         ("PATCH", "/executions/{id}") | ("PUT" | "PATCH", "/operations/{id}") => return None,
-        // or everybody.
+        // This route rejects every caller.
         ("POST", "/plugins/{id}") => return None,
-        _ => panic!("how is {method} {path} asked without changing anything?"),
+        _ => panic!("add a request body for {method} {path} that changes nothing"),
     })
 }
 
-/// Whether a route changes the thing that its address names.
-fn is_change(route: &Route) -> bool {
-    // Whoever sees a plugin says whether it is installed where he is.
-    let only_tells = route.path.ends_with("/finalize") || (route.method == "PUT" && route.path == "/plugins/{id}");
-    route.method != "GET" && !only_tells
+/// Returns whether a route modifies the resource that its path names.
+fn modifies_resource(route: &Route) -> bool {
+    // Any user who can read a plugin may report whether it is installed on a host.
+    let only_reports = route.path.ends_with("/finalize") || (route.method == "PUT" && route.path == "/plugins/{id}");
+    route.method != "GET" && !only_reports
 }
 
-async fn single_things_are_seen_and_changed(
-    page: &Page,
-    people: &[Person],
-    things: &Things,
+async fn check_single_resource_access(
+    doc: &PermissionsDoc,
+    users: &[TestUser],
+    resources: &TestResources,
     differences: &mut Differences,
 ) {
-    let (deletions, others): (Vec<_>, Vec<_>) = page.routes.iter().partition(|route| route.method == "DELETE");
+    let (deletions, others): (Vec<_>, Vec<_>) = doc.routes.iter().partition(|route| route.method == "DELETE");
     for route in others.into_iter().chain(deletions) {
-        let Some(body) = harmless(route) else { continue };
+        let Some(body) = harmless_body(route) else { continue };
         for visibility in VISIBILITIES {
-            let path = format!("/api/v3.1{}", things.address(&route.path, visibility));
-            let expected = |person: &Person, tenant: &str| {
-                if !person.is_logged_in() {
-                    return Answer::LogIn;
+            let path = format!("/api/v3.1{}", resources.url_path(&route.path, visibility));
+            let expected = |user: &TestUser, tenant: &str| {
+                if !user.is_logged_in() {
+                    return AccessResult::Unauthenticated;
                 }
-                if !route.admits(person.role(tenant)) {
-                    return Answer::Refused;
+                if !route.allows(user.role(tenant)) {
+                    return AccessResult::Forbidden;
                 }
-                match page.sight(visibility, is_doing(&route.path), person.beholder(tenant)) {
-                    Sight::Nothing => Answer::Unseen,
-                    Sight::Sees if is_change(route) => Answer::Foreign,
-                    _ => Answer::Passed,
+                match doc.access_level(visibility, is_execution_data(&route.path), user.relation(tenant)) {
+                    AccessLevel::NoAccess => AccessResult::NotFound,
+                    AccessLevel::Read if modifies_resource(route) => AccessResult::OtherTenant,
+                    _ => AccessResult::Authorized,
                 }
             };
-            let mut asked: Vec<_> = people
+            let mut callers: Vec<_> = users
                 .iter()
-                .flat_map(|person| [(person, HOME), (person, ABROAD)])
+                .flat_map(|user| [(user, HOME_TENANT), (user, OTHER_TENANT)])
                 .collect();
             if route.method == "DELETE" {
-                // First all who may not, then one who may.
-                let may = |(person, tenant): &(&Person, &str)| expected(person, tenant) == Answer::Passed;
-                asked.sort_by_key(may);
-                let first = asked.iter().position(may).unwrap();
-                asked.truncate(first + 1);
+                // All unauthorized users try first, followed by one authorized user.
+                let is_allowed =
+                    |(user, tenant): &(&TestUser, &str)| expected(user, tenant) == AccessResult::Authorized;
+                callers.sort_by_key(is_allowed);
+                let first = callers.iter().position(is_allowed).unwrap();
+                callers.truncate(first + 1);
             }
-            for (person, tenant) in asked {
-                let (answer, response) = ask(&person.client(tenant), &route.method, &path, &body).await;
-                let who = format!("{:?} in {tenant}: {} {path}", person.name, route.method);
-                differences.look(&who, &answer, &expected(person, tenant), &response);
+            for (user, tenant) in callers {
+                let (access, response) = send_request(&user.client(tenant), &route.method, &path, &body).await;
+                let context = format!("{:?} in {tenant}: {} {path}", user.name, route.method);
+                differences.compare(&context, &access, &expected(user, tenant), &response);
             }
         }
     }
 }
 
-/// The file server asks for the tenant that a path names, whatever the request says.
-async fn files_are_shown_with_what_they_belong_to(
-    page: &Page,
-    people: &[Person],
-    things: &Things,
+/// Checks access to files. The file server authorizes for the tenant in the path, whatever tenant the request
+/// specifies.
+async fn check_file_access(
+    doc: &PermissionsDoc,
+    users: &[TestUser],
+    resources: &TestResources,
     differences: &mut Differences,
 ) {
     for visibility in VISIBILITIES {
-        let note = format!("deployments/{HOME}/{visibility}/note.txt");
-        let plugin = things.id("plugins", visibility);
-        for (path, method, shows_all) in [
+        let note = format!("deployments/{HOME_TENANT}/{visibility}/note.txt");
+        let plugin = resources.id("plugins", visibility);
+        for (path, method, is_shared_across_tenants) in [
             (note.clone(), "PUT", false),
             (note, "GET", false),
-            (format!("blueprints/{HOME}/{visibility}/blueprint.yaml"), "GET", true),
             (
-                format!("uploaded-blueprints/{HOME}/{visibility}/{visibility}.tar.gz"),
+                format!("blueprints/{HOME_TENANT}/{visibility}/blueprint.yaml"),
+                "GET",
+                true,
+            ),
+            (
+                format!("uploaded-blueprints/{HOME_TENANT}/{visibility}/{visibility}.tar.gz"),
                 "GET",
                 true,
             ),
             (format!("plugins/{plugin}/plugin.yaml"), "GET", true),
         ] {
-            for person in people {
-                let role = person.role(HOME);
-                let beholder = person.beholder(HOME);
-                let is_seen = page.sight(visibility, false, beholder) >= Sight::Sees;
-                // Others than the tenant's have no business with the files of its deployments.
-                let may = (shows_all || beholder != Beholder::Foreigner) && (method == "GET" || role != Some("viewer"));
-                let (answer, response) =
-                    ask(&person.client(HOME), method, &format!("/resources/{path}"), &json!("x")).await;
-                let who = format!("{:?}: {method} {path}", person.name);
-                if person.is_logged_in() {
-                    differences.look(&who, &(answer == Answer::Passed), &(is_seen && may), &response);
+            for user in users {
+                let role = user.role(HOME_TENANT);
+                let relation = user.relation(HOME_TENANT);
+                let is_visible = doc.access_level(visibility, false, relation) >= AccessLevel::Read;
+                // Users of other tenants cannot access a deployment's files.
+                let is_allowed = (is_shared_across_tenants || relation != UserRelation::OtherTenant)
+                    && (method == "GET" || role != Some("viewer"));
+                let (access, response) = send_request(
+                    &user.client(HOME_TENANT),
+                    method,
+                    &format!("/resources/{path}"),
+                    &json!("x"),
+                )
+                .await;
+                let context = format!("{:?}: {method} {path}", user.name);
+                if user.is_logged_in() {
+                    differences.compare(
+                        &context,
+                        &(access == AccessResult::Authorized),
+                        &(is_visible && is_allowed),
+                        &response,
+                    );
                 } else {
-                    differences.look(&who, &answer, &Answer::LogIn, &response);
+                    differences.compare(&context, &access, &AccessResult::Unauthenticated, &response);
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! What runs is what the blueprint says: whoever may put files beside a deployment doesn't choose its code by that.
+//! Operations run the blueprint's scripts. A user who may upload files to a deployment cannot use that to replace its
+//! code.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use conclave_chaos_tests::{call, install, upload, wait_for};
 use serde_json::{Value, json};
 
-use super::people::{HOME, Person};
+use super::users::{HOME_TENANT, TestUser};
 
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_3
@@ -19,40 +20,45 @@ node_templates:
         create: {implementation: say.sh, executor: central_deployment_agent, max_retries: 0}
 ";
 
-fn saying(word: &str) -> String {
+fn logging_script(word: &str) -> String {
     format!("#!/bin/bash -e\nctx logger info 'said by {word}'\n")
 }
 
-pub async fn are_the_blueprints(people: &[Person]) {
-    let client = |name: &str| people.iter().find(|person| person.name == name).unwrap().client(HOME);
+pub async fn check_scripts_come_from_blueprint(users: &[TestUser]) {
+    let client = |name: &str| users.iter().find(|user| user.name == name).unwrap().client(HOME_TENANT);
     let (anna, otto) = (client("anna"), client("otto"));
-    let files = BTreeMap::from([("blueprint.yaml", BLUEPRINT.to_owned()), ("say.sh", saying("anna"))]);
+    let files = BTreeMap::from([
+        ("blueprint.yaml", BLUEPRINT.to_owned()),
+        ("say.sh", logging_script("anna")),
+    ]);
     upload(&anna, "spoken", &files).await.unwrap();
-    let path = format!("/resources/deployments/{HOME}/spoken/say.sh");
-    otto.expect("PUT", &path, saying("otto").into()).await.unwrap();
+    let path = format!("/resources/deployments/{HOME_TENANT}/spoken/say.sh");
+    otto.expect("PUT", &path, logging_script("otto").into()).await.unwrap();
     let execution = install(&otto, "spoken", "spoken").await.unwrap();
     wait_for("an install", Duration::from_secs(60), || async {
         let path = format!("/api/v3.1/executions/{execution}");
-        let now = call(&otto, "GET", &path, Value::Null).await.unwrap();
-        (now["status"] == "terminated").then_some(())
+        let current = call(&otto, "GET", &path, Value::Null).await.unwrap();
+        (current["status"] == "terminated").then_some(())
     })
     .await;
     let events = format!("/api/v3.1/events?execution_id={execution}&message=said%25");
     let events = call(&otto, "GET", &events, Value::Null).await.unwrap();
-    let given = json!({
+    let override_request = json!({
         "deployment_id": "spoken", "workflow_id": "execute_operation", "parameters": {
             "operation": "cloudify.interfaces.lifecycle.create", "allow_kwargs_override": true,
             "operation_kwargs": {"script_path": "other.sh"},
         },
     });
-    let refused = call(&otto, "POST", "/api/v3.1/executions", given.clone()).await;
-    assert!(refused.unwrap_err().contains("execution_operation_inputs"));
-    call(&anna, "POST", "/api/v3.1/executions", given).await.unwrap();
-    let said: Vec<&Value> = events["items"]
+    let rejected = call(&otto, "POST", "/api/v3.1/executions", override_request.clone()).await;
+    assert!(rejected.unwrap_err().contains("execution_operation_inputs"));
+    call(&anna, "POST", "/api/v3.1/executions", override_request)
+        .await
+        .unwrap();
+    let messages: Vec<&Value> = events["items"]
         .as_array()
         .unwrap()
         .iter()
         .map(|event| &event["message"])
         .collect();
-    assert_eq!(said, [&json!("said by anna")]);
+    assert_eq!(messages, [&json!("said by anna")]);
 }

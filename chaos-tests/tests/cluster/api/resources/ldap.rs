@@ -1,4 +1,4 @@
-//! Users of Debian's slapd.
+//! LDAP authentication against Debian's slapd.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -23,8 +23,8 @@ access to * by users read by anonymous auth
 struct Slapd(Child);
 
 impl Slapd {
-    /// With a group `gardeners` of one member, which is a member of `staff`.
-    fn start(folder: &Path, [plain, tls]: [u16; 2], gardener: &str) -> Self {
+    /// Starts slapd with a group `gardeners`, which has one member and is itself a member of `staff`.
+    fn start(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) -> Self {
         let base = "dc=example,dc=org";
         let user = |name| {
             format!(
@@ -40,17 +40,17 @@ impl Slapd {
             group("gardeners", format!("uid={gardener}")),
             group("staff", "cn=gardeners".into()),
         ]);
-        std::fs::write(folder.join("entries.ldif"), entries.join("\n")).unwrap();
-        std::fs::write(folder.join("slapd.conf"), CONFIG).unwrap();
+        std::fs::write(dir.join("entries.ldif"), entries.join("\n")).unwrap();
+        std::fs::write(dir.join("slapd.conf"), CONFIG).unwrap();
         run(
-            folder,
+            dir,
             "rm -rf entries && mkdir entries && /usr/sbin/slapadd -f slapd.conf -l entries.ldif",
         );
         let addresses = format!("ldap://127.0.0.1:{plain} ldaps://127.0.0.1:{tls}");
         let mut command = Command::new("/usr/sbin/slapd");
         command
             .args(["-d", "0", "-f", "slapd.conf", "-h", &addresses])
-            .current_dir(folder);
+            .current_dir(dir);
         let slapd = Self(command.spawn().unwrap());
         wait_until("slapd listens", || TcpStream::connect(("127.0.0.1", tls)).is_ok());
         slapd
@@ -64,12 +64,8 @@ impl Drop for Slapd {
     }
 }
 
-fn run(folder: &Path, line: &str) {
-    let output = Command::new("sh")
-        .args(["-c", line])
-        .current_dir(folder)
-        .output()
-        .unwrap();
+fn run(dir: &Path, line: &str) {
+    let output = Command::new("sh").args(["-c", line]).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
 }
 
@@ -87,14 +83,14 @@ fn client(test: &TestCluster, node: u8, username: &str, password: &str) -> RestC
 }
 
 pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
-    let folder = tempfile::tempdir().unwrap();
-    let (folder, ports) = (folder.path(), [free_port(), free_port()]);
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, ports) = (dir.path(), [free_port(), free_port()]);
     run(
-        folder,
+        dir,
         "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ldap -addext subjectAltName=IP:127.0.0.1 \
         -addext basicConstraints=CA:FALSE -keyout server.key -out server.pem",
     );
-    let slapd = Slapd::start(folder, ports, "lin");
+    let slapd = Slapd::start(dir, ports, "lin");
     let admin =
         async |method, path: &str, body| call(&test.client(1), method, &format!("/api/v3.1/{path}"), body).await;
     let status = async |node, name, password| {
@@ -113,9 +109,9 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
     assert_eq!(status(1, "lin", "of-lin").await, 401);
 
     let server = format!("ldap://127.0.0.1:{}", ports[0]);
-    one.shows(&["ldap", "set", "-s", &server, "-d", "example.org"], &["successfully"]);
-    two.shows(&["ldap", "status"], &["enabled"]);
-    two.shows(&["idp", "get"], &["ldap"]);
+    one.assert_output(&["ldap", "set", "-s", &server, "-d", "example.org"], &["successfully"]);
+    two.assert_output(&["ldap", "status"], &["enabled"]);
+    two.assert_output(&["idp", "get"], &["ldap"]);
     for (name, password) in [
         ("lin", ""),
         ("lin", "of-max"),
@@ -137,7 +133,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
     let changed = call(&lin, "POST", "/api/v3.1/users/lin", json!({"password": "my-own"})).await;
     assert!(changed.unwrap_err().contains("change it there"));
 
-    // Over TLS, with an account for searches, and with groups of groups.
+    // These settings use TLS, a service account for searches, and nested groups.
     let mut settings = json!({"ldap_server": format!("ldaps://127.0.0.1:{}", ports[1]), "ldap_domain": "example.org",
         "ldap_username": "searcher", "ldap_password": "wrong", "ldap_nested_levels": "2"});
     assert!(
@@ -146,7 +142,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
             .unwrap_err()
             .contains("certificate")
     );
-    settings["ldap_ca_cert"] = std::fs::read_to_string(folder.join("server.pem")).unwrap().into();
+    settings["ldap_ca_cert"] = std::fs::read_to_string(dir.join("server.pem")).unwrap().into();
     assert!(
         admin("POST", "ldap", settings.clone())
             .await
@@ -171,7 +167,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
     .await
     .unwrap();
 
-    // More often than would lock her out. Node 1 has not seen her password yet.
+    // While LDAP is down, the user tries more often than the lockout allows. Node 1 has not cached her password yet.
     drop(slapd);
     for _ in 0..6 {
         assert_eq!(status(1, "lin", "of-lin").await, 503);
@@ -181,7 +177,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
         false
     );
 
-    let _slapd = Slapd::start(folder, ports, "max");
+    let _slapd = Slapd::start(dir, ports, "max");
     assert_eq!(
         (status(1, "lin", "of-lin").await, status(1, "max", "of-max").await),
         (401, 200)

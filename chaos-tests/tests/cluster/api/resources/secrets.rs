@@ -5,71 +5,71 @@ use std::process::Command;
 use conclave_chaos_tests::{Cfy, TestCluster, program};
 use serde_json::Value;
 
-/// What must be seen nowhere but where it is asked for.
+/// A secret value that must only appear where it is explicitly requested.
 const VALUE: &str = "correct horse battery staple";
 
 pub(crate) async fn check(test: &TestCluster, [one, two, three]: &[Cfy; 3]) {
-    one.shows(
+    one.assert_output(
         &["secrets", "create", "phrase", "-s", VALUE],
         &["Secret `phrase` created"],
     );
-    two.shows(&["secrets", "get", "phrase"], &[VALUE, "tenant", "admin"]);
-    three.refuses(&["secrets", "create", "phrase", "-s", "x"], "409");
-    three.shows(&["secrets", "create", "phrase", "-s", VALUE, "-u"], &["created"]);
+    two.assert_output(&["secrets", "get", "phrase"], &[VALUE, "tenant", "admin"]);
+    three.assert_fails(&["secrets", "create", "phrase", "-s", "x"], "409");
+    three.assert_output(&["secrets", "create", "phrase", "-s", VALUE, "-u"], &["created"]);
     let map = ["secrets", "create", "map", "--dict", "-s", r#"{"port": 8080}"#];
-    two.shows(&map, &["Secret `map` created"]);
-    three.shows(&["secrets", "get", "map"], &["{'port': 8080}"]);
+    two.assert_output(&map, &["Secret `map` created"]);
+    three.assert_output(&["secrets", "get", "map"], &["{'port': 8080}"]);
     let (success, listed) = three.run(&["secrets", "list"]);
     assert!(
         success && listed.contains("Showing 2 of 2 secrets") && !listed.contains(VALUE),
         "{listed}"
     );
-    rotate(test);
-    one.shows(&["secrets", "get", "phrase"], &[VALUE]);
+    rotate_key(test);
+    one.assert_output(&["secrets", "get", "phrase"], &[VALUE]);
 
-    one.shows(
+    one.assert_output(
         &["secrets", "export", "-p", "open sesame", "-o", "out.json"],
         &["file was saved to out.json"],
     );
     let file = test.dir().join("user1/out.json");
     let exported = std::fs::read_to_string(&file).unwrap();
     assert!(exported.contains("gAAA") && !exported.contains(VALUE), "{exported}");
-    two.shows(&["secrets", "delete", "phrase"], &["Secret removed"]);
-    three.shows(&["secrets", "get", "phrase"], &["was not found"]);
+    two.assert_output(&["secrets", "delete", "phrase"], &["Secret removed"]);
+    three.assert_output(&["secrets", "get", "phrase"], &["was not found"]);
     let import = ["secrets", "import", "-p", "open sesame", "-i", file.to_str().unwrap()];
-    three.shows(&import, &["Secrets imported", "collided", "map"]);
-    one.shows(&["secrets", "get", "phrase"], &[VALUE]);
+    three.assert_output(&import, &["Secrets imported", "collided", "map"]);
+    one.assert_output(&["secrets", "get", "phrase"], &[VALUE]);
 
-    two.shows(&["secrets", "update", "phrase", "-s", "other words"], &["updated"]);
-    one.shows(
+    two.assert_output(&["secrets", "update", "phrase", "-s", "other words"], &["updated"]);
+    one.assert_output(
         &["secrets", "set-visibility", "phrase", "-l", "global"],
         &["set to global"],
     );
-    three.shows(&["secrets", "get", "phrase"], &["other words", "global"]);
-    two.shows(
+    three.assert_output(&["secrets", "get", "phrase"], &["other words", "global"]);
+    two.assert_output(
         &["secrets", "providers", "create", "here", "-y", "local"],
         &["Connected to the Secrets Provider"],
     );
-    one.shows(
+    one.assert_output(
         &["secrets", "create", "through", "-s", VALUE, "--provider", "here"],
         &["created"],
     );
-    three.shows(
+    three.assert_output(
         &["secrets", "list", "--provider", "her"],
         &["through", "Showing 1 of 1 secrets"],
     );
-    three.refuses(&["secrets", "providers", "delete", "here"], "409");
+    three.assert_fails(&["secrets", "providers", "delete", "here"], "409");
 
-    // Somebody who uses the tenant, and does not manage it.
-    one.shows(&["users", "create", "sue", "-p", "sue-password"], &["created"]);
+    // This user has the `user` role in the tenant, not `manager`.
+    one.assert_output(&["users", "create", "sue", "-p", "sue-password"], &["created"]);
     let member =
         "INSERT INTO tenant_users SELECT 'default_tenant', id, 'user' FROM users WHERE username = 'sue' RETURNING role";
     assert_eq!(test.database(1).run(member).await, Ok(vec!["user".into()]));
     let clients = std::thread::scope(|scope| scope.spawn(|| test.run_client("cloudify_secrets.py")).join());
     clients.unwrap();
 
-    let texts = "SELECT count(*)::text FROM secrets WHERE position(convert_to('horse', 'UTF8') IN value) > 0";
-    assert_eq!(test.database(1).run(texts).await, Ok(vec!["0".into()]));
+    let plaintext_count = "SELECT count(*)::text FROM secrets WHERE position(convert_to('horse', 'UTF8') IN value) > 0";
+    assert_eq!(test.database(1).run(plaintext_count).await, Ok(vec!["0".into()]));
     let log = test.log(1);
     assert!(log.contains("starting node"), "the log was not captured");
     assert!(
@@ -78,8 +78,8 @@ pub(crate) async fn check(test: &TestCluster, [one, two, three]: &[Cfy; 3]) {
     );
 }
 
-/// An operator replaces the key.
-fn rotate(test: &TestCluster) {
+/// Rotates the encryption key, as an operator would.
+fn rotate_key(test: &TestCluster) {
     let config = test.cluster.layout().node(2).config_file();
     let output = Command::new(program())
         .args(["secrets", "rotate-key", "--json", "--config"])
@@ -92,6 +92,9 @@ fn rotate(test: &TestCluster) {
         "{text} {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let done: Value = serde_json::from_str(&text).unwrap();
-    assert!(done["generation"] == 2 && done["sealed_anew"] == 2, "{done}");
+    let rotation: Value = serde_json::from_str(&text).unwrap();
+    assert!(
+        rotation["generation"] == 2 && rotation["sealed_anew"] == 2,
+        "{rotation}"
+    );
 }

@@ -1,0 +1,207 @@
+//! The Patroni benchmark subject: Patroni and etcd from Debian's packages.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use conclave_chaos_tests::hosts::{FIRST_HOST, Hosts, address};
+use conclave_chaos_tests::ledger::open;
+use conclave_chaos_tests::patroni::{PatroniCluster, PatroniSetup, SCOPE, name};
+use conclave_chaos_tests::poll_until;
+use conclave_localcluster::Signal;
+use serde_json::json;
+use tokio_postgres::Config;
+use tokio_postgres::config::TargetSessionAttrs;
+
+use crate::etcd::Etcd;
+use crate::subject::{NODES, RecoveryMethod, Subject, WAIT_TIMEOUT, log_length, read_log_from};
+
+const PATRONI: &str = "/usr/bin/patroni";
+const PATRONICTL: &str = "/usr/bin/patronictl";
+
+/// The Patroni settings that an operator would tune for failover.
+pub struct Timings {
+    name: &'static str,
+    ttl: u32,
+    loop_wait: u32,
+    retry_timeout: u32,
+    synchronous: bool,
+}
+
+impl Timings {
+    /// Patroni's default settings.
+    pub const DEFAULT: Self = Self {
+        name: "Patroni, default settings",
+        ttl: 30,
+        loop_wait: 10,
+        retry_timeout: 10,
+        synchronous: false,
+    };
+    /// The shortest timings that Patroni honours. Versions newer than Debian's reject a TTL below 20 s.
+    pub const TIGHTEST: Self = Self {
+        name: "Patroni, tightest settings",
+        ttl: 10,
+        loop_wait: 2,
+        retry_timeout: 3,
+        synchronous: false,
+    };
+    /// Like [`Self::TIGHTEST`], with synchronous replication.
+    pub const SYNCHRONOUS: Self = Self {
+        name: "Patroni, tightest settings, synchronous",
+        synchronous: true,
+        ..Self::TIGHTEST
+    };
+}
+
+/// Three Patroni instances, each with an etcd member on the same host.
+pub struct PatroniSubject {
+    name: &'static str,
+    patroni: PatroniCluster,
+    etcd: Etcd,
+    synchronous: bool,
+}
+
+impl PatroniSubject {
+    /// Starts the cluster and waits until it is healthy.
+    pub async fn start(dir: &Path, timings: &Timings, hosts: &Hosts) -> Result<Self> {
+        ensure!(
+            Path::new(PATRONI).exists(),
+            "{PATRONI} does not exist: use deploy/bench"
+        );
+        let etcd = Etcd::start(dir, hosts)?;
+        let members: Vec<String> = NODES.map(|node| format!("{}:2379", address(node))).to_vec();
+        let store = json!({"etcd3": {"hosts": members}});
+        let mut patroni = PatroniCluster::from_setup(PatroniSetup {
+            dir: dir.to_owned(),
+            program: PathBuf::from(PATRONI),
+            first_address: FIRST_HOST,
+            namespaces: hosts.namespaces(),
+            trusted: "0.0.0.0/0",
+            dynamic: json!({
+                "ttl": timings.ttl, "loop_wait": timings.loop_wait, "retry_timeout": timings.retry_timeout,
+                "synchronous_mode": timings.synchronous, "postgresql": {"use_pg_rewind": true},
+            }),
+            stores: [store.clone(), store.clone(), store],
+        });
+        NODES.into_iter().for_each(|node| patroni.start(node));
+        let subject = Self {
+            name: timings.name,
+            patroni,
+            etcd,
+            synchronous: timings.synchronous,
+        };
+        if let Err(error) = subject.wait_healthy().await {
+            eprintln!("{}", subject.patroni.log_tails());
+            return Err(error);
+        }
+        Ok(subject)
+    }
+
+    fn base_config() -> Config {
+        let mut config = Config::new();
+        config.user("postgres").dbname("postgres");
+        config
+    }
+}
+
+impl Subject for PatroniSubject {
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    /// Lists all hosts and lets the client pick the writable one, as libpq does.
+    fn primary_config(&self, _node: u8) -> Config {
+        let mut config = Self::base_config();
+        for node in NODES {
+            config.host(self.patroni.address(node).to_string());
+        }
+        config
+            .target_session_attrs(TargetSessionAttrs::ReadWrite)
+            .connect_timeout(std::time::Duration::from_millis(500));
+        config
+    }
+
+    fn direct_config(&self, node: u8) -> Config {
+        let mut config = Self::base_config();
+        config.host(self.patroni.address(node).to_string());
+        config
+    }
+
+    async fn wait_healthy(&self) -> Result<()> {
+        let sql = "SELECT NOT pg_is_in_recovery(), count(*), count(*) FILTER (WHERE sync_state = 'sync'),
+            coalesce(max(pg_wal_lsn_diff(pg_current_wal_lsn(), flush_lsn)), 0)::bigint
+            FROM pg_stat_replication WHERE state = 'streaming'";
+        let fully_replicated = || async {
+            for node in NODES {
+                // The query fails on a standby, which does not write WAL.
+                let Ok(client) = open(&self.direct_config(node)).await else {
+                    continue;
+                };
+                let Ok(row) = client.query_one(sql, &[]).await else {
+                    continue;
+                };
+                let (is_primary, standbys, synchronous, lag): (bool, i64, i64, i64) =
+                    (row.get(0), row.get(1), row.get(2), row.get(3));
+                let protected = synchronous > 0 || !self.synchronous;
+                if is_primary && standbys == 2 && protected && lag < 1 << 20 {
+                    return Some(());
+                }
+            }
+            None
+        };
+        poll_until(WAIT_TIMEOUT, fully_replicated)
+            .await
+            .context("timed out waiting for Patroni to have a primary and two standbys")
+    }
+
+    async fn kill_node(&mut self, node: u8) -> Result<()> {
+        self.patroni.kill(node);
+        self.etcd.kill_member(node)
+    }
+
+    fn kill_postgres(&self, node: u8) -> Result<()> {
+        let postmaster = self.patroni.postmaster(node).context("PostgreSQL is not running")?;
+        postmaster.signal(Signal::SIGKILL);
+        Ok(())
+    }
+
+    async fn start_node(&mut self, node: u8) -> Result<()> {
+        self.etcd.start_member(node)?;
+        self.patroni.start(node);
+        Ok(())
+    }
+
+    async fn switch_over(&self, from: u8, to: u8) -> Result<()> {
+        let output = tokio::process::Command::new(PATRONICTL)
+            .arg("-c")
+            .arg(self.patroni.config_file(to))
+            .args(["switchover", SCOPE, "--force"])
+            .args(["--leader", &name(from), "--candidate", &name(to)])
+            .output()
+            .await?;
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "patronictl: {stdout}");
+        Ok(())
+    }
+
+    fn log_offset(&self, node: u8) -> u64 {
+        log_length(&self.patroni.log_file(node))
+    }
+
+    fn recovery_method(&self, node: u8, from: u64) -> RecoveryMethod {
+        let log = read_log_from(&self.patroni.log_file(node), from);
+        if log.contains("replica has been created") {
+            RecoveryMethod::Copy
+        } else if log.contains("running pg_rewind") {
+            RecoveryMethod::Rewind
+        } else {
+            RecoveryMethod::Plain
+        }
+    }
+
+    async fn stop(&mut self) -> Result<()> {
+        for node in NODES {
+            self.kill_node(node).await?;
+        }
+        Ok(())
+    }
+}

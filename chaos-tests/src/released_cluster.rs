@@ -1,0 +1,64 @@
+//! Starts the current build on cluster data that an earlier build wrote.
+
+use std::path::Path;
+use std::process::Command;
+
+use conclave_localcluster::{ClusterSpec, Layout, LocalCluster};
+
+use crate::cluster::accessible_tempdir;
+use crate::{AddressLock, Quiet, TestCluster, program};
+
+impl TestCluster {
+    /// Starts three nodes from an archive of a `conclave-local` cluster directory.
+    ///
+    /// # Panics
+    /// If the archive cannot be unpacked or the nodes do not start.
+    pub async fn from_archive(archive: &Path) -> Self {
+        let addresses = AddressLock::wait().await;
+        conclave_net::install_crypto_provider();
+        let dir = accessible_tempdir();
+        let spec = ClusterSpec {
+            nodes: 3,
+            dir: dir.path().join("cluster"),
+            program: program(),
+            config: serde_json::Map::new(),
+        };
+        unpack(archive, &spec.dir);
+        for number in 1..=spec.nodes {
+            relocate_node(&Layout::new(&spec.dir), number);
+        }
+        let started = LocalCluster::up(&spec, &Quiet).await;
+        Self::adopt_and_wait(started, dir, Vec::new(), addresses).await
+    }
+}
+
+/// Unpacks the archive with `tar`, which restores owners by name. The files belong to the servers' system users, whose
+/// UIDs differ between machines.
+fn unpack(archive: &Path, dir: &Path) {
+    std::fs::create_dir(dir).expect("failed to create the cluster's directory");
+    let unpacking = Command::new("tar")
+        .args(["--extract", "--strip-components=1", "--file"])
+        .arg(archive)
+        .arg("--directory")
+        .arg(dir)
+        .output()
+        .expect("tar is installed");
+    let stderr = String::from_utf8_lossy(&unpacking.stderr);
+    assert!(unpacking.status.success(), "{}: {stderr}", archive.display());
+}
+
+/// Updates a node's configuration with its new data directory and the PostgreSQL version that wrote the data.
+fn relocate_node(layout: &Layout, number: u8) {
+    let node = layout.node(number);
+    let (file, data) = (node.config_file(), node.data_dir());
+    let version = std::fs::read_to_string(data.join("postgres/data/PG_VERSION")).expect("failed to read PG_VERSION");
+    let postgres_bin_dir = format!("/usr/lib/postgresql/{}/bin", version.trim());
+    let text = std::fs::read_to_string(&file).expect("failed to read the node configuration");
+    let kept = text.lines().filter(|line| !line.starts_with("data_dir:"));
+    let moved = [
+        format!("data_dir: {}", data.display()),
+        format!("postgres_bin_dir: {postgres_bin_dir}"),
+    ];
+    let lines: Vec<&str> = kept.chain(moved.iter().map(String::as_str)).collect();
+    std::fs::write(&file, lines.join("\n") + "\n").expect("failed to write the node configuration");
+}
