@@ -165,13 +165,13 @@ need_console_tools() {
     printf '%s' "$packages" > "$dir/complete"
 }
 
-# The program as it was released, built from this repository's history.
-need_release_1() {
-    local dir="$cache/release-1"
+# The program as it was released, built from this repository's history: need_release NUMBER COMMIT
+need_release() {
+    local dir="$cache/release-$1"
     [ -x "$dir/conclave" ] && return
-    say "building release 1"
+    say "building release $1"
     mkdir -p "$dir/source"
-    git -C "$repository" archive 3c1813c | tar -x -C "$dir/source"
+    git -C "$repository" archive "$2" | tar -x -C "$dir/source"
     CARGO_TARGET_DIR="$dir/target" cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave
     mv "$dir/target/debug/conclave" "$dir/conclave"
     rm -rf "$dir/source" "$dir/target"

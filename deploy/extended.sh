@@ -48,7 +48,7 @@ suite_advisories() {
 
 suite_properties() {
     local filter='none()' package
-    for package in catalog gossip yaml drawing fileserver operations blueprint schedules policies workflow; do
+    for package in cluster-state gossip yaml drawing fileserver operations blueprint schedules policies workflow; do
         filter+=" + package(conclave-$package)"
     done
     unset PROPTEST_RNG_SEED
@@ -60,11 +60,11 @@ suite_simulations() {
     CONCLAVE_SEEDS=$seeds CONCLAVE_SIM_SEEDS=$seeds nextest --profile extended -E 'test(/simulation::/)'
 }
 
-suite_files() { long_tests '^(many|files_large|workdirs)::'; }
+suite_files() { long_tests '^(many_files|files_large|workdirs)::'; }
 
 suite_api() {
     need_schemathesis
-    long_tests '^described::'
+    long_tests '^openapi_fuzzing::'
 }
 
 suite_aws() {
@@ -76,7 +76,7 @@ suite_aws() {
     long_tests '^aws::'
 }
 
-suite_killed() { long_tests '^killed::'; }
+suite_killed() { long_tests '^killed_managers::'; }
 
 suite_patroni() { long_tests '^patroni::'; }
 
@@ -97,12 +97,13 @@ suite_agents() {
 
 suite_image() {
     need_packages buildah debootstrap
-    long_tests '^installed::'
+    long_tests '^packaging::'
 }
 
 suite_upgrades() {
-    need_release_1
-    long_tests '^upgrades::release_1'
+    need_release 1 3c1813c
+    need_release 2 45018a3
+    long_tests '^upgrades::release_'
     export CONCLAVE_NEWER_POSTGRES=${CONCLAVE_NEWER_POSTGRES-$(find_newer postgresql 17 bin)}
     if [ -n "$CONCLAVE_NEWER_POSTGRES" ]; then
         long_tests '^upgrades::the_database'

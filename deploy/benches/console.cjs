@@ -1,4 +1,4 @@
-// The web console as a browser has it. console.py makes the cluster, and gives its facts.
+// Measures the web console in a browser. console.py starts the cluster and passes its details on standard input.
 'use strict';
 
 const { readFileSync } = require('node:fs');
@@ -19,7 +19,7 @@ async function main() {
   const { browser, page, shows } = await open();
   const headers = { Authorization: `Basic ${btoa(`${admin.username}:${admin.password}`)}`, Tenant: 'default_tenant' };
   const call = (method, path, data) => page.request.fetch(`${nodes[0].rest}/api/v3.1${path}`, { method, data, headers, failOnStatusCode: true });
-  // Playwright's own waiting looks only now and then.
+  // This polls every 5 ms, because Playwright's own polling is too coarse for these measurements.
   const seen = (text) => page.evaluate((wanted) => new Promise((resolve) => {
     const look = () => (document.body.textContent.includes(wanted) ? resolve() : setTimeout(look, 5));
     look();
@@ -48,11 +48,11 @@ async function main() {
   }
   await tools.send('Network.enable');
   await tools.send('Network.setCacheDisabled', { cacheDisabled: true });
-  await opening('the first page, with an empty cache', '');
+  await opening('first page load with an empty cache', '');
   const sizes = await page.evaluate(() => performance.getEntries().flatMap((entry) => entry.transferSize ?? []));
   console.log(`  ${Math.round(sizes.reduce((a, b) => a + b) / 1000)} kB in ${sizes.length} requests`);
   await slow(4, 40, 2.5e6);
-  await opening('  at 20 Mbit/s, 40 ms and a quarter of the processor', '');
+  await opening('  with 20 Mbit/s, 40 ms latency and a 4x slower CPU', '');
   await slow(1, 0, -1);
   await tools.send('Network.setCacheDisabled', { cacheDisabled: false });
 
@@ -64,13 +64,13 @@ async function main() {
     await call('PATCH', `/node-instances/${instance}?force=true`, { version: 1, runtime_properties: { mark } });
     ages.push(await timed(() => seen(mark)));
   }
-  console.log(`from a commit to the screen: median ${part(ages, 0.5)} ms, slowest of 50 ${part(ages, 1)} ms`);
+  console.log(`time from commit to screen: median ${part(ages, 0.5)} ms, slowest of 50 ${part(ages, 1)} ms`);
 
-  await opening('an execution of 10,000 operations', `/executions/${execution}`);
-  await opening('the end of a log of 1,000,000 lines', '/deployments/large?show=log');
+  await opening('execution with 10,000 operations', `/executions/${execution}`);
+  await opening('end of a log with 1,000,000 lines', '/deployments/large?show=log');
   const [middle] = (await (await call('GET', `/events?execution_id=${execution}&_offset=500000&_size=1`)).json()).items;
-  await opening('its middle, by its time', `/deployments/large?show=log&until=${middle.reported_timestamp.slice(0, 19)}`);
-  await opening('a deployment of 10,000 instances', '/deployments/large');
+  await opening('middle of that log, selected by timestamp', `/deployments/large?show=log&until=${middle.reported_timestamp.slice(0, 19)}`);
+  await opening('deployment with 10,000 instances', '/deployments/large');
   await page.evaluate(() => {
     const note = (time) => window.painted.push(time) && requestAnimationFrame(note);
     window.painted = [];
@@ -79,14 +79,14 @@ async function main() {
   await call('POST', '/executions', { deployment_id: 'large', workflow_id: 'uninstall' });
   await shows('.say', 'Not installed');
   const frames = await page.evaluate(() => window.painted.slice(1).map((time, before) => Math.round(time - window.painted[before])));
-  console.log(`  while they are uninstalled, 95 % of frames take ${part(frames, 0.95)} ms at most, the slowest ${part(frames, 1)} ms`);
+  console.log(`  frame time during uninstall: p95 ${part(frames, 0.95)} ms, maximum ${part(frames, 1)} ms`);
 
   for (const [node, signal] of [[2, 'SIGSTOP'], [1, 'SIGKILL']]) {
     await logIn(node);
     await pause(5000);
     const manager = Number(readFileSync(`${nodes[node].data_dir}/manager.lock`, 'utf8'));
     process.kill(manager, signal);
-    console.log(`from ${signal} of its node, a standby, until the page has another: ${await timed(() => seen('Now through'))} ms`);
+    console.log(`page failover after ${signal} of its node (a standby): ${await timed(() => seen('Connected to'))} ms`);
     if (signal === 'SIGSTOP') process.kill(manager, 'SIGCONT');
   }
   await browser.close();

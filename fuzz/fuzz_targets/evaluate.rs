@@ -1,4 +1,4 @@
-//! Any value is evaluated at run time, or is refused with a fault.
+//! Fuzzes the runtime evaluation of intrinsic functions. Any value must either evaluate or be rejected with an error.
 
 #![no_main]
 
@@ -14,21 +14,21 @@ fuzz_target!(|input: &str| {
         return;
     };
     let payload = Value::from(&json["payload"]);
-    let end = |key: &str| json["context"][key].as_str().map(str::to_owned);
+    let context_field = |key: &str| json["context"][key].as_str().map(str::to_owned);
     let context = EvaluationContext {
-        self_id: end("self"),
-        source_id: end("source"),
-        target_id: end("target"),
-        self_node: end("self_node"),
-        source_node: end("source_node"),
-        target_node: end("target_node"),
+        self_id: context_field("self"),
+        source_id: context_field("source"),
+        target_id: context_field("target"),
+        self_node: context_field("self_node"),
+        source_node: context_field("source_node"),
+        target_node: context_field("target_node"),
     };
     let store = Store(json.clone());
     let _ = evaluate(&payload, &context, &store);
     if let Value::Map(payload) = &payload {
         let _ = evaluate_outputs(payload, &store);
         let _ = evaluate_capabilities(payload, &store);
-        let _ = evaluate_node(payload, end("instance").as_deref(), &store);
+        let _ = evaluate_node(payload, context_field("instance").as_deref(), &store);
         let _ = evaluate_node_instance(payload, &store);
     }
 });

@@ -1,22 +1,22 @@
-//! Any blueprint of several files becomes a plan or diagnostics.
+//! Fuzzes the blueprint parser. Any multi-file blueprint must produce a plan or diagnostics.
 
 #![no_main]
 
-use conclave_blueprint::{Options, Plan, parse_with};
+use conclave_blueprint::{ParseOptions, Plan, parse_with};
 use conclave_fuzz::Files;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &str| {
     let files = Files::new(input);
     for validate_version in [true, false] {
-        let options = Options {
+        let options = ParseOptions {
             validate_version,
-            ..Options::default()
+            ..ParseOptions::default()
         };
         if let Ok(plan) = parse_with("blueprint.yaml", &files, &options) {
             let json = plan.to_json();
-            let again = Plan::from_json(&json).expect("a plan comes back from its JSON");
-            assert_eq!(again.to_json(), json);
+            let reparsed = Plan::from_json(&json).expect("failed to parse the plan's own JSON");
+            assert_eq!(reparsed.to_json(), json);
             let _ = conclave_drawing::svg(&plan);
         }
     }

@@ -1,4 +1,4 @@
-//! Any text is YAML or is refused; what is YAML becomes JSON.
+//! Fuzzes the YAML parser. Any input must be parsed or rejected, and a parsed document must convert to JSON.
 
 #![no_main]
 
@@ -8,16 +8,16 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|text: &str| {
     if let Ok(node) = parse(text, &Limits::default()) {
         let json = node.to_json().to_string();
-        // What was written as JSON is YAML again, unless it has characters that YAML wants escaped and JSON does not.
-        let again = parse(&json, &Limits::default());
+        // The JSON output must parse as YAML, unless it has characters that must be escaped in YAML but not in JSON.
+        let reparsed = parse(&json, &Limits::default());
         assert!(
-            again.is_ok() || json.len() > 1_000 || json.contains(is_not_printable),
-            "{json} cannot be read again: {again:?}"
+            reparsed.is_ok() || json.len() > 1_000 || json.contains(is_not_printable),
+            "failed to re-parse {json}: {reparsed:?}"
         );
     }
 });
 
-/// YAML 1.1, section 4.1.1.
+/// Returns whether a character is outside YAML's printable set (YAML 1.1, section 4.1.1).
 fn is_not_printable(c: char) -> bool {
     matches!(c, '\x7f'..='\u{84}' | '\u{86}'..='\u{9f}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }

@@ -1,14 +1,14 @@
-//! What the fuzz targets share: blueprints in memory, ids that count, a store out of JSON.
+//! Helpers for the fuzz targets: in-memory blueprints, sequential IDs and JSON-backed storage.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use conclave_blueprint::functions::{Storage, StoredInstance, StoredNode, not_found};
 use conclave_blueprint::topology::IdSource;
-use conclave_blueprint::{Fault, Import, Map, Resolver, Text, Value};
+use conclave_blueprint::{BlueprintError, Import, Map, Resolver, SharedStr, Value};
 use serde_json::Value as Json;
 
-/// What stands between the files of an input.
+/// Separator between the files in a fuzz input.
 const SEPARATOR: &str = "\n#---\n";
 
 /// A small set of built-in types, so that inputs need not spell them out.
@@ -23,7 +23,7 @@ relationships:
   cloudify.relationships.contained_in: {derived_from: cloudify.relationships.depends_on}
 ";
 
-/// The files of an input: the main one, then `1.yaml`, `2.yaml` and so on.
+/// The files in a fuzz input: the main blueprint, then `1.yaml`, `2.yaml` and so on.
 pub struct Files {
     texts: HashMap<String, String>,
 }
@@ -42,7 +42,7 @@ impl Files {
         Self { texts }
     }
 
-    /// The text of a file, if there is one.
+    /// Returns the contents of a file, if it exists.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.texts.get(name).map(String::as_str)
     }
@@ -51,9 +51,10 @@ impl Files {
 impl Resolver for Files {
     fn locate(&self, import: Import<'_>) -> Option<String> {
         match import {
-            Import::Url(path) | Import::Working(path) | Import::Beside { path, .. } | Import::Resource(path) => {
-                self.texts.contains_key(path).then(|| path.to_owned())
-            }
+            Import::Url(path)
+            | Import::WorkingDirectory(path)
+            | Import::Relative { path, .. }
+            | Import::Resource(path) => self.texts.contains_key(path).then(|| path.to_owned()),
         }
     }
 
@@ -74,29 +75,29 @@ impl Resolver for Files {
     }
 }
 
-/// Ids that count.
+/// Generates sequential IDs.
 #[derive(Default)]
-pub struct Counting(u64);
+pub struct SequentialIds(u64);
 
-impl IdSource for Counting {
+impl IdSource for SequentialIds {
     fn suffix(&mut self) -> String {
         self.0 += 1;
         format!("{:06}", self.0)
     }
 }
 
-/// A store out of JSON: `inputs`, `nodes`, `instances`, `secrets`, `capabilities`.
+/// Storage backed by a JSON object with the keys `inputs`, `nodes`, `instances`, `secrets` and `capabilities`.
 pub struct Store(pub Json);
 
 fn map(value: &Json) -> Map {
     Value::from(value).as_map().cloned().unwrap_or_default()
 }
 
-fn text(value: &Json) -> Text {
+fn text(value: &Json) -> SharedStr {
     value.as_str().unwrap_or_default().into()
 }
 
-fn pairs(value: &Json) -> Vec<(Text, Text)> {
+fn pairs(value: &Json) -> Vec<(SharedStr, SharedStr)> {
     value
         .as_object()
         .into_iter()
@@ -106,13 +107,13 @@ fn pairs(value: &Json) -> Vec<(Text, Text)> {
 }
 
 impl Storage for Store {
-    fn input(&self, name: &str) -> Result<Option<Value>, Fault> {
+    fn input(&self, name: &str) -> Result<Option<Value>, BlueprintError> {
         Ok(self.0["inputs"].get(name).map(Value::from))
     }
 
-    fn node(&self, id: &str) -> Result<Arc<StoredNode>, Fault> {
+    fn node(&self, id: &str) -> Result<Arc<StoredNode>, BlueprintError> {
         let node = self.0["nodes"].get(id).ok_or_else(|| not_found("node", id))?;
-        let container = node["container"].as_str().map(Text::from);
+        let container = node["container"].as_str().map(SharedStr::from);
         Ok(Arc::new(StoredNode {
             id: id.into(),
             properties: map(&node["properties"]),
@@ -120,7 +121,7 @@ impl Storage for Store {
         }))
     }
 
-    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, Fault> {
+    fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, BlueprintError> {
         let instances = self.0["instances"].as_object().into_iter().flatten();
         instances
             .filter(|(_, instance)| instance["node_id"] == node)
@@ -128,7 +129,7 @@ impl Storage for Store {
             .collect()
     }
 
-    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, Fault> {
+    fn instance(&self, id: &str) -> Result<Arc<StoredInstance>, BlueprintError> {
         let instance = self.0["instances"]
             .get(id)
             .ok_or_else(|| not_found("node instance", id))?;
@@ -142,11 +143,11 @@ impl Storage for Store {
         }))
     }
 
-    fn secret(&self, name: &str) -> Result<Option<Text>, Fault> {
+    fn secret(&self, name: &str) -> Result<Option<SharedStr>, BlueprintError> {
         Ok(self.0["secrets"].get(name).map(text))
     }
 
-    fn capability(&self, deployment: &str, name: &str) -> Result<Value, Fault> {
+    fn capability(&self, deployment: &str, name: &str) -> Result<Value, BlueprintError> {
         let found = self.0["capabilities"]
             .get(deployment)
             .and_then(|capabilities| capabilities.get(name));
