@@ -1,0 +1,216 @@
+//! Creates a node's identity, either by bootstrapping a new cluster or by joining an existing one.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use conclave_cluster_state::{Command, NodePorts, Proposal, RequestId};
+use conclave_net::{
+    CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, join_channel,
+    new_key_and_request,
+};
+use conclave_proto::consensus::JoinRequest;
+use conclave_proto::consensus::membership_client::MembershipClient;
+use conclave_runtime::clock;
+
+use crate::ConsensusError;
+
+/// ID of the node that bootstraps the cluster.
+const FIRST_NODE_ID: u64 = 1;
+/// Timeout for a join request. Admission commits a proposal, which an election may delay.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Options for bootstrapping a new cluster.
+pub struct BootstrapOptions {
+    pub data_dir: PathBuf,
+    pub node_name: String,
+    pub address: String,
+    pub ports: NodePorts,
+    /// Initial cluster settings.
+    pub settings: BTreeMap<String, serde_json::Value>,
+}
+
+/// Result of bootstrapping a cluster.
+#[derive(Debug, Clone)]
+pub struct BootstrappedCluster {
+    pub cluster_id: String,
+    /// The CA certificate (PEM) with which clients verify every node.
+    pub ca_certificate: String,
+}
+
+/// Options for joining an existing cluster.
+pub struct JoinOptions {
+    pub data_dir: PathBuf,
+    pub node_name: String,
+    pub address: String,
+    pub ports: NodePorts,
+    /// The one-time join token.
+    pub token: String,
+    /// `host:port` of the gRPC listener of any current member.
+    pub peer: String,
+}
+
+/// Returns the directory in which a node's identity is stored.
+pub fn identity_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("identity")
+}
+
+fn bootstrap_file(data_dir: &Path) -> PathBuf {
+    identity_dir(data_dir).join("founding.json")
+}
+
+/// Creates the cluster's CA, the cluster key and the first node's identity on disk. The cluster exists once that node
+/// has been started.
+///
+/// # Errors
+/// Fails if the node already belongs to a cluster, or the files cannot be written.
+pub fn bootstrap_cluster(options: &BootstrapOptions) -> Result<BootstrappedCluster, ConsensusError> {
+    ensure_no_identity(&options.data_dir)?;
+    let cluster_id = uuid::Uuid::new_v4().to_string();
+    let authority = CertificateAuthority::create(&cluster_id)?;
+    let cluster_key = ClusterKey::generate()?;
+    let (key_pem, request) = new_key_and_request(&options.node_name)?;
+    let certificate_pem = authority.sign(
+        &request,
+        &cluster_id,
+        FIRST_NODE_ID,
+        &options.node_name,
+        &options.address,
+    )?;
+    let command = Command::Bootstrap {
+        cluster_id: cluster_id.clone(),
+        ca_certificate: authority.certificate_pem().to_owned(),
+        sealed_ca_key: cluster_key.seal(authority.key_pem().as_bytes())?,
+        node_name: options.node_name.clone(),
+        address: options.address.clone(),
+        ports: options.ports.clone(),
+        settings: options.settings.clone(),
+    };
+    let dir = identity_dir(&options.data_dir);
+    std::fs::create_dir_all(&dir).map_err(ConsensusError::storage("create the identity directory"))?;
+    let text = to_json(&command).map_err(ConsensusError::storage("write the cluster initialization file"))?;
+    std::fs::write(bootstrap_file(&options.data_dir), text)
+        .map_err(ConsensusError::storage("write the cluster initialization file"))?;
+    let ca_certificate = authority.certificate_pem().to_owned();
+    let authorities = CaBundle::new(&ca_certificate)?;
+    let credentials = Credentials::new(certificate_pem, key_pem, &ca_certificate)?;
+    let identity = NodeIdentity {
+        cluster_id: cluster_id.clone(),
+        node_id: FIRST_NODE_ID,
+        name: options.node_name.clone(),
+        member_keys: MemberKeys::first(&credentials, &ca_certificate, &cluster_key)?,
+        credentials,
+        generation: 0,
+        ca_bundle: authorities,
+        cluster_key,
+    };
+    identity.store(&dir)?;
+    Ok(BootstrappedCluster {
+        cluster_id,
+        ca_certificate,
+    })
+}
+
+/// Sends a join request with a one-time token to a member, and stores the identity that the member issues.
+///
+/// # Errors
+/// Fails if the node already belongs to a cluster, the member is not in the token's cluster, or the token is rejected.
+pub async fn join(options: &JoinOptions) -> Result<NodeIdentity, ConsensusError> {
+    ensure_no_identity(&options.data_dir)?;
+    let token = JoinSecret::parse(&options.token)?;
+    let (key_pem, csr) = new_key_and_request(&options.node_name)?;
+    let ports = to_json(&options.ports).map_err(ConsensusError::storage("serialize the ports"))?;
+    let request = JoinRequest {
+        token: options.token.trim().to_owned(),
+        node_name: options.node_name.clone(),
+        address: options.address.clone(),
+        csr,
+        ports: ports.into(),
+    };
+    let mut client = MembershipClient::new(join_channel(&token.ca_fingerprint, &options.peer)?);
+    let rejected =
+        |reason: String| ConsensusError::Setup(format!("{} did not admit this node: {reason}", options.peer));
+    let response = tokio::time::timeout(JOIN_TIMEOUT, client.join(request))
+        .await
+        .map_err(|_| rejected("timed out waiting for a response".into()))?
+        .map_err(|status| rejected(describe(&status)))?
+        .into_inner();
+    let cluster_key = ClusterKey::from_bytes(&response.cluster_key)?;
+    let credentials = Credentials::new(response.certificate_pem, key_pem.clone(), &response.ca_certificate_pem)?;
+    let member_keys = if response.generations.is_empty() {
+        MemberKeys::first(&credentials, &response.ca_certificate_pem, &cluster_key)?
+    } else {
+        let generations =
+            serde_json::from_slice(&response.generations).map_err(|error| rejected(format!("its keys: {error}")))?;
+        MemberKeys::new(generations, response.member_certificate_pem, key_pem)?
+    };
+    let identity = NodeIdentity {
+        cluster_id: response.cluster_id,
+        node_id: response.node_id,
+        name: options.node_name.clone(),
+        credentials,
+        member_keys,
+        // If the cluster has rotated its certificates before, the node renews its own once more after startup, which is
+        // harmless.
+        generation: 0,
+        ca_bundle: CaBundle::new(&response.ca_certificate_pem)?,
+        cluster_key,
+    };
+    identity.store(&identity_dir(&options.data_dir))?;
+    Ok(identity)
+}
+
+/// Serializes to JSON, which is used for human-readable files and a few one-off messages.
+fn to_json<T: serde::Serialize>(value: &T) -> std::io::Result<Vec<u8>> {
+    serde_json::to_vec(value).map_err(std::io::Error::from)
+}
+
+/// Formats a gRPC status with its chain of causes. Otherwise a failed connection shows only as "transport error".
+fn describe(status: &tonic::Status) -> String {
+    let mut text = status.message().to_owned();
+    let mut next = std::error::Error::source(status);
+    while let Some(cause) = next {
+        text = format!("{text}: {cause}");
+        next = cause.source();
+    }
+    text
+}
+
+pub(crate) fn ensure_no_identity(data_dir: &Path) -> Result<(), ConsensusError> {
+    let dir = identity_dir(data_dir);
+    if !NodeIdentity::exists(&dir) {
+        return Ok(());
+    }
+    let identity = NodeIdentity::load(&dir)?;
+    Err(ConsensusError::Setup(format!(
+        "{} already belongs to node {} of cluster {}; wipe the directory first to reuse it",
+        data_dir.display(),
+        identity.node_id,
+        identity.cluster_id
+    )))
+}
+
+/// Returns the bootstrap proposal that the next start has to commit, if there is one. Its request ID is derived from
+/// the cluster ID, so a restart during bootstrap repeats the same request.
+pub(crate) fn pending_proposal(data_dir: &Path) -> Result<Option<Proposal>, ConsensusError> {
+    let failed = ConsensusError::storage("read the cluster initialization file");
+    let command = match std::fs::read(bootstrap_file(data_dir)) {
+        Ok(text) => serde_json::from_slice(&text).map_err(|error| failed(error.into()))?,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(failed(error)),
+    };
+    let Command::Bootstrap { cluster_id, .. } = &command else {
+        return Err(ConsensusError::Setup(
+            "the cluster initialization file does not describe a cluster".into(),
+        ));
+    };
+    let request = RequestId(cluster_id.parse().unwrap_or_default());
+    Ok(Some(Proposal::new(request, clock::now(), command)))
+}
+
+/// Removes the bootstrap file once the cluster exists.
+pub(crate) fn remove_bootstrap_file(data_dir: &Path) {
+    if let Err(error) = std::fs::remove_file(bootstrap_file(data_dir)) {
+        tracing::warn!(%error, "failed to remove the cluster initialization file; the next start will ignore it");
+    }
+}

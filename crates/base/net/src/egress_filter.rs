@@ -1,0 +1,110 @@
+//! Egress filter that protects against server-side request forgery (SSRF). Host names are resolved and checked for each
+//! connection, so DNS rebinding cannot bypass the filter.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use hyper_util::client::legacy::connect::dns::Name;
+
+/// Restricts the addresses that a client may connect to. The default allows all addresses.
+#[derive(Debug, Clone, Default)]
+pub struct EgressFilter(Option<Arc<FilterRules>>);
+
+#[derive(Debug)]
+struct FilterRules {
+    nodes: Vec<IpAddr>,
+    allowed: Vec<IpAddr>,
+}
+
+impl EgressFilter {
+    /// Creates a filter that blocks this machine, link-local addresses and `nodes`, except for the addresses in
+    /// `allowed`.
+    #[must_use]
+    pub fn external_only(nodes: Vec<IpAddr>, allowed: Vec<IpAddr>) -> Self {
+        Self(Some(Arc::new(FilterRules { nodes, allowed })))
+    }
+
+    pub(crate) fn check(&self, address: IpAddr) -> io::Result<()> {
+        let address = address.to_canonical();
+        let Some(rules) = self.0.as_ref().filter(|rules| !rules.allowed.contains(&address)) else {
+            return Ok(());
+        };
+        let (is_link_local, any) = match address {
+            IpAddr::V4(address) => (address.is_link_local(), "0.0.0.0:0"),
+            IpAddr::V6(address) => (address.is_unicast_link_local(), "[::]:0"),
+        };
+        // The route to a local address has that same address as its source. Connecting a UDP socket sends no packets.
+        let is_local = || {
+            UdpSocket::bind(any)
+                .and_then(|socket| socket.connect((address, 9)).and(socket.local_addr()))
+                .is_ok_and(|from| from.ip() == address)
+        };
+        if is_link_local
+            || address.is_loopback()
+            || address.is_unspecified()
+            || rules.nodes.contains(&address)
+            || is_local()
+        {
+            return Err(io::Error::other(format!(
+                "{address} is a cluster or link-local address: upload the file directly, or add the address to \
+                 uploads.allowed_addresses"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl tower::Service<Name> for EgressFilter {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let egress_filter = self.clone();
+        Box::pin(async move {
+            let resolved = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let (permitted, blocked): (Vec<_>, Vec<_>) =
+                resolved.partition(|address| egress_filter.check(address.ip()).is_ok());
+            blocked
+                .first()
+                .filter(|_| permitted.is_empty())
+                .map_or(Ok(()), |address| egress_filter.check(address.ip()))?;
+            Ok(permitted.into_iter())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn internal_addresses_are_blocked_unless_allowed() {
+        let address = |text: &str| text.parse().unwrap();
+        let egress_filter = EgressFilter::external_only(vec![address("192.0.2.1")], vec![address("127.0.0.9")]);
+        for blocked in [
+            "127.0.0.1",
+            "::1",
+            "::ffff:127.0.0.1",
+            "0.0.0.0",
+            "::",
+            "169.254.0.7",
+            "fe80::7",
+            "192.0.2.1",
+        ] {
+            assert!(
+                egress_filter.check(address(blocked)).is_err()
+                    && EgressFilter::default().check(address(blocked)).is_ok(),
+                "{blocked}"
+            );
+        }
+        egress_filter.check(address("127.0.0.9")).unwrap();
+    }
+}

@@ -1,0 +1,174 @@
+//! Runs a script on a host over SSH. Keys and passwords are never written to disk.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use russh::keys::{HashAlg, PrivateKeyWithHashAlg, PublicKey, PublicKeyOrCertificate, decode_secret_key};
+use russh::{ChannelMsg, client};
+
+use crate::AgentManagerError;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
+/// How many bytes are kept from the end of a script's output.
+const MAX_OUTPUT_BYTES: usize = 2000;
+
+/// The address and credentials for an SSH connection.
+pub(crate) struct SshLogin<'a> {
+    pub(crate) host: &'a str,
+    pub(crate) port: u16,
+    pub(crate) user: &'a str,
+    pub(crate) key: Option<String>,
+    pub(crate) password: Option<&'a str>,
+    /// The expected host key, as a fingerprint or a public key. If absent, any key is accepted.
+    pub(crate) host_key: Option<&'a str>,
+}
+
+/// An SSH client handler that records the host key's fingerprint. The caller verifies it before it sends any
+/// credentials.
+struct HostKeyRecorder(Arc<OnceLock<String>>);
+
+fn fingerprint(key: &PublicKey) -> String {
+    key.fingerprint(HashAlg::Sha256).to_string()
+}
+
+impl client::Handler for HostKeyRecorder {
+    type Error = russh::Error;
+
+    async fn check_server_key(&mut self, key: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
+        let presented = fingerprint(&key.public_key());
+        Ok(*self.0.get_or_init(|| presented.clone()) == presented)
+    }
+}
+
+pub(crate) struct SshSession {
+    handle: client::Handle<HostKeyRecorder>,
+    target: String,
+    /// The fingerprint of the host's key.
+    pub(crate) host_key: String,
+}
+
+impl SshLogin<'_> {
+    pub(crate) async fn connect(&self) -> Result<SshSession, AgentManagerError> {
+        let target = format!("{}@{} port {}", self.user, self.host, self.port);
+        let connection_error =
+            |reason: &dyn std::fmt::Display| AgentManagerError::Unreachable(format!("SSH to {target}: {reason}"));
+        let key = self
+            .key
+            .as_ref()
+            .map(|text| decode_secret_key(text.trim(), None))
+            .transpose();
+        let key = key.map_err(|reason| {
+            AgentManagerError::NonRecoverable(format!(
+                "agent_config.key must be a private key without a passphrase: {reason}"
+            ))
+        })?;
+        let public = self.host_key.and_then(|text| PublicKey::from_openssh(text.trim()).ok());
+        let expected = public
+            .as_ref()
+            .map(fingerprint)
+            .or(self.host_key.map(|text| text.trim().to_owned()));
+        let mut config = client::Config {
+            keepalive_interval: Some(Duration::from_secs(5)),
+            nodelay: true,
+            ..client::Config::default()
+        };
+        if let Some(algorithm) = public.map(|key| key.algorithm()) {
+            config
+                .preferred
+                .key
+                .to_mut()
+                .sort_by_key(|kind| !(*kind == algorithm || kind.clone().is_rsa() && algorithm.clone().is_rsa()));
+        }
+        let opening = async {
+            let presented = Arc::new(OnceLock::new());
+            let connecting = client::connect(
+                Arc::new(config),
+                (self.host, self.port),
+                HostKeyRecorder(Arc::clone(&presented)),
+            );
+            let mut handle = connecting.await.map_err(|reason| connection_error(&reason))?;
+            let host_key = presented.get().cloned().unwrap_or_default();
+            if let Some(expected) = expected.filter(|expected| *expected != host_key) {
+                return Err(AgentManagerError::NonRecoverable(format!(
+                    "SSH to {target}: the host key is {host_key}, but {expected} was expected. If the host was \
+                     reinstalled, set its new key in agent_config.extra.host_key"
+                )));
+            }
+            let mut is_authenticated = false;
+            if let Some(key) = key {
+                let hash = handle
+                    .best_supported_rsa_hash()
+                    .await
+                    .map_err(|reason| connection_error(&reason))?
+                    .flatten();
+                let key = PrivateKeyWithHashAlg::new(Arc::new(key), hash.or(Some(HashAlg::Sha256)));
+                is_authenticated = handle
+                    .authenticate_publickey(self.user, key)
+                    .await
+                    .map_err(|reason| connection_error(&reason))?
+                    .success();
+            }
+            if let Some(password) = self.password.filter(|_| !is_authenticated) {
+                is_authenticated = handle
+                    .authenticate_password(self.user, password)
+                    .await
+                    .map_err(|reason| connection_error(&reason))?
+                    .success();
+            }
+            // This error is recoverable, because a booting host may start its SSH server before it creates its
+            // accounts.
+            let auth_error = || {
+                AgentManagerError::Failed(format!(
+                    "SSH to {target}: authentication failed; check user, key and password in agent_config"
+                ))
+            };
+            is_authenticated
+                .then(|| SshSession {
+                    handle,
+                    target: target.clone(),
+                    host_key,
+                })
+                .ok_or_else(auth_error)
+        };
+        tokio::time::timeout(CONNECT_TIMEOUT, opening)
+            .await
+            .map_err(|_| connection_error(&format!("timed out connecting after {CONNECT_TIMEOUT:?}")))?
+    }
+}
+
+impl SshSession {
+    /// Runs a script. It is sent on the shell's standard input, because every account on the host can read a command
+    /// line.
+    pub(crate) async fn run(&self, script: &str) -> Result<(), AgentManagerError> {
+        let running = async {
+            let mut channel = self.handle.channel_open_session().await?;
+            channel.exec(true, "sh").await?;
+            // The braces keep the shell from running a truncated script.
+            channel
+                .data(format!("{{\n{script}\n}} </dev/null\n").as_bytes())
+                .await?;
+            channel.eof().await?;
+            let (mut code, mut output) = (None, Vec::new());
+            while let Some(message) = channel.wait().await {
+                match message {
+                    ChannelMsg::Data { data } | ChannelMsg::ExtendedData { data, .. } => {
+                        output.extend_from_slice(&data)
+                    }
+                    ChannelMsg::ExitStatus { exit_status } => code = Some(exit_status),
+                    _ => {}
+                }
+                output.drain(..output.len().saturating_sub(MAX_OUTPUT_BYTES));
+            }
+            Ok::<_, russh::Error>((code, output))
+        };
+        let reason = match tokio::time::timeout(SCRIPT_TIMEOUT, running).await {
+            Ok(Ok((Some(0), _))) => return Ok(()),
+            Ok(Ok((Some(_), output))) => String::from_utf8_lossy(&output).trim().replace('\0', ""),
+            Ok(Ok((None, _))) => "the connection was lost".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("the script timed out after {SCRIPT_TIMEOUT:?}"),
+        };
+        Err(AgentManagerError::Failed(format!("on {}: {reason}", self.target)))
+    }
+}

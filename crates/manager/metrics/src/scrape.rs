@@ -1,0 +1,73 @@
+//! Scrapes the Prometheus metrics of all managers and stores them under the same names.
+
+use std::time::Duration;
+
+use conclave_net::HttpsClient;
+use conclave_operations::ApiAccess;
+use conclave_runtime::clock;
+
+use crate::{Metrics, line_protocol};
+
+/// The key that the managers' own metrics use instead of a tenant key.
+pub(crate) const MANAGERS_KEY: &str = "managers";
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maps a Prometheus label to an InfluxDB tag. The field is named `value`, so a tag cannot have that name.
+pub(crate) fn label_to_tag(label: &str) -> &str {
+    if label == "value" { "text" } else { label }
+}
+
+pub(crate) fn tag_to_label(tag: &str) -> &str {
+    if tag == "text" { "value" } else { tag }
+}
+
+/// Converts a line of the Prometheus text format and appends it to `text`. Returns `None` if the line is not a sample.
+fn append_sample(text: &mut String, line: &str, node: &str, milliseconds: i64) -> Option<()> {
+    let (series, value) = line.rsplit_once(' ').filter(|_| !line.starts_with('#'))?;
+    let (name, labels) = series.trim_end_matches("\"}").split_once('{').unwrap_or((series, ""));
+    let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
+    let tags: Vec<_> = labels
+        .map(|(name, text)| (label_to_tag(name), text))
+        .chain([("instance", node)])
+        .collect();
+    line_protocol::add(text, &[name], &tags, value.parse().ok()?, milliseconds).then_some(())
+}
+
+impl Metrics {
+    pub(crate) async fn scrape(&self) {
+        let access = ApiAccess::new(
+            Vec::new(),
+            self.options.status_port,
+            self.options.identity.ca_bundle.clone(),
+        );
+        let client = match HttpsClient::trusting(&access.authorities) {
+            Ok(client) => client,
+            Err(error) => return tracing::error!(%error, "failed to store the managers' own metrics"),
+        };
+        let mut ticks = tokio::time::interval(SCRAPE_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        loop {
+            ticks.tick().await;
+            let nodes = self.options.brokers.borrow().clone();
+            for node in nodes {
+                let Ok(request) = http::Request::get(access.url(&node.host, "/metrics")).body(Default::default())
+                else {
+                    continue;
+                };
+                let page = match client.send(request, SCRAPE_TIMEOUT).await {
+                    Ok(response) if response.status == 200 => {
+                        format!("up 1\n{}", String::from_utf8_lossy(&response.body))
+                    }
+                    _ => "up 0".to_owned(),
+                };
+                let (mut text, now) = (String::new(), clock::now().as_millisecond());
+                let count = page
+                    .lines()
+                    .filter_map(|line| append_sample(&mut text, line, &node.name, now))
+                    .count();
+                self.enqueue_lines(MANAGERS_KEY, &text, count as u64).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Retries read requests that lose their database connection. Clients would otherwise repeat the same request or give
+//! up.
+
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::Request;
+use axum::http::Method;
+use axum::middleware::Next;
+use axum::response::Response;
+
+/// Marks a response whose only error is that the database became unavailable.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DatabaseUnavailable;
+
+/// Retry timeout, long enough for a failover. A request that had to wait for a connection has already exceeded it and
+/// is not retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) async fn retry_reads(request: Request, next: Next) -> Response {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) || !request.body().is_end_stream() {
+        return next.run(request).await;
+    }
+    let (parts, _empty) = request.into_parts();
+    let start = Instant::now();
+    loop {
+        let request = Request::from_parts(parts.clone(), Body::empty());
+        let response = next.clone().run(request).await;
+        if response.extensions().get::<DatabaseUnavailable>().is_none() || start.elapsed() > RETRY_TIMEOUT {
+            return response;
+        }
+        tracing::debug!(
+            path = parts.uri.path(),
+            "the database connection was lost during a read; retrying"
+        );
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use axum::Router;
+    use axum::http::StatusCode;
+    use axum::middleware::from_fn;
+    use axum::routing::get;
+    use conclave_store::StoreError;
+    use tower::ServiceExt;
+
+    use super::*;
+    use crate::error::ApiError;
+
+    #[tokio::test]
+    async fn reads_are_retried_after_a_failover_and_writes_are_not() {
+        let calls = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&calls);
+        let handler = async move || match counter.fetch_add(1, Ordering::Relaxed) % 3 {
+            2 => Ok("here"),
+            _ => Err(ApiError::from(StoreError::Unavailable("gone".into()))),
+        };
+        let busy = async || ApiError::unavailable("not the database");
+        let app = Router::new()
+            .route("/", get(handler.clone()).post(handler))
+            .route("/busy", get(busy))
+            .layer(from_fn(retry_reads));
+        let send = async |method: Method, path: &str| {
+            let request = Request::builder().method(method).uri(path).body(Body::empty());
+            let app = app.clone();
+            app.oneshot(request.unwrap()).await.unwrap().status()
+        };
+        assert_eq!(send(Method::GET, "/").await, StatusCode::OK);
+        assert_eq!(calls.load(Ordering::Relaxed), 3);
+        assert_eq!(send(Method::POST, "/").await, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(calls.load(Ordering::Relaxed), 4);
+        assert_eq!(send(Method::GET, "/busy").await, StatusCode::SERVICE_UNAVAILABLE);
+    }
+}

@@ -1,0 +1,314 @@
+//! Resolves the imports of an uploaded blueprint. It may import its own files, the built-in types, and the blueprints
+//! and plugins that are available to its tenant.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use conclave_blueprint::{
+    DirectoryResolver, Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin, Value as PlanValue,
+};
+use conclave_filesync::FileSync;
+use conclave_store::{PluginRow, StoredBlueprint};
+use tokio::runtime::Handle;
+
+/// Prefix that marks a location as a path in the resource tree.
+const STORED_PREFIX: &str = "stored:";
+/// Number of path components in a blueprint's root, `blueprints/<tenant>/<id>`. A relative import cannot escape this
+/// root.
+const ROOT_DEPTH: usize = 3;
+
+/// Timeout for parsing a blueprint. A blueprint with 50,000 templates takes two seconds.
+const PARSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The read access to the resource tree that imports need.
+pub(crate) trait ResourceTree: Send {
+    /// Returns whether a file exists at `path`.
+    fn has_file(&self, path: &str) -> bool;
+
+    /// Returns the content of a file.
+    fn read(&self, path: &str) -> Result<Vec<u8>, String>;
+}
+
+/// This node's resource tree. A read may fetch the file from another node, so use it only on threads that may block.
+pub(crate) struct ReplicatedTree {
+    pub(crate) files: FileSync,
+    pub(crate) runtime: Handle,
+}
+
+impl ResourceTree for ReplicatedTree {
+    fn has_file(&self, path: &str) -> bool {
+        self.files.content_hash_hex(path).is_some()
+    }
+
+    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        let content = self.runtime.block_on(self.files.read(path));
+        content.map(|bytes| bytes.to_vec()).map_err(|error| error.to_string())
+    }
+}
+
+/// Resolves the imports of one upload. The tenant's blueprints and plugins are loaded once, before the first import.
+pub(crate) struct ManagerResolver<T> {
+    upload: DirectoryResolver,
+    tree: T,
+    blueprints: HashMap<String, StoredBlueprint>,
+    /// The available plugins, with the tenant's own before global ones.
+    plugins: Vec<PluginRow>,
+    /// Version constraints by package name, in addition to those in the blueprint.
+    constraints: HashMap<String, String>,
+    started_at: Instant,
+}
+
+impl<T: ResourceTree> ManagerResolver<T> {
+    /// Creates a resolver for an upload that was unpacked to `root`. The tenant's own blueprint takes precedence over a
+    /// global one with the same ID.
+    pub(crate) fn new(root: &Path, tree: T, blueprints: Vec<StoredBlueprint>, tenant: &str) -> Self {
+        let mut by_id: HashMap<String, StoredBlueprint> = HashMap::new();
+        for blueprint in blueprints {
+            if blueprint.tenant == tenant || !by_id.contains_key(&blueprint.id) {
+                by_id.insert(blueprint.id.clone(), blueprint);
+            }
+        }
+        Self {
+            upload: DirectoryResolver::new(root),
+            tree,
+            blueprints: by_id,
+            plugins: Vec::new(),
+            constraints: HashMap::new(),
+            started_at: Instant::now(),
+        }
+    }
+
+    /// Sets the uploaded plugins that the tenant may use.
+    #[must_use]
+    pub(crate) fn with_plugins(self, plugins: Vec<PluginRow>) -> Self {
+        Self { plugins, ..self }
+    }
+
+    /// Sets additional plugin version constraints, keyed by package name.
+    #[must_use]
+    pub(crate) fn with_constraints(self, constraints: HashMap<String, String>) -> Self {
+        Self { constraints, ..self }
+    }
+
+    /// Resolves `path` relative to the stored file `from`. Returns `None` if the file does not exist or is outside that
+    /// blueprint.
+    fn resolve_relative(&self, from: &str, path: &str) -> Option<String> {
+        let mut parts: Vec<&str> = from.split('/').collect();
+        parts.pop();
+        for part in path.split('/') {
+            match part {
+                "" | "." => {}
+                ".." if parts.len() > ROOT_DEPTH => drop(parts.pop()),
+                ".." => return None,
+                name => parts.push(name),
+            }
+        }
+        let path = parts.join("/");
+        self.tree.has_file(&path).then_some(path)
+    }
+}
+
+impl<T: ResourceTree> Resolver for ManagerResolver<T> {
+    fn locate(&self, import: Import<'_>) -> Option<String> {
+        match import {
+            Import::Relative { from, path } if from.starts_with(STORED_PREFIX) => {
+                let found = self.resolve_relative(from.strip_prefix(STORED_PREFIX)?, path)?;
+                Some(format!("{STORED_PREFIX}{found}"))
+            }
+            other => self.upload.locate(other),
+        }
+    }
+
+    fn read(&self, location: &str) -> Result<String, String> {
+        match location.strip_prefix(STORED_PREFIX) {
+            Some(path) => conclave_yaml::decode(self.tree.read(path)?).map_err(|error| error.to_string()),
+            None => self.upload.read(location),
+        }
+    }
+
+    fn has_script(&self, main: &str, path: &str) -> bool {
+        match main.strip_prefix(STORED_PREFIX) {
+            Some(main) => {
+                !path.is_empty() && !path.contains(['\n', '\0']) && self.resolve_relative(main, path).is_some()
+            }
+            None => self.upload.has_script(main, path),
+        }
+    }
+
+    fn plugins(&self, package: &str) -> Vec<StoredPlugin> {
+        let matching = self.plugins.iter().filter(|plugin| plugin.package.name == package);
+        let values =
+            |values: &Option<serde_json::Value>| values.as_ref().map(PlanValue::from).unwrap_or(PlanValue::Null);
+        matching
+            .map(|plugin| StoredPlugin {
+                version: plugin.package.version.clone(),
+                distribution: plugin.package.distribution.clone(),
+                files: plugin
+                    .yaml_files
+                    .iter()
+                    .map(|name| format!("{STORED_PREFIX}plugins/{}/{name}", plugin.id))
+                    .collect(),
+                metadata: Some(PluginMetadata {
+                    labels: values(&plugin.labels),
+                    blueprint_labels: values(&plugin.blueprint_labels),
+                    resource_tags: values(&plugin.resource_tags),
+                }),
+            })
+            .collect()
+    }
+
+    fn plugin_rule(&self, package: &str) -> PluginVersionRule {
+        PluginVersionRule {
+            constraint: self.constraints.get(package).cloned(),
+            ..PluginVersionRule::default()
+        }
+    }
+
+    fn blueprint(&self, id: &str) -> Option<String> {
+        let found = self.blueprints.get(id)?;
+        let root = format!("blueprints/{}/{id}/", found.tenant);
+        let main = self.resolve_relative(&root, &found.main_file_name)?;
+        Some(format!("{STORED_PREFIX}{main}"))
+    }
+
+    fn display_name(&self, location: &str) -> String {
+        let stored = location.strip_prefix(STORED_PREFIX);
+        let short_name = stored.and_then(|path| path.splitn(ROOT_DEPTH, '/').last());
+        short_name.map_or_else(|| self.upload.display_name(location), str::to_owned)
+    }
+
+    fn expired_timeout(&self) -> Option<Duration> {
+        (self.started_at.elapsed() > PARSE_TIMEOUT).then_some(PARSE_TIMEOUT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_blueprint::parse;
+
+    use super::*;
+
+    impl ResourceTree for HashMap<&'static str, &'static str> {
+        fn has_file(&self, path: &str) -> bool {
+            self.contains_key(path)
+        }
+
+        fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+            let content = self.get(path).ok_or_else(|| format!("{path} is not there"))?;
+            Ok(content.as_bytes().to_vec())
+        }
+    }
+
+    fn stored(tenant: &str, id: &str, main: &str) -> StoredBlueprint {
+        StoredBlueprint {
+            tenant: tenant.into(),
+            id: id.into(),
+            main_file_name: main.into(),
+        }
+    }
+
+    const HEAD: &str = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml";
+
+    fn resolver(root: &Path) -> ManagerResolver<HashMap<&'static str, &'static str>> {
+        let tree = HashMap::from([
+            (
+                "blueprints/ours/soil/beds/main.yaml",
+                "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml, ../parts.yaml]",
+            ),
+            (
+                "blueprints/ours/soil/parts.yaml",
+                "node_templates:\n  bed:\n    type: cloudify.nodes.Root\n    interfaces: {cloudify.interfaces.lifecycle: {create: dig.sh}}",
+            ),
+            ("blueprints/ours/soil/beds/dig.sh", "#!/bin/sh"),
+            ("blueprints/ours/other/secret.yaml", "node_templates: {}"),
+            ("blueprints/theirs/soil/beds/main.yaml", "inputs: {wrong: {}}"),
+        ]);
+        let blueprints = vec![
+            stored("theirs", "soil", "beds/main.yaml"),
+            stored("ours", "soil", "beds/main.yaml"),
+        ];
+        ManagerResolver::new(root, tree, blueprints, "ours")
+    }
+
+    #[test]
+    fn imports_stored_blueprint_with_its_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let main = format!("{HEAD}, s--blueprint:soil]\nnode_templates: {{plant: {{type: cloudify.nodes.Root}}}}");
+        std::fs::write(dir.path().join("blueprint.yaml"), main).unwrap();
+        let plan = parse("blueprint.yaml", &resolver(dir.path())).unwrap().to_json();
+        let names: Vec<&str> = plan["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter_map(|node| node["name"].as_str())
+            .collect();
+        assert_eq!(names.len(), 2, "{names:?}");
+        assert!(names.contains(&"plant") && names.contains(&"s--bed"), "{names:?}");
+        assert_eq!(plan["imported_blueprints"], serde_json::json!(["soil"]));
+        assert_eq!(plan["namespaces_mapping"], serde_json::json!({"s": "soil"}));
+    }
+
+    #[test]
+    fn parsing_times_out() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("blueprint.yaml"), format!("{HEAD}]")).unwrap();
+        let mut resolver = resolver(dir.path());
+        assert!(parse("blueprint.yaml", &resolver).is_ok());
+        resolver.started_at = Instant::now().checked_sub(PARSE_TIMEOUT * 2).unwrap();
+        let error = parse("blueprint.yaml", &resolver).unwrap_err().to_string();
+        assert!(error.contains("timed out after 60 s"), "{error}");
+    }
+
+    #[test]
+    fn imports_uploaded_plugin_by_package_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let id = uuid::Uuid::from_u128(7);
+        let path: &'static str = format!("plugins/{id}/plugin.yaml").leak();
+        let declared =
+            "plugins: {tool: {executor: central_deployment_agent, package_name: tools, package_version: '1.2'}}";
+        let plugin = PluginRow {
+            id,
+            tenant: "ours".into(),
+            visibility: conclave_store::Visibility::TENANT,
+            title: "tools".into(),
+            package: conclave_types::Package {
+                name: "tools".into(),
+                version: "1.2".into(),
+                ..conclave_types::Package::default()
+            },
+            yaml_files: vec!["plugin.yaml".into()],
+            labels: None,
+            blueprint_labels: None,
+            resource_tags: None,
+        };
+        let tree = HashMap::from([(path, declared)]);
+        let resolver = ManagerResolver::new(dir.path(), tree, Vec::new(), "ours").with_plugins(vec![plugin]);
+        let import = |version: &str| {
+            let main = format!(
+                "{HEAD}, 'plugin:tools?version={version}']\nnode_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{x: {{y: tool.run}}}}}}}}"
+            );
+            std::fs::write(dir.path().join("blueprint.yaml"), main).unwrap();
+            parse("blueprint.yaml", &resolver).map(|plan| plan.to_json())
+        };
+        assert_eq!(
+            import(">=1.0").unwrap()["nodes"][0]["plugins"][0]["package_version"],
+            "1.2"
+        );
+        assert!(import(">=2.0").is_err());
+    }
+
+    #[test]
+    fn rejects_import_outside_stored_blueprint_and_reports_missing_blueprint() {
+        let dir = tempfile::tempdir().unwrap();
+        let resolver = resolver(dir.path());
+        let main = resolver.blueprint("soil").unwrap();
+        assert_eq!(resolver.display_name(&main), "soil/beds/main.yaml");
+        let locate = |path| resolver.locate(Import::Relative { from: &main, path });
+        assert!(locate("../parts.yaml").is_some());
+        assert_eq!(locate("../../other/secret.yaml"), None);
+        std::fs::write(dir.path().join("blueprint.yaml"), format!("{HEAD}, s--blueprint:sand]")).unwrap();
+        let error = parse("blueprint.yaml", &resolver).unwrap_err().to_string();
+        assert!(error.contains("blueprint import `sand` was not found"), "{error}");
+    }
+}

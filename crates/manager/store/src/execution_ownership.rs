@@ -1,0 +1,466 @@
+//! Execution ownership: claiming, starting and finishing executions. `graphs.rs` records the progress in between.
+//!
+//! Every write is conditional on the owner epoch, which increases with each change of owner. A write by a deposed owner
+//! matches no row and is rejected with [`StoreError::Fenced`].
+
+use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
+use futures::Stream;
+use serde_json::Value;
+use tokio_postgres::{AsyncMessage, NoTls};
+
+use crate::connection::Transaction;
+use crate::events::insert_events;
+use crate::execution_groups::{add_deployment_to_outcome_group, lock_execution_group};
+use crate::executions::{EXECUTIONS_CHANNEL, status};
+use crate::schedules::stop_schedule;
+use crate::{JsonText, Store, StoreError};
+
+/// An execution that this manager has claimed.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ClaimedExecution {
+    pub id: ExecutionId,
+    /// The owner epoch, which fences all writes under this claim.
+    pub owner_epoch: i64,
+    pub tenant: String,
+    /// Deployment ID.
+    pub deployment: String,
+    /// Row ID of the deployment, which distinguishes it from earlier deployments with the same ID.
+    pub deployment_row_id: i64,
+    /// Blueprint ID.
+    pub blueprint: String,
+    /// The deployment's previous blueprint, while an update is in progress.
+    pub former_blueprint: Option<String>,
+    pub workflow: String,
+    pub parameters: Value,
+    /// Status at the time of the claim.
+    pub status: ExecutionStatus,
+    /// Whether a user resumed the execution.
+    pub resume: bool,
+    /// Whether the operations are only simulated.
+    pub is_dry_run: bool,
+    /// Time to wait after a failure, in seconds.
+    pub wait_after_fail: i32,
+    /// Name of the user who started the execution.
+    pub creator: String,
+    /// The cluster-wide workflow settings at the time of the claim, by name.
+    pub settings: Value,
+}
+
+/// A workflow as a deployment's plan declares it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DeclaredWorkflow {
+    /// Name of the workflow's plugin in the plan.
+    pub plugin: String,
+    /// The plugin function that implements the workflow.
+    pub function: String,
+    /// The plugin's entry in the plan, or null if it has none.
+    pub package: Value,
+    /// The deployment fields of the workflow context.
+    pub deployment: Value,
+}
+
+/// A deployment with all of its nodes and instances.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DeploymentRows {
+    /// The nodes in API format.
+    pub nodes: Vec<Value>,
+    /// The instances in API format.
+    pub instances: Vec<Value>,
+    /// The deployment in API format.
+    pub deployment: Value,
+}
+
+/// An active execution that may be claimed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClaimableExecution {
+    pub id: ExecutionId,
+    /// The epoch that a claim must specify.
+    pub owner_epoch: i64,
+    /// The last manager that claimed the execution, unless it was released since.
+    pub owner: Option<String>,
+}
+
+/// SQL for the blueprint that a deployment had before execution `e` started to update it.
+const FORMER_BLUEPRINT: &str =
+    "(SELECT f.id FROM deployment_updates x JOIN blueprints f ON f.row_id = x.former_blueprint_row_id
+    WHERE x.execution_id = e.id)";
+
+/// SQL condition: execution `e` needs a manager to run it.
+const IS_ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
+
+const CLAIM_COLUMNS: &str = "e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username,
+    (SELECT coalesce(jsonb_object_agg(name, value), '{}') FROM settings WHERE scope = 'workflow')";
+
+/// A change notification received through `LISTEN`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoreNotification {
+    /// This execution changed.
+    Execution(ExecutionId),
+    /// The remote task of this operation changed.
+    RemoteTask(conclave_types::OperationId),
+    /// The set of agents changed.
+    Agents,
+}
+
+fn claim_from_row(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecution, StoreError> {
+    Ok(ClaimedExecution {
+        id,
+        owner_epoch: row.get(0),
+        tenant: row.get(1),
+        deployment: row.get(2),
+        blueprint: row.get(3),
+        workflow: row.get(4),
+        parameters: row.get(5),
+        status: status(row.get(6))?,
+        resume: row.get(7),
+        is_dry_run: row.get(8),
+        wait_after_fail: row.get(9),
+        creator: row.get(10),
+        settings: row.get(11),
+        former_blueprint: row.get(12),
+        deployment_row_id: row.get(13),
+    })
+}
+
+impl Store {
+    /// Returns the active executions that none of the `excluded_owners` owns, oldest first. Returns none while a
+    /// snapshot is being restored.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn executions_claimable(
+        &self,
+        excluded_owners: &[String],
+    ) -> Result<Vec<ClaimableExecution>, StoreError> {
+        let client = self.client().await?;
+        let sql = format!(
+            "SELECT e.id, e.owner_epoch, e.owner FROM executions e
+            WHERE {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
+                AND NOT EXISTS (SELECT FROM restoration) ORDER BY e.created_at"
+        );
+        let rows = client
+            .query(&sql, &[&excluded_owners])
+            .await
+            .map_err(StoreError::from_read)?;
+        let claimable = |row: tokio_postgres::Row| ClaimableExecution {
+            id: ExecutionId(row.get(0)),
+            owner_epoch: row.get(1),
+            owner: row.get(2),
+        };
+        Ok(rows.into_iter().map(claimable).collect())
+    }
+
+    /// Makes `owner` the owner of an execution, if its epoch is still `expected_epoch`. Returns `None` if another
+    /// manager claimed it first or it has ended. The claim also replaces the execution token with the one that has
+    /// `token_hash`, so processes that a deposed owner started can no longer authenticate.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn execution_claim(
+        &self,
+        id: ExecutionId,
+        expected_epoch: i64,
+        owner: &str,
+        token_hash: &str,
+    ) -> Result<Option<ClaimedExecution>, StoreError> {
+        let client = self.client().await?;
+        let sql = format!(
+            "UPDATE executions e SET owner = $3, owner_epoch = owner_epoch + 1, token_hash = $4
+            FROM deployments d, blueprints b, users u
+            WHERE e.id = $1 AND e.owner_epoch = $2 AND {IS_ACTIVE} AND d.row_id = e.deployment_row_id
+                AND b.row_id = d.blueprint_row_id AND u.id = e.created_by
+            RETURNING e.owner_epoch, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT}, d.row_id"
+        );
+        let row = client
+            .query_opt(&sql, &[&id.0, &expected_epoch, &owner, &token_hash])
+            .await
+            .map_err(StoreError::from_write)?;
+        row.map(|row| claim_from_row(id, &row)).transpose()
+    }
+
+    /// Returns an execution as its owner sees it, for a worker that runs one of its operations. All writes under the
+    /// returned claim are fenced.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the execution does not exist.
+    pub async fn execution_as_claimed(&self, id: ExecutionId) -> Result<ClaimedExecution, StoreError> {
+        let sql = format!(
+            "SELECT -1::bigint, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT}, d.row_id FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = e.created_by WHERE e.id = $1"
+        );
+        let row = self
+            .client()
+            .await?
+            .query_opt(&sql, &[&id.0])
+            .await
+            .map_err(StoreError::from_read)?;
+        claim_from_row(id, &row.ok_or_else(|| StoreError::not_found("Execution", id))?)
+    }
+
+    /// Returns the current blueprint of an execution's deployment, and its previous blueprint if the execution is
+    /// updating it.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn blueprints_owned(&self, claim: &ClaimedExecution) -> Result<(String, Option<String>), StoreError> {
+        let client = self.client().await?;
+        let sql = format!(
+            "SELECT b.id, {FORMER_BLUEPRINT} FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            JOIN blueprints b ON b.row_id = d.blueprint_row_id WHERE e.id = $1 AND e.owner_epoch = $2"
+        );
+        let row = client
+            .query_opt(&sql, &[&claim.id.0, &claim.owner_epoch])
+            .await
+            .map_err(StoreError::from_read)?;
+        let row = row.ok_or(StoreError::Fenced(claim.id))?;
+        Ok((row.get(0), row.get(1)))
+    }
+
+    /// Releases the ownership, so that another manager takes over immediately.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn execution_release(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
+        let client = self.client().await?;
+        let sql = "WITH released AS (
+                UPDATE executions SET owner = NULL, owner_epoch = owner_epoch + 1 WHERE id = $1 AND owner_epoch = $2 RETURNING id)
+            SELECT pg_notify($3, id::text) FROM released";
+        client
+            .execute(sql, &[&claim.id.0, &claim.owner_epoch, &EXECUTIONS_CHANNEL])
+            .await
+            .map_err(StoreError::from_write)?;
+        Ok(())
+    }
+
+    /// Returns the status of an execution, if the claim is still valid.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn execution_status_owned(&self, claim: &ClaimedExecution) -> Result<ExecutionStatus, StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT status FROM executions WHERE id = $1 AND owner_epoch = $2";
+        let row = client
+            .query_opt(sql, &[&claim.id.0, &claim.owner_epoch])
+            .await
+            .map_err(StoreError::from_read)?;
+        status(row.ok_or(StoreError::Fenced(claim.id))?.get(0))
+    }
+
+    /// Returns whether a claim is still valid. Call it before causing a side effect outside the database.
+    ///
+    /// A deposed primary may still serve a plain read. The row lock turns this query into a commit, which needs the
+    /// quorum.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn execution_confirm_owned(&self, claim: &ClaimedExecution) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM executions WHERE id = $1 AND owner_epoch = $2 FOR KEY SHARE";
+        let locked = self
+            .client()
+            .await?
+            .execute(sql, &[&claim.id.0, &claim.owner_epoch])
+            .await;
+        Ok(locked.map_err(StoreError::from_read)? > 0)
+    }
+
+    /// Returns a workflow of a deployment, as its plan declares it.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the deployment has no workflow with that name.
+    pub async fn workflow_get(
+        &self,
+        tenant: &str,
+        deployment: &str,
+        name: &str,
+    ) -> Result<DeclaredWorkflow, StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT d.workflows -> $3, (
+                SELECT p FROM jsonb_array_elements(b.plan -> 'workflow_plugins_to_install') AS p
+                WHERE p -> 'name' = d.workflows -> $3 -> 'plugin' LIMIT 1),
+                jsonb_build_object('deployment_display_name', d.display_name, 'deployment_resource_tags', d.resource_tags,
+                    'deployment_creator', u.username, 'runtime_only_evaluation', d.runtime_only_evaluation)
+            FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by
+            WHERE d.tenant_name = $1 AND d.id = $2 AND d.workflows ? $3";
+        let row = client
+            .query_opt(sql, &[&tenant, &deployment, &name])
+            .await
+            .map_err(StoreError::from_read)?;
+        let row = row.ok_or_else(|| StoreError::NotFound(format!("Workflow `{name}` of deployment `{deployment}`")))?;
+        let declared: Value = row.get(0);
+        let text = |key: &str| declared[key].as_str().unwrap_or_default().to_owned();
+        Ok(DeclaredWorkflow {
+            plugin: text("plugin"),
+            function: text("operation"),
+            package: row.get::<_, Option<Value>>(1).unwrap_or_default(),
+            deployment: row.get(2),
+        })
+    }
+
+    /// Returns a deployment of a tenant in API format.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the deployment does not exist.
+    pub async fn deployment_get(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT object FROM api_deployments WHERE tenant_name = $1 AND id = $2";
+        let row = client.query_opt(sql, &[&tenant, &id]).await;
+        let found = row.map_err(StoreError::from_read)?;
+        Ok(found.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
+    }
+
+    /// Returns a deployment with its nodes and instances.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the deployment no longer exists.
+    pub async fn deployment_rows_get(&self, tenant: &str, id: &str) -> Result<DeploymentRows, StoreError> {
+        let deployment = self.deployment_get(tenant, id).await?;
+        let client = self.client().await?;
+        let mut lists = Vec::new();
+        for (view, order) in [("api_nodes", "position"), ("api_node_instances", "node_id, index")] {
+            let sql =
+                format!("SELECT object FROM {view} WHERE tenant_name = $1 AND deployment_id = $2 ORDER BY {order}");
+            let rows = client
+                .query(&sql, &[&tenant, &id])
+                .await
+                .map_err(StoreError::from_read)?;
+            lists.push(rows.into_iter().map(|row| row.get(0)).collect());
+        }
+        let instances = lists.pop().unwrap_or_default();
+        Ok(DeploymentRows {
+            nodes: lists.pop().unwrap_or_default(),
+            instances,
+            deployment,
+        })
+    }
+
+    /// Returns the input for workflow planning: the nodes of an execution's deployment and its instances. The nodes'
+    /// no-op operations stay folded under one key, as they are stored.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn topology_get(&self, claim: &ClaimedExecution) -> Result<[Vec<JsonText>; 2], StoreError> {
+        let nodes = "SELECT to_json(n) FROM (SELECT id, type_hierarchy, host_id, operations, relationships, number_of_instances,
+            min_number_of_instances, max_number_of_instances, CASE WHEN host_id = id THEN jsonb_build_object(
+                'install_agent', properties -> 'install_agent',
+                'agent_config', jsonb_build_object('install_method', properties #> '{agent_config,install_method}')) END AS properties
+            FROM nodes WHERE deployment_row_id = $1) n";
+        let instances = "SELECT to_json(i) FROM (SELECT id, node_id, state, host_id, relationships, system_properties
+            FROM node_instances WHERE deployment_row_id = $1 ORDER BY node_id, index) i";
+        let client = self.client().await?;
+        let mut lists = [Vec::new(), Vec::new()];
+        for (list, sql) in lists.iter_mut().zip([nodes, instances]) {
+            let rows = client.query(sql, &[&claim.deployment_row_id]).await;
+            list.extend(
+                rows.map_err(StoreError::from_read)?
+                    .into_iter()
+                    .map(|row| row.get::<_, JsonText>(0)),
+            );
+        }
+        Ok(lists)
+    }
+
+    /// Marks a claimed execution as started and stores its first events.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn execution_begin(&self, claim: &ClaimedExecution, events: &[EventRecord]) -> Result<(), StoreError> {
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        fence(&transaction, claim).await?;
+        let sql = "UPDATE executions SET status = CASE WHEN status = 'pending' THEN 'started' ELSE status END,
+                started_at = coalesce(started_at, now()) WHERE id = $1";
+        transaction
+            .execute(sql, &[&claim.id.0])
+            .await
+            .map_err(StoreError::from_write)?;
+        insert_events(&transaction, events).await?;
+        transaction.commit().await.map_err(StoreError::from_write)
+    }
+
+    /// Ends an execution and stores its last events.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn execution_finish(
+        &self,
+        claim: &ClaimedExecution,
+        to: ExecutionStatus,
+        error: Option<&str>,
+        events: &[EventRecord],
+    ) -> Result<(), StoreError> {
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        lock_execution_group(&transaction, claim.id).await?;
+        fence(&transaction, claim).await?;
+        insert_events(&transaction, events).await?;
+        // If the execution succeeded, skipped operations no longer count toward the total.
+        let sql = "UPDATE executions SET status = $2, error = $3, ended_at = now(), owner = NULL,
+                started_at = coalesce(started_at, now()),
+                total_operations = CASE $2 WHEN 'terminated' THEN finished_operations ELSE total_operations END
+            WHERE id = $1";
+        transaction
+            .execute(sql, &[&claim.id.0, &to.as_str(), &error])
+            .await
+            .map_err(StoreError::from_write)?;
+        if to == ExecutionStatus::Failed {
+            stop_schedule(&transaction, claim.id).await?;
+        }
+        add_deployment_to_outcome_group(&transaction, claim.id).await?;
+        transaction.commit().await.map_err(StoreError::from_write)
+    }
+
+    /// Returns a stream of change notifications. The stream ends when the connection is lost.
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] while there is no primary.
+    pub async fn listen(&self) -> Result<impl Stream<Item = StoreNotification> + Send + Unpin + 'static, StoreError> {
+        use futures::StreamExt;
+        let (client, mut connection) = self
+            .config()
+            .connect(NoTls)
+            .await
+            .map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        let mut messages = Box::pin(futures::stream::poll_fn(move |context| {
+            connection.poll_message(context)
+        }));
+        let listening = format!("LISTEN {EXECUTIONS_CHANNEL}; LISTEN conclave_remote_tasks; LISTEN conclave_agents");
+        {
+            // The connection only makes progress while its messages are polled.
+            let mut listen = std::pin::pin!(client.batch_execute(&listening));
+            loop {
+                tokio::select! {
+                    outcome = &mut listen => { outcome.map_err(StoreError::from_read)?; break; }
+                    message = messages.next() => if message.is_none() {
+                        return Err(StoreError::Unavailable("the connection was lost".into()));
+                    },
+                }
+            }
+        }
+        let notifications = messages
+            .take_while(|message| futures::future::ready(message.is_ok()))
+            .filter_map(move |message| {
+                let _keeps_the_session = &client;
+                let id = match message {
+                    Ok(AsyncMessage::Notification(notification)) => match notification.channel() {
+                        EXECUTIONS_CHANNEL => notification.payload().parse().ok().map(StoreNotification::Execution),
+                        "conclave_agents" => Some(StoreNotification::Agents),
+                        _ => notification.payload().parse().ok().map(StoreNotification::RemoteTask),
+                    },
+                    _ => None,
+                };
+                futures::future::ready(id)
+            });
+        Ok(Box::pin(notifications))
+    }
+}
+
+/// Checks that the claim is still valid, and locks the execution until the transaction ends.
+pub(crate) async fn fence(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
+    // `FOR UPDATE` is avoided because it would block all inserts of the execution's events.
+    let sql = "SELECT 1 FROM executions WHERE id = $1 AND owner_epoch = $2 FOR NO KEY UPDATE";
+    let row = transaction
+        .query_opt(sql, &[&claim.id.0, &claim.owner_epoch])
+        .await
+        .map_err(StoreError::from_read)?;
+    row.map(drop).ok_or(StoreError::Fenced(claim.id))
+}

@@ -1,0 +1,173 @@
+//! Plans the tasks that are added while a graph runs: operation retries, lifecycle retries, and the cleanup before an
+//! install resumes.
+
+use conclave_types::{OperationId, OperationState};
+
+use super::{Engine, Failure, FailureKind};
+use crate::graph::{IdSource, Lifecycle, OnFailure, OperationTask, Task, TaskKind};
+use crate::lifecycle::{incomplete_operation, plan_resume_cleanup, retry_lifecycle};
+use crate::topology::Topology;
+
+impl Engine {
+    /// Returns the next attempt as a task with a new ID, or `None` if the operation is not retried.
+    pub(super) fn next_attempt(
+        &self,
+        task: &Task,
+        call: &OperationTask,
+        failure: &Failure,
+        now_ms: i64,
+        ids: &mut dyn IdSource,
+    ) -> Option<Task> {
+        let limit = call.max_retries.unwrap_or(self.settings.max_retries);
+        let has_retries_left = limit < 0 || call.retry_number < limit || call.until_true;
+        let is_retryable = match failure.kind {
+            FailureKind::NonRecoverable => false,
+            FailureKind::Recoverable => task.on_failure == OnFailure::Retry,
+            FailureKind::Retry => true,
+        };
+        if !has_retries_left || !is_retryable {
+            return None;
+        }
+        let interval = call.retry_interval.unwrap_or(self.settings.retry_interval);
+        let seconds = failure.retry_after.unwrap_or(interval).max(0.0);
+        let next = OperationTask {
+            retry_number: call.retry_number + 1,
+            retried_task: Some(task.id),
+            is_reset: false,
+            execute_after_ms: now_ms + (seconds * 1000.0) as i64,
+            ..call.clone()
+        };
+        Some(Task {
+            id: ids.next(),
+            kind: TaskKind::Operation(Box::new(next)),
+            dependencies: Vec::new(),
+            state: OperationState::Pending,
+            failure: None,
+            ..task.clone()
+        })
+    }
+
+    /// Replaces an attempt with its retry, both as a dependency and as a member of its subgraph.
+    pub(super) fn replace(&mut self, old: OperationId, next: Task) {
+        self.tasks.remove(&old);
+        let dependents = self.dependents.remove(&old).unwrap_or_default();
+        self.dependents.insert(next.id, dependents);
+        let (id, parent) = (next.id, next.parent);
+        if let Some(members) = parent.and_then(|parent| self.members.get_mut(&parent)) {
+            members.push(id);
+        }
+        self.insert(next, 0);
+        if !self.is_failing(parent) {
+            self.make_ready(id);
+        }
+    }
+
+    /// Returns whether the caller must call [`Self::set_topology`] before it advances the engine.
+    pub fn needs_topology(&self) -> bool {
+        let is_reset = |id| self.operation(id).is_some_and(|call| call.is_reset);
+        self.settings.lifecycle_retries != 0 || self.tasks.keys().any(|id| is_reset(*id))
+    }
+
+    /// Sets the deployment's current topology. If a user resumed an install that failed during an operation, this adds
+    /// tasks that clean up the partial work before the operation runs again.
+    pub fn set_topology(&mut self, topology: Topology, ids: &mut dyn IdSource) {
+        self.topology = topology;
+        for (operation, instance) in self.incomplete_operations() {
+            let tasks = plan_resume_cleanup(&self.topology, &instance, operation, ids).tasks;
+            let Some(first) = tasks.first().map(|task| task.id) else {
+                continue;
+            };
+            self.ready.retain(|ready| *ready != operation);
+            if let Some(entry) = self.tasks.get_mut(&operation) {
+                entry.blockers += 1;
+            }
+            self.added.extend(tasks.iter().cloned());
+            self.add_subgraph(tasks);
+            self.dependents.entry(first).or_default().push(operation);
+            self.make_ready(first);
+        }
+    }
+
+    /// Returns the operations that are about to rerun on an instance where they were left incomplete.
+    fn incomplete_operations(&self) -> Vec<(OperationId, String)> {
+        let is_awaited = |id: OperationId| {
+            let mut subgraphs = self.tasks.values().filter_map(|entry| match &entry.task.kind {
+                TaskKind::Subgraph(subgraph) => subgraph.precedes,
+                _ => None,
+            });
+            subgraphs.any(|next| next == id)
+        };
+        let is_install = |parent: Option<OperationId>| match parent.and_then(|id| Some(&self.tasks.get(&id)?.task.kind))
+        {
+            Some(TaskKind::Subgraph(subgraph)) => subgraph.lifecycle == Some(Lifecycle::Install),
+            _ => false,
+        };
+        let mut found = Vec::new();
+        for (id, entry) in &self.tasks {
+            let TaskKind::Operation(call) = &entry.task.kind else {
+                continue;
+            };
+            if call.is_reset
+                && !self.interrupted.contains(id)
+                && is_install(entry.task.parent)
+                && incomplete_operation(&self.topology, &call.instance).as_ref() == Some(&call.operation)
+                && !is_awaited(*id)
+            {
+                found.push((*id, call.instance.clone()));
+            }
+        }
+        found.sort_unstable();
+        found
+    }
+
+    /// Returns the tasks for retrying a lifecycle subgraph, if any retries remain. The first task is the new subgraph.
+    pub(super) fn plan_lifecycle_retry(&self, id: OperationId, ids: &mut dyn IdSource) -> Option<Vec<Task>> {
+        let task = &self.tasks.get(&id)?.task;
+        let TaskKind::Subgraph(subgraph) = &task.kind else {
+            return None;
+        };
+        let limit = self.settings.lifecycle_retries;
+        let has_retries_left = limit < 0 || subgraph.retry_number < limit;
+        let is_known = self.topology.has(&subgraph.instance);
+        let lifecycle = subgraph
+            .lifecycle
+            .filter(|_| has_retries_left && is_known && task.on_failure == OnFailure::Retry)?;
+        Some(retry_lifecycle(&self.topology, (id, subgraph), lifecycle, ids).tasks)
+    }
+
+    /// Replaces a failed subgraph with its retry. Tasks that waited for the failed subgraph, or for one of its
+    /// unfinished tasks, now wait for the retry.
+    pub(super) fn replace_subgraph(&mut self, failed: OperationId, next: Vec<Task>) {
+        let Some(first) = next.first().map(|task| task.id) else {
+            return;
+        };
+        self.tasks.remove(&failed);
+        let mut waiting = self.dependents.remove(&failed).unwrap_or_default();
+        for member in self.members.remove(&failed).unwrap_or_default() {
+            if self.tasks.remove(&member).is_some() {
+                waiting.extend(self.dependents.remove(&member).unwrap_or_default());
+            }
+        }
+        self.add_subgraph(next);
+        self.dependents.entry(first).or_default().extend(waiting);
+        self.make_ready(first);
+    }
+
+    /// Adds a new subgraph and its tasks, which have no dependencies outside the subgraph.
+    fn add_subgraph(&mut self, tasks: Vec<Task>) {
+        for task in tasks {
+            debug_assert_eq!(task.state, OperationState::Pending);
+            for dependency in &task.dependencies {
+                self.dependents.entry(*dependency).or_default().push(task.id);
+            }
+            let blockers = task.dependencies.len() + usize::from(task.parent.is_some());
+            if let Some(parent) = task.parent {
+                self.members.entry(parent).or_default().push(task.id);
+                if let Some(entry) = self.tasks.get_mut(&parent) {
+                    entry.open += 1;
+                }
+            }
+            self.insert(task, blockers);
+        }
+    }
+}

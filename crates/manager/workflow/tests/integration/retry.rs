@@ -1,0 +1,256 @@
+//! Tests lifecycle retries, and installs that a user resumes.
+
+use conclave_types::OperationState;
+use conclave_workflow::{
+    Engine, Failure, FailureKind, Graph, GraphOutcome, Program, Settings, Task, TaskKind, Topology, WorkflowCall,
+};
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use crate::support::{Ids, row_of, rows, settings};
+
+/// A simulated database with a deployment and the stored graph of a workflow.
+struct FakeDatabase {
+    nodes: Vec<Value>,
+    instances: Vec<Value>,
+    tasks: Vec<Task>,
+    ids: Ids,
+    /// Operations in the order in which they ran.
+    attempts: Vec<String>,
+    events: Vec<String>,
+}
+
+impl FakeDatabase {
+    fn new(function: &str, state: &str, (nodes, mut instances): (Vec<Value>, Vec<Value>)) -> Self {
+        instances
+            .iter_mut()
+            .for_each(|instance| instance["state"] = json!(state));
+        let call = WorkflowCall {
+            name: function.to_owned(),
+            plugin: "default_workflows".to_owned(),
+            function: format!("cloudify.plugins.workflows.{function}"),
+            parameters: json!({}),
+        };
+        let mut ids = Ids(0);
+        let topology = Topology::new(nodes.clone(), instances.clone());
+        let graph = Program::find(call).unwrap().graph(&[], &topology, &mut ids).unwrap();
+        Self {
+            nodes,
+            instances,
+            tasks: graph.tasks,
+            ids,
+            attempts: Vec::new(),
+            events: Vec::new(),
+        }
+    }
+
+    fn engine(&mut self, lifecycle_retries: i64) -> Engine {
+        let settings = Settings {
+            lifecycle_retries,
+            ..settings()
+        };
+        let mut engine = Engine::new(
+            Graph {
+                tasks: self.tasks.clone(),
+            },
+            settings,
+        );
+        if engine.needs_topology() {
+            engine.set_topology(Topology::new(self.nodes.clone(), self.instances.clone()), &mut self.ids);
+        }
+        engine
+    }
+
+    /// Runs the workflow to completion. `fails` receives an operation's name and its number of earlier runs. The
+    /// manager crashes after each step listed in `crashes`.
+    fn run(&mut self, lifecycle_retries: i64, fails: impl Fn(&str, usize) -> bool, crashes: &[usize]) -> GraphOutcome {
+        let mut engine = self.engine(lifecycle_retries);
+        let (mut now, mut count) = (0, 0);
+        loop {
+            let step = engine.advance(now, &mut self.ids);
+            if step.is_empty() {
+                if let Some(outcome) = engine.outcome(now) {
+                    return outcome;
+                }
+                now = engine
+                    .next_wake_ms()
+                    .expect("an unfinished graph must have a delayed task");
+                continue;
+            }
+            self.tasks.extend(step.retries);
+            for change in step.changes {
+                let task = self.tasks.iter_mut().find(|task| task.id == change.task).unwrap();
+                task.state = change.state;
+                task.failure = change
+                    .error
+                    .map(|error| error["message"].as_str().unwrap_or("E: no").to_owned());
+            }
+            for change in step.instances {
+                row_of(&mut self.instances, &change.instance)["state"] = json!(change.state);
+            }
+            self.events.extend(step.events.into_iter().map(|event| event.message));
+            count += 1;
+            if crashes.contains(&count) {
+                engine = self.engine(lifecycle_retries);
+                continue;
+            }
+            for id in step.started {
+                let call = engine.operation(id).unwrap().clone();
+                let name = format!("{}:{}", call.instance, call.operation.rsplit('.').next().unwrap());
+                let before = self.attempts.iter().filter(|attempt| **attempt == name).count();
+                self.attempts.push(name.clone());
+                if fails(&name, before) {
+                    let failure = Failure {
+                        kind: FailureKind::NonRecoverable,
+                        retry_after: None,
+                        text: "E: no".into(),
+                        error: json!({"message": "no"}),
+                        causes: json!([]),
+                    };
+                    engine.failed(id, failure);
+                } else {
+                    engine.succeeded(id, Value::Null);
+                }
+            }
+        }
+    }
+
+    /// Resumes the workflow as the database does, by resetting failed tasks and their retry counts.
+    fn resume(&mut self) {
+        for task in self
+            .tasks
+            .iter_mut()
+            .filter(|task| task.state == OperationState::Failed)
+        {
+            (task.state, task.failure) = (OperationState::Pending, None);
+            if let TaskKind::Operation(call) = &mut task.kind {
+                (call.retry_number, call.is_reset) = (0, true);
+            }
+        }
+    }
+}
+
+const ALL: [&str; 4] = ["create", "start", "stop", "delete"];
+
+fn two_node_deployment() -> (Vec<Value>, Vec<Value>) {
+    rows(&[("bed", &ALL), ("plant", &ALL)], &[("plant", "bed")])
+}
+
+#[test]
+fn failed_install_lifecycle_is_retried_by_reinstalling() {
+    let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
+    let once = |name: &str, before: usize| name == "bed_1:start" && before == 0;
+    assert_eq!(database.run(1, once, &[]), GraphOutcome::Succeeded);
+    let ran = [
+        "bed_1:create",
+        "bed_1:start",
+        "bed_1:stop",
+        "bed_1:delete",
+        "bed_1:create",
+        "bed_1:start",
+        "plant_1:create",
+        "plant_1:start",
+        "plant_1:establish",
+    ];
+    assert_eq!(database.attempts, ran);
+    assert!(
+        database
+            .events
+            .contains(&"Node lifecycle failed. Attempting to re-run node lifecycle".to_owned())
+    );
+
+    let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
+    let always = |name: &str, _: usize| name == "bed_1:start";
+    let GraphOutcome::Failed(reason) = database.run(2, always, &[]) else {
+        panic!("the workflow must fail")
+    };
+    assert!(reason.contains("bed_1:cloudify.interfaces.lifecycle.start"), "{reason}");
+    assert_eq!(
+        database.attempts.iter().filter(|name| *name == "bed_1:start").count(),
+        3
+    );
+    assert!(!database.attempts.iter().any(|name| name.starts_with("plant")));
+}
+
+#[test]
+fn failed_uninstall_lifecycle_is_retried_from_the_current_state() {
+    let mut database = FakeDatabase::new("uninstall", "started", two_node_deployment());
+    let once = |name: &str, before: usize| name == "plant_1:delete" && before == 0;
+    assert_eq!(database.run(1, once, &[]), GraphOutcome::Succeeded);
+    let ran = [
+        "plant_1:stop",
+        "plant_1:unlink",
+        "plant_1:delete",
+        "plant_1:unlink",
+        "plant_1:delete",
+        "bed_1:stop",
+        "bed_1:delete",
+    ];
+    assert_eq!(database.attempts, ran);
+}
+
+#[test]
+fn resumed_install_cleans_up_the_incomplete_operation_first() {
+    for (failing, cleanup) in [("create", "delete"), ("start", "stop")] {
+        let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
+        let failing = format!("bed_1:{failing}");
+        let fails = |name: &str, before: usize| name == failing && before == 0;
+        assert!(matches!(database.run(0, fails, &[]), GraphOutcome::Failed(_)));
+        database.resume();
+        database.attempts.clear();
+        // The cleanup may fail too, and its manager may crash.
+        let outcome = database.run(0, |name, _| name == format!("bed_1:{cleanup}"), &[1]);
+        assert_eq!(outcome, GraphOutcome::Succeeded);
+        assert_eq!(database.attempts[..2], [format!("bed_1:{cleanup}"), failing.clone()]);
+        let rollback_events = database
+            .events
+            .iter()
+            .filter(|event| *event == "Rolling back prior to resuming install");
+        assert_eq!(rollback_events.count(), 1);
+        assert!(
+            database
+                .events
+                .contains(&"Finished rolling back, now resuming install".to_owned())
+        );
+        assert!(database.instances.iter().all(|instance| instance["state"] == "started"));
+    }
+    let mut database = FakeDatabase::new("install", "uninitialized", rows(&[("bed", &["create"])], &[]));
+    assert!(matches!(
+        database.run(0, |_, before| before == 0, &[]),
+        GraphOutcome::Failed(_)
+    ));
+    database.resume();
+    assert_eq!(database.run(0, |_, _| false, &[]), GraphOutcome::Succeeded);
+    assert_eq!(
+        database.attempts, ["bed_1:create"; 2],
+        "the node has no cleanup operation"
+    );
+}
+
+proptest! {
+    /// Manager crashes do not change the outcome, however often lifecycles fail. After a success, all instances are
+    /// started.
+    #[test]
+    fn manager_crashes_do_not_change_the_outcome(
+        failures in prop::collection::vec(0usize..3, 8), retries in 0i64..4, deaths in prop::collection::vec(1usize..40, 0..6),
+    ) {
+        let place = |name: &str| {
+            let operation = ALL.iter().position(|operation| name.ends_with(operation));
+            operation.map(|at| at + if name.starts_with("bed") { 0 } else { 4 })
+        };
+        // Stop and delete operations always succeed, because their failures would use up lifecycle retries too.
+        let is_wanted = |name: &str| name.ends_with("create") || name.ends_with("start");
+        let fails = |name: &str, before: usize| is_wanted(name) && place(name).is_some_and(|at| before < failures[at]);
+        let run = |deaths: &[usize]| {
+            let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
+            (database.run(retries, fails, deaths), database)
+        };
+        let ((calm, before), (outcome, after)) = (run(&[]), run(&deaths));
+        prop_assert_eq!(&calm, &outcome);
+        prop_assert_eq!(&before.instances, &after.instances);
+        prop_assert_eq!(&before.attempts, &after.attempts, "an operation interrupted by a crash has no result");
+        if outcome == GraphOutcome::Succeeded {
+            prop_assert!(after.instances.iter().all(|instance| instance["state"] == "started"));
+        }
+    }
+}

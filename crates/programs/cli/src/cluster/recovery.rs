@@ -1,0 +1,190 @@
+//! Disaster recovery: backup and restore of the cluster state, and recovery after the loss of a majority.
+
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use conclave_config::NodeConfig;
+use conclave_consensus::{Backup, read_backup, recover_single_node, restore as restore_state};
+use conclave_node::DataDirectoryLock;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+
+use super::{NodeArgs, identity, lifecycle};
+
+/// Writes a backup to a temporary file, verifies it by reading it back, and then renames it into place.
+pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
+    let (_, admin) = node.connect()?;
+    let temp_path = file.with_added_extension("part");
+    let options = std::fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .clone();
+    let temp_file = options
+        .open(&temp_path)
+        .with_context(|| format!("create {}", temp_path.display()))?;
+    let mut out = tokio::fs::File::from_std(temp_file);
+    let written = async {
+        let bytes = admin.backup(&mut out).await?;
+        out.sync_all()
+            .await
+            .with_context(|| format!("write {}", temp_path.display()))?;
+        let backup = read_backup(&temp_path)?;
+        std::fs::rename(&temp_path, file).with_context(|| format!("name {}", file.display()))?;
+        anyhow::Ok((bytes, backup))
+    };
+    let (bytes, backup) = match written.await {
+        Ok(written) => written,
+        Err(error) => {
+            // The partial file is not a valid backup, so a failure to remove it can be ignored.
+            let _ignored = std::fs::remove_file(&temp_path);
+            return Err(error);
+        }
+    };
+    let text = format!(
+        "{} contains {}\nthis file includes the cluster's keys: protect it like a password",
+        file.display(),
+        summary(&backup)
+    );
+    node.print_result(&backup_json(&backup, Some(bytes)), &text);
+    Ok(())
+}
+
+/// Restores a lost cluster on this node.
+pub(super) async fn restore(node: &NodeArgs, file: &Path) -> Result<()> {
+    let config = node.load()?;
+    ensure_not_running(&config).await?;
+    ensure_unused(&config.data_dir)?;
+    let backup = read_backup(file).with_context(|| format!("{} cannot be restored", file.display()))?;
+    let mut value = backup_json(&backup, None);
+    let summary = summary(&backup);
+    lifecycle::prepare_data_dir(&config)?;
+    let _dir = DataDirectoryLock::acquire(&config.data_dir)?;
+    let ports = conclave_node::advertised_ports(&config);
+    let address = config.node.address.to_string();
+    let restored = restore_state(&config.data_dir, &config.node.name, &address, ports, backup).await?;
+    value["node_id"] = json!(restored.node);
+    value["given_up"] = json!(restored.removed_nodes);
+    value["ca_certificate"] = json!(restored.ca_certificate);
+    let text = format!(
+        "restored {summary}\nthis node is now the only member, as node {}; {} must never start again with their \
+         old data\nPostgreSQL is empty: restore its data and the files with `conclave backup restore` before the first \
+         start\nstart the node with `conclave manager --config {}`, then add nodes with `conclave cluster \
+         join-token create`",
+        restored.node,
+        format_names(&restored.removed_nodes),
+        node.config.display()
+    );
+    node.print_result(&value, &text);
+    Ok(())
+}
+
+/// Turns this node into a single-node cluster.
+pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
+    if !is_confirmed {
+        bail!(
+            "this turns the node into a single-node cluster and discards writes that only the other nodes have. Do \
+             it only if a majority of the nodes is permanently lost and will never start again. To confirm, add \
+             --i-have-lost-the-majority"
+        );
+    }
+    let config = node.load()?;
+    let _dir = lock_stopped_data_dir(&config).await?;
+    let peer_address = format!("{}:{}", config.node.address, config.ports.peer);
+    let recovered = recover_single_node(&config.data_dir, &peer_address).await?;
+    let text = format!(
+        "{} is now a single-node cluster, as of Raft log entry {}\nremoved: {}. They must never start again with \
+         their old data: wipe them and join them again\nwrites that only they had acknowledged are lost\nstart \
+         this node with `conclave manager --config {}`",
+        config.node.name,
+        recovered.index,
+        format_names(&recovered.removed_nodes),
+        node.config.display()
+    );
+    let value = json!({"node_id": recovered.node, "given_up": recovered.removed_nodes, "index": recovered.index});
+    node.print_result(&value, &text);
+    Ok(())
+}
+
+/// Prepares and locks the data directory of a node that has no cluster yet.
+pub(crate) async fn lock_new_data_dir(config: &NodeConfig) -> Result<DataDirectoryLock> {
+    ensure_not_running(config).await?;
+    ensure_unused(&config.data_dir)?;
+    lifecycle::prepare_data_dir(config)?;
+    DataDirectoryLock::acquire(&config.data_dir)
+}
+
+/// Locks the data directory of a stopped node. The lock is held until the returned value is dropped.
+pub(crate) async fn lock_stopped_data_dir(config: &NodeConfig) -> Result<DataDirectoryLock> {
+    identity(config)?;
+    ensure_not_running(config).await?;
+    DataDirectoryLock::acquire(&config.data_dir)
+}
+
+/// Fails if the manager is running, because it would continue with its in-memory state.
+async fn ensure_not_running(config: &NodeConfig) -> Result<()> {
+    let address = (config.node.address, config.ports.peer);
+    if let Err(error) = TcpListener::bind(address).await {
+        bail!(
+            "cannot listen on {}:{} ({error}): stop this node's manager first",
+            address.0,
+            address.1
+        );
+    }
+    Ok(())
+}
+
+/// Fails if the data directory is in use, because the database or files of another incarnation would be mistaken for
+/// those of the restored cluster. Leftovers of an interrupted restore are allowed. An existing identity is rejected
+/// later, with a specific error.
+fn ensure_unused(data_dir: &Path) -> Result<()> {
+    let entries = match std::fs::read_dir(data_dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        entries => entries.with_context(|| format!("list {}", data_dir.display()))?,
+    };
+    for entry in entries {
+        let name = entry
+            .with_context(|| format!("list {}", data_dir.display()))?
+            .file_name();
+        let is_empty_database = name == "postgres" && !data_dir.join("postgres/data").exists();
+        if !is_empty_database && name != "raft" && name != "identity" && name != "manager.lock" {
+            bail!(
+                "{} already contains {}: a cluster must be restored on a new node; wipe the directory first to \
+                 reuse it",
+                data_dir.display(),
+                name.display()
+            );
+        }
+    }
+    Ok(())
+}
+
+fn format_names(names: &[String]) -> String {
+    if names.is_empty() {
+        "no other node".to_owned()
+    } else {
+        names.join(", ")
+    }
+}
+
+fn summary(backup: &Backup) -> String {
+    format!(
+        "cluster {} as of {} (entry {}, {} nodes, {} files, {} keys)",
+        backup.about.cluster_id,
+        backup.about.made_at,
+        backup.about.index,
+        backup.state.nodes().len(),
+        backup.state.files().len(),
+        backup.state.consul().kv().entries().len()
+    )
+}
+
+fn backup_json(backup: &Backup, bytes: Option<u64>) -> Value {
+    json!({
+        "cluster_id": backup.about.cluster_id, "made_at": backup.about.made_at, "made_by": backup.about.made_by,
+        "index": backup.about.index, "nodes": backup.state.nodes().len(), "files": backup.state.files().len(),
+        "keys": backup.state.consul().kv().entries().len(), "bytes": bytes,
+    })
+}

@@ -1,0 +1,86 @@
+//! Starts the message broker and the pipeline for logs and events.
+
+use std::net::SocketAddr;
+
+use conclave_config::NodeConfig;
+use conclave_events::{EventPipeline, EventSink, PipelineOptions};
+use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState};
+use conclave_net::NodeIdentity;
+use conclave_runtime::Tasks;
+use conclave_store::Store;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+/// The messaging handles that the reporter and the executor need. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Messaging {
+    pub(crate) broker: Broker,
+    pub(crate) sink: EventSink,
+    pipeline: EventPipeline,
+}
+
+impl Messaging {
+    /// Starts the broker, without waiting for it, and the pipeline for logs and events. The broker runs in the `stores`
+    /// task group, so it stops after its clients.
+    pub(crate) fn start(
+        config: &NodeConfig,
+        identity: &NodeIdentity,
+        store: &Store,
+        secrets: &conclave_secrets::Secrets,
+        ready: &watch::Receiver<bool>,
+        stores: &Tasks,
+        services: &Tasks,
+    ) -> Self {
+        let options = BrokerOptions {
+            data_dir: config.data_dir.clone(),
+            rabbitmq_dir: config.rabbitmq_dir.clone(),
+            account: config.accounts.rabbitmq.clone(),
+            identity: identity.clone(),
+            address: config.node.address,
+            port: config.ports.broker,
+            distribution: SocketAddr::new(config.loopback(), config.ports.broker_distribution),
+            start_after: Some(ready.clone()),
+        };
+        let broker = if config.testing.database_only {
+            Broker::unstarted(options)
+        } else {
+            Broker::start(options, stores)
+        };
+        let access = BrokerCredentials::for_managers(identity);
+        let log_bytes = config.operations.tenant_log.saturating_mul(1 << 20);
+        let filter = conclave_executor::LogFilter::new(store.clone(), secrets.clone(), log_bytes);
+        let sink = EventSink::start(store.clone(), std::sync::Arc::new(filter), services);
+        services.spawn(
+            "event retention",
+            conclave_events::run_retention(store.clone(), config.retention.events_days, services.shutdown()),
+        );
+        let options = PipelineOptions {
+            broker: broker.address().clone(),
+            access,
+            store: store.clone(),
+            ready: ready.clone(),
+        };
+        let pipeline = EventPipeline::start(options, services);
+        Self { broker, sink, pipeline }
+    }
+
+    /// Returns the cause if messaging is unhealthy, and its details.
+    pub(crate) fn health(&self) -> (Option<String>, Value) {
+        let broker = self.broker.status().borrow().clone();
+        let (sink, pipeline) = (self.sink.status(), self.pipeline.status());
+        let cause = match (broker.state, &broker.cause) {
+            (BrokerState::Starting, None) => Some("it is starting".to_owned()),
+            (BrokerState::Starting, Some(reason)) => Some(format!("it is starting ({reason})")),
+            (BrokerState::Failed, None) => Some("it is not running".to_owned()),
+            (BrokerState::Failed | BrokerState::Running, Some(reason)) => Some(reason.clone()),
+            (BrokerState::Running, None) if !pipeline.consuming => {
+                Some("its logs and events have no consumer yet".to_owned())
+            }
+            (BrokerState::Running, None) => None,
+        };
+        // Dashboards depend on these field names. `published` is always 0, because this node's own logs bypass the
+        // broker.
+        let sink = json!({"connected": pipeline.consuming, "under_way": sink.pending, "published": 0, "direct": sink.recorded});
+        (cause, json!({"broker": broker, "outlet": sink, "pipeline": pipeline}))
+    }
+}
