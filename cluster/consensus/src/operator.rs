@@ -56,15 +56,16 @@ fn next_authority(state: &ClusterState) -> Option<String> {
 
 impl Inspection {
     fn from_state(consensus: &Consensus, state: &ClusterState) -> Self {
-        let leadership = consensus.leadership().borrow().clone();
+        // Just after an election, the published leadership may still lack the leader that confirmed this state.
+        let raft = consensus.raft_status();
         Self {
             cluster_id: state
                 .facts()
                 .map(|status| status.cluster_id.clone())
                 .unwrap_or_default(),
             incarnation: crate::cluster_incarnation(state),
-            term: leadership.term,
-            leader: leadership.leader,
+            term: raft.term,
+            leader: raft.leader,
             voters: consensus.voters().map(|voters| voters.into_iter().collect()),
             nodes: state.nodes().values().cloned().collect(),
             tokens: state

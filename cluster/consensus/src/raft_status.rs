@@ -52,6 +52,8 @@ pub struct RaftMemberStatus {
 pub struct RaftStatus {
     pub role: Role,
     pub term: u64,
+    /// The leader, if one is known. Unlike [`Consensus::leadership`], it does not lag behind Raft.
+    pub leader: Option<NodeId>,
     /// Index of the last entry in this node's Raft log.
     pub last_log_index: Option<u64>,
     /// Index of the last entry that this node knows to be committed.
@@ -106,6 +108,7 @@ impl Consensus {
         RaftStatus {
             role,
             term: metrics.current_term,
+            leader: metrics.current_leader.map(NodeId),
             last_log_index: metrics.last_log_index,
             committed: metrics.cluster_committed.map(|log_id| log_id.index),
             applied: metrics.last_applied.map(|log_id| log_id.index),
