@@ -14,7 +14,7 @@ pub struct EncryptionKey([u8; KEY_BYTES]);
 
 impl std::fmt::Debug for EncryptionKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SealKey(..)")
+        f.write_str("EncryptionKey(..)")
     }
 }
 

@@ -83,7 +83,7 @@ fn certificates(pem: &str) -> impl Iterator<Item = &str> {
 
 impl fmt::Debug for CaBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Authorities")
+        f.debug_tuple("CaBundle")
             .field(&certificates(&self.pem()).count())
             .finish()
     }
