@@ -41,8 +41,8 @@ impl Interval {
             Frequency::Hourly => span.hours(number),
             Frequency::Daily => span.days(number),
             Frequency::Weekly => span.weeks(number),
-            // A `Span` can hold only a limited number of years.
             Frequency::Monthly => span.months(number),
+            // A `Span` can hold only a limited number of years.
             Frequency::Yearly => span.years(number.min(9999)),
         }
     }
