@@ -171,10 +171,13 @@ need_release() {
     [ -x "$dir/conclave" ] && return
     say "building release $1"
     mkdir -p "$dir/source"
-    git -C "$repository" archive "$2" | tar -x -C "$dir/source"
-    CARGO_TARGET_DIR="$dir/target" cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave
-    mv "$dir/target/debug/conclave" "$dir/conclave"
-    rm -rf "$dir/source" "$dir/target"
+    # The releases share their dependencies' artifacts. New file times make cargo rebuild the release's own crates.
+    git -C "$repository" archive "$2" | tar -x --touch -C "$dir/source"
+    CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$cache/target-releases" \
+        cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave
+    cp --remove-destination "$cache/target-releases/debug/conclave" "$dir/conclave.new"
+    mv "$dir/conclave.new" "$dir/conclave"
+    rm -rf "$dir/source"
 }
 
 # A folder of a newer server than Debian's, where its account can reach it; nothing when there is none: find_newer PACKAGE VERSION FOLDER
