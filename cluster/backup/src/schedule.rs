@@ -89,7 +89,7 @@ pub struct BackupStatus {
 pub(crate) fn start(options: &ArchiveOptions, tasks: &Tasks) -> watch::Receiver<BackupStatus> {
     let (status, receiver) = watch::channel(BackupStatus::default());
     let (options, shutdown) = (options.clone(), tasks.shutdown());
-    tasks.spawn("backup schedule", async move {
+    tasks.spawn_critical("backup schedule", async move {
         shutdown.run_until(run(&options, &status)).await
     });
     receiver

@@ -79,7 +79,7 @@ pub(crate) fn start(options: &ArchiveOptions, files: StateArchiver, tasks: &Task
         slot_dropped: false,
         gap: None,
     };
-    tasks.spawn("WAL archiver", task.run(tasks.shutdown()));
+    tasks.spawn_critical("WAL archiver", task.run(tasks.shutdown()));
     receiver
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Consensus;
 use conclave_net::{AcceptedStream, NetError, NodeIdentity, PeerConnector, PeerIdentity, ServerTls, accept_peers};
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
@@ -21,7 +21,7 @@ use crate::wire::{Codec, MESSAGE_BYTES_MAX};
 /// The default port, which is the same as Consul's gossip port.
 pub const PORT_DEFAULT: u16 = 8301;
 /// Timeout for a TCP probe, including connecting and the response.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
+const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(900);
 
 /// Options for [`Gossip::start`].
 pub struct GossipOptions {
@@ -67,7 +67,7 @@ impl Gossip {
     /// Fails if the key or the certificates are unusable.
     pub fn start(options: GossipOptions, consensus: &Consensus, tasks: &Tasks) -> Result<Self, GossipError> {
         let shared = Arc::new(Shared {
-            detector: Mutex::new(Detector::new(consensus.me(), rand::random(), Timing::default())),
+            detector: Mutex::new(Detector::new(consensus.me(), rand::random(), scaled_timing())),
             started: Instant::now(),
             codec: Codec::new(&options.identity.member_keys),
             socket: options.socket,
@@ -81,11 +81,11 @@ impl Gossip {
             let shared = Arc::clone(&probe_handler);
             async move { shared.reply(stream, &peer).await }
         });
-        tasks.spawn(
+        tasks.spawn_critical(
             "gossip heartbeats",
             send_heartbeats(Arc::clone(&shared), options.facts, tasks.shutdown()),
         );
-        tasks.spawn(
+        tasks.spawn_critical(
             "gossip datagrams",
             receive_datagrams(Arc::clone(&shared), tasks.shutdown()),
         );
@@ -154,7 +154,7 @@ impl Shared {
             write_message(&mut stream, &self.codec.encode(heartbeat)?).await?;
             self.codec.decode(&read_message(&mut stream).await?)
         };
-        match tokio::time::timeout(PROBE_TIMEOUT, exchange).await {
+        match tokio::time::timeout(PROBE_TIMEOUT.get(), exchange).await {
             Ok(Ok(response)) => ProbeResult::Heartbeat(response),
             Ok(Err(GossipError::Net(NetError::ConnectionRejected { .. }))) => ProbeResult::ConnectionRejected,
             Ok(Err(error)) => {
@@ -178,7 +178,7 @@ impl Shared {
             }
             Ok::<_, GossipError>(())
         };
-        match tokio::time::timeout(PROBE_TIMEOUT, exchange).await {
+        match tokio::time::timeout(PROBE_TIMEOUT.get(), exchange).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(peer = peer.node_id, %error, "failed to respond to a TCP probe"),
             Err(_) => tracing::debug!(peer = peer.node_id, "a TCP probe timed out"),
@@ -261,4 +261,13 @@ async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, 
     let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;
     Ok(message)
+}
+
+/// Returns the detector's timing, with the configured scale applied to its timeout.
+fn scaled_timing() -> Timing {
+    let timing = Timing::default();
+    Timing {
+        timeout: timing.timeout * conclave_runtime::timeout_scale(),
+        ..timing
+    }
 }

@@ -65,7 +65,7 @@ impl StateArchiver {
             status,
         };
         let shutdown = tasks.shutdown();
-        tasks.spawn("state archiver", async move { shutdown.run_until(task.run()).await });
+        tasks.spawn_critical("state archiver", async move { shutdown.run_until(task.run()).await });
         archiver
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_runtime::FailureTimeout;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -24,12 +25,12 @@ use crate::tls::{external_client, joining_client, peer_client, user_client};
 use crate::{CaBundle, EgressFilter, NetError, NodeIdentity};
 
 /// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
 /// Connect timeout for external servers, which may have high latency.
 const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between HTTP/2 pings, which detect a peer that disappeared without a TCP reset.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+const KEEP_ALIVE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
 /// Idle timeout for pooled connections. It is well below the server's 30 s, because a request is lost if the server
 /// closes the connection while the request is in flight.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -146,9 +147,9 @@ fn channel(runtime: &Handle, connector: Dialer, server_name: String, address: St
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(malformed)?
         .executor(RuntimeExecutor(runtime.clone()))
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(CONNECT_TIMEOUT.get())
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT.get())
         .keep_alive_while_idle(true)
         .max_frame_size(MAX_FRAME_BYTES)
         .tcp_nodelay(true);
@@ -171,7 +172,7 @@ async fn connect(connector: &Dialer, server_name: &str, address: &str) -> Result
         stream.set_nodelay(true)?;
         connector.tls.connect(name, stream).await
     };
-    match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+    match tokio::time::timeout(CONNECT_TIMEOUT.get(), connecting).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Err(NetError::ConnectionRejected {
             peer: format!("{server_name} at {address}"),
@@ -179,7 +180,7 @@ async fn connect(connector: &Dialer, server_name: &str, address: &str) -> Result
         Ok(Err(error)) => Err(failed(error.to_string())),
         Err(_) => Err(failed(format!(
             "timed out connecting after {} ms",
-            CONNECT_TIMEOUT.as_millis()
+            CONNECT_TIMEOUT.get().as_millis()
         ))),
     }
 }
@@ -298,7 +299,7 @@ impl HttpsClient {
         let mut http = HttpConnector::new_with_resolver(EgressFilter::default());
         http.enforce_http(false);
         http.set_nodelay(true);
-        http.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        http.set_connect_timeout(Some(CONNECT_TIMEOUT.get()));
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(user_client(authorities)?)
             .https_only()

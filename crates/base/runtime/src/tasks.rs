@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use crate::{Shutdown, ShutdownTrigger, watched};
@@ -25,6 +26,8 @@ struct Inner {
     trigger: ShutdownTrigger,
     running: Mutex<Vec<(u64, &'static str)>>,
     next_id: std::sync::atomic::AtomicU64,
+    /// The name of the first critical task that failed in this set or its children.
+    failure: watch::Sender<Option<&'static str>>,
 }
 
 /// A running task. Dropping the handle leaves the task running under its owner.
@@ -50,20 +53,40 @@ pub enum StopReport {
 impl Tasks {
     /// Creates an empty set with its own shutdown signal. `owner` appears in logs.
     pub fn new(owner: impl Into<String>) -> Self {
-        Self::with_trigger(owner.into(), Handle::try_current().ok(), ShutdownTrigger::new())
+        Self::with_trigger(
+            owner.into(),
+            Handle::try_current().ok(),
+            ShutdownTrigger::new(),
+            watch::Sender::default(),
+        )
     }
 
     /// Like [`Self::new`], but the tasks run on the given runtime.
     pub fn on_runtime(runtime: &Handle, owner: impl Into<String>) -> Self {
-        Self::with_trigger(owner.into(), Some(runtime.clone()), ShutdownTrigger::new())
+        Self::with_trigger(
+            owner.into(),
+            Some(runtime.clone()),
+            ShutdownTrigger::new(),
+            watch::Sender::default(),
+        )
     }
 
     /// Creates a set that shuts down with this one, and can also be stopped independently.
     pub fn child(&self, owner: impl Into<String>) -> Self {
-        Self::with_trigger(owner.into(), self.inner.runtime.clone(), self.shutdown().child())
+        Self::with_trigger(
+            owner.into(),
+            self.inner.runtime.clone(),
+            self.shutdown().child(),
+            self.inner.failure.clone(),
+        )
     }
 
-    fn with_trigger(owner: String, runtime: Option<Handle>, trigger: ShutdownTrigger) -> Self {
+    fn with_trigger(
+        owner: String,
+        runtime: Option<Handle>,
+        trigger: ShutdownTrigger,
+        failure: watch::Sender<Option<&'static str>>,
+    ) -> Self {
         let inner = Inner {
             owner,
             runtime,
@@ -71,6 +94,7 @@ impl Tasks {
             trigger,
             running: Mutex::default(),
             next_id: std::sync::atomic::AtomicU64::new(0),
+            failure,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -107,6 +131,33 @@ impl Tasks {
             None => self.inner.tracker.spawn(work),
         };
         TaskHandle { handle }
+    }
+
+    /// Spawns a task that must run until shutdown. If it panics or returns earlier, [`Self::critical_failure`]
+    /// resolves, so that the process can restart instead of running without it.
+    pub fn spawn_critical<T, F>(&self, name: &'static str, work: F)
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let (failure, shutdown) = (self.inner.failure.clone(), self.shutdown());
+        self.spawn(name, async move {
+            let outcome = std::panic::AssertUnwindSafe(work).catch_unwind().await;
+            if !shutdown.is_requested() {
+                failure.send_modify(|first| *first = first.or(Some(name)));
+            }
+            if let Err(panic) = outcome {
+                std::panic::resume_unwind(panic);
+            }
+        });
+    }
+
+    /// Waits until a critical task of this set or of its children has failed, and returns the task's name.
+    pub async fn critical_failure(&self) -> &'static str {
+        let mut failure = self.inner.failure.subscribe();
+        // This set owns the sender, so the channel cannot close.
+        let name = failure.wait_for(Option::is_some).await.ok().and_then(|name| *name);
+        name.unwrap_or_default()
     }
 
     /// Signals the tasks to shut down, without waiting for them.
@@ -212,5 +263,24 @@ mod tests {
         let shutdown = child.shutdown();
         parent.stop(Duration::from_secs(1)).await;
         assert!(shutdown.is_requested());
+    }
+
+    #[tokio::test]
+    async fn critical_task_fails_by_panicking_or_returning_before_shutdown() {
+        let parent = Tasks::new("parent");
+        parent
+            .child("child")
+            .spawn_critical("panics", async { panic!("expected by the test") });
+        assert_eq!(parent.critical_failure().await, "panics");
+
+        let tasks = Tasks::new("test");
+        tasks.spawn_critical("returns", async {});
+        assert_eq!(tasks.critical_failure().await, "returns");
+
+        let tasks = Tasks::new("test");
+        let shutdown = tasks.shutdown();
+        tasks.spawn_critical("waits", async move { shutdown.requested().await });
+        assert_eq!(tasks.stop(Duration::from_secs(60)).await, StopReport::Clean);
+        assert_eq!(tasks.critical_failure().now_or_never(), None);
     }
 }

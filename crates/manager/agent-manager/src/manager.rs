@@ -60,7 +60,7 @@ impl AgentManager {
             routes: Mutex::default(),
         });
         let (this, reply_tasks) = (Arc::clone(&manager), tasks.clone());
-        tasks.spawn("agents", async move {
+        tasks.spawn_critical("agents", async move {
             let loops = async {
                 tokio::join!(
                     this.run_plugin_jobs(job_receiver),

@@ -92,7 +92,7 @@ impl EventPipeline {
             parking: ParkingQueue::new(MAX_PARKED),
             shutdown: tasks.shutdown(),
         };
-        tasks.spawn("event pipeline", task.run(deliveries, options.ready));
+        tasks.spawn_critical("event pipeline", task.run(deliveries, options.ready));
         Self { consumer, counts }
     }
 

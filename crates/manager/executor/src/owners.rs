@@ -1,11 +1,12 @@
 //! Grace period before the executions of an unresponsive manager are taken over. Such a manager is often only busy, and
 //! an immediate takeover would run its work twice.
 
+use conclave_runtime::FailureTimeout;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// How long an unresponsive manager keeps its executions.
-pub(crate) const TAKEOVER_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+pub(crate) const TAKEOVER_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_millis(1500);
 
 /// The managers that are live or within their grace period.
 #[derive(Default)]
@@ -22,7 +23,7 @@ impl Owners {
         }
         self.live.extend_from_slice(live);
         self.unresponsive
-            .retain(|name, since| !live.contains(name) && now.duration_since(*since) < TAKEOVER_GRACE_PERIOD);
+            .retain(|name, since| !live.contains(name) && now.duration_since(*since) < TAKEOVER_GRACE_PERIOD.get());
         live.iter().chain(self.unresponsive.keys()).cloned().collect()
     }
 
@@ -31,12 +32,14 @@ impl Owners {
         self.unresponsive
             .values()
             .min()
-            .map(|since| *since + TAKEOVER_GRACE_PERIOD)
+            .map(|since| *since + TAKEOVER_GRACE_PERIOD.get())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

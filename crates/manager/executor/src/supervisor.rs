@@ -36,14 +36,14 @@ impl Executor {
         });
         let executor = Self { inner };
         inherited.into_iter().for_each(|task| executor.inherit(task));
-        tasks.spawn("execution announcements", executor.clone().listen(tasks.shutdown()));
-        tasks.spawn("updates of plugins", executor.clone().update_plugins(tasks.shutdown()));
-        tasks.spawn(
+        tasks.spawn_critical("execution announcements", executor.clone().listen(tasks.shutdown()));
+        tasks.spawn_critical("updates of plugins", executor.clone().update_plugins(tasks.shutdown()));
+        tasks.spawn_critical(
             "operations of other managers",
             executor.clone().work_for_peers(tasks.clone()),
         );
-        tasks.spawn("schedules", executor.clone().run_schedules(tasks.shutdown()));
-        tasks.spawn("execution supervisor", executor.clone().supervise(tasks.clone()));
+        tasks.spawn_critical("schedules", executor.clone().run_schedules(tasks.shutdown()));
+        tasks.spawn_critical("execution supervisor", executor.clone().supervise(tasks.clone()));
         executor
     }
 

@@ -106,7 +106,7 @@ impl Metrics {
     pub fn start(options: MetricsOptions, tasks: &Tasks) -> Arc<Self> {
         let metrics = Self::unstarted(options);
         let (this, owner) = (Arc::clone(&metrics), tasks.clone());
-        tasks.spawn("metrics", async move {
+        tasks.spawn_critical("metrics", async move {
             let run = async {
                 drop(this.options.ready.clone().wait_for(|ready| *ready).await);
                 let (fired, firings) = mpsc::channel(FIRING_QUEUE_CAPACITY);

@@ -90,7 +90,7 @@ impl Snapshots {
                 job_created: Notify::new(),
             }),
         };
-        tasks.spawn("snapshots", Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()));
+        tasks.spawn_critical("snapshots", Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()));
         snapshots
     }
 

@@ -73,7 +73,7 @@ impl Workdirs {
             blueprints: Arc::default(),
         };
         let (maintained, shutdown) = (workdirs.clone(), tasks.shutdown());
-        tasks.spawn("working directory maintenance", async move {
+        tasks.spawn_critical("working directory maintenance", async move {
             shutdown.run_until(maintained.maintain()).await;
         });
         Ok(workdirs)

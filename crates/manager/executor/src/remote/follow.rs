@@ -61,7 +61,7 @@ impl Attempt {
             }
             let is_lost = match task.renewals {
                 Some(renewals) => lease.has_expired(renewals, gap),
-                None => alive_at.elapsed() >= POLL_INTERVAL + TAKEOVER_GRACE_PERIOD,
+                None => alive_at.elapsed() >= POLL_INTERVAL + TAKEOVER_GRACE_PERIOD.get(),
             };
             match outcome(&task) {
                 None if !is_lost => wait_for_change(self.id, &mut changes, lease::POLL_INTERVAL).await,
