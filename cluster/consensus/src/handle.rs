@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, Command, NodeId, Proposal, Rejection, RequestId, Response};
 use conclave_net::{JoinSecret, NodeIdentity, PeerConnector};
 use conclave_proto::consensus::ReportRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
-use conclave_runtime::{Backoff, Tasks, clock};
+use conclave_runtime::{Backoff, FailureTimeout, Tasks, clock};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ReadPolicy, ServerState};
 use tokio::sync::watch;
@@ -18,6 +19,7 @@ use tonic::transport::Channel;
 use crate::ConsensusError;
 use crate::encoding::EncodedProposal;
 use crate::group_commit::GroupCommit;
+use crate::leader_watch::UnreachableLeader;
 use crate::peers::{Peer, Peers};
 use crate::proposal_stream::ProposalStream;
 use crate::rpc::{CALL_TIMEOUT, ProposeOutcome};
@@ -29,18 +31,18 @@ use crate::types::ServerMetrics;
 /// How long a proposal is retried before it fails with an unknown outcome.
 pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one attempt. It is longer than a slow disk write and shorter than the caller's overall timeout.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 
 /// Maximum lag, in entries, of a leadership transfer target. A voter this close catches up before it starts its
 /// election.
 const MAX_TRANSFER_LAG: u64 = 1000;
 /// How long a leadership transfer waits for the target to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 /// How long a leadership transfer waits for the target to be elected. If it is not, the normal election timeout elects
 /// a leader.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(1);
 /// How long a failed read waits for a new leader before it returns the error.
-const NEW_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+const NEW_LEADER_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(500);
 
 /// This node's view of the Raft leadership.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -70,6 +72,9 @@ pub struct Consensus {
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) peers: Arc<dyn Peers>,
+    pub(crate) unreachable_leader: UnreachableLeader,
+    /// The term in which this node last began to transfer its leadership.
+    pub(crate) last_transfer: Arc<AtomicU64>,
     pub(crate) stamp_source: StampSource,
     pub(crate) report: ReportSource,
     pub(crate) leader_contact: LastLeaderContact,
@@ -132,6 +137,23 @@ impl Consensus {
     #[must_use]
     pub fn since_leader_contact(&self) -> Option<Duration> {
         self.leader_contact.elapsed()
+    }
+
+    /// Returns whether this node's requests to its leader keep failing, even if the leader's heartbeats arrive.
+    pub fn is_leader_unreachable(&self) -> bool {
+        self.unreachable_leader.get().is_some()
+    }
+
+    /// Returns whether this node gave up the leadership of `term` on purpose.
+    pub fn has_transferred_leadership(&self, term: u64) -> bool {
+        self.last_transfer.load(Ordering::Relaxed) == term
+    }
+
+    /// Returns the error that stopped Raft on this node, if there was one.
+    pub fn fatal_error(&self) -> Option<String> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.running_state.as_ref().err().map(ToString::to_string)
     }
 
     /// Returns the index of the last entry that this node has applied.
@@ -200,10 +222,10 @@ impl Consensus {
 
     /// Commits a proposal on this node, which must be the leader.
     pub(crate) async fn propose_as_leader(&self, proposal: EncodedProposal) -> ProposeOutcome {
-        tokio::time::timeout(ATTEMPT_TIMEOUT, self.group_commit.propose(proposal))
+        tokio::time::timeout(ATTEMPT_TIMEOUT.get(), self.group_commit.propose(proposal))
             .await
             .unwrap_or_else(|_| {
-                ProposeOutcome::Failed(format!("not committed within {} ms", ATTEMPT_TIMEOUT.as_millis()))
+                ProposeOutcome::Failed(format!("not committed within {} ms", ATTEMPT_TIMEOUT.get().as_millis()))
             })
     }
 
@@ -241,7 +263,7 @@ impl Consensus {
         // A leader that has just transferred its leadership rejects the read, and this node learns of the new leader
         // shortly afterwards.
         let elected = wait_for_new_leader(&mut server_metrics, first_leader.map(|leader| leader.0));
-        if tokio::time::timeout(NEW_LEADER_TIMEOUT, elected).await.is_err() {
+        if tokio::time::timeout(NEW_LEADER_TIMEOUT.get(), elected).await.is_err() {
             return Err(failure);
         }
         let successor = server_metrics.borrow_watched().current_leader;
@@ -254,7 +276,7 @@ impl Consensus {
         let leader = leader.ok_or_else(|| unavailable("no leader is known".into()))?;
         let index = if leader == self.me {
             let reading = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
-            let linearizer = tokio::time::timeout(CALL_TIMEOUT, reading)
+            let linearizer = tokio::time::timeout(CALL_TIMEOUT.get(), reading)
                 .await
                 .map_err(|_| unavailable("a majority of the nodes is not responding".into()))?
                 .map_err(|error| unavailable(error.to_string()))?;
@@ -263,7 +285,7 @@ impl Consensus {
             self.peers.read_index(&self.peer(leader)?).await.map_err(unavailable)?
         };
         self.raft
-            .wait(Some(CALL_TIMEOUT))
+            .wait(Some(CALL_TIMEOUT.get()))
             .applied_index_at_least(Some(index), "linearizable read")
             .await
             .map_err(|error| unavailable(error.to_string()))?;
@@ -322,7 +344,7 @@ impl Consensus {
         }
         let peer = |reason: String| ConsensusError::Peer { node, reason };
         let mut client = MembershipClient::new(self.channel(node)?);
-        let result = tokio::time::timeout(CALL_TIMEOUT, client.report(ReportRequest {}))
+        let result = tokio::time::timeout(CALL_TIMEOUT.get(), client.report(ReportRequest {}))
             .await
             .map_err(|_| peer("timed out waiting for a response".into()))?
             .map_err(|status| peer(status.message().into()))?;
@@ -345,7 +367,7 @@ impl Consensus {
         }
         // The target needs the complete log when it starts its election. A target that is far behind would stall all
         // writes.
-        let waiting = self.raft.wait(Some(CATCH_UP_TIMEOUT));
+        let waiting = self.raft.wait(Some(CATCH_UP_TIMEOUT.get()));
         let caught_up = waiting.metrics(
             |metrics| {
                 let matched = metrics
@@ -373,13 +395,14 @@ impl Consensus {
         {
             return Err(peer("the node is not a voter"));
         }
+        self.last_transfer.store(metrics.current_term, Ordering::Relaxed);
         self.raft
             .trigger()
             .transfer_leader(node.0)
             .await
             .map_err(|error| ConsensusError::Unavailable(error.to_string()))?;
         self.raft
-            .wait(Some(TRANSFER_TIMEOUT))
+            .wait(Some(TRANSFER_TIMEOUT.get()))
             .metrics(
                 |metrics| metrics.current_leader == Some(node.0),
                 "the leadership transfer target becomes leader",
@@ -409,7 +432,7 @@ impl Consensus {
         let heartbeats = metrics.heartbeat?;
         let is_responsive = |id: &u64| {
             let last_ack = heartbeats.get(id).copied().flatten();
-            last_ack.is_some_and(|last_ack| last_ack.elapsed() < CALL_TIMEOUT / 3)
+            last_ack.is_some_and(|last_ack| last_ack.elapsed() < CALL_TIMEOUT.get() / 3)
         };
         let candidates = metrics.replication?.into_iter();
         candidates

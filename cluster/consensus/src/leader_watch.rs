@@ -1,4 +1,4 @@
-//! Fast failover when the leader's process exits.
+//! Failover when the leader's process exits, or when the leader accepts no connections.
 //!
 //! Raft's timers wait until an unresponsive leader's lease has expired. An exited process can be detected sooner,
 //! because its kernel resets its connections and refuses new ones. Each follower keeps an idle stream open to its
@@ -10,13 +10,18 @@
 //! Safety does not depend on this detection. An unnecessary election costs a term but never data, and it requires a
 //! majority to be wrong. A frozen or partitioned leader refuses no connections, so the normal timers handle those
 //! cases.
+//!
+//! A firewall can also block the connections *to* a leader whose own heartbeats still arrive. No timer expires then,
+//! but the followers cannot forward their writes. The same protocol replaces such a leader once a majority has failed
+//! to reach it for [`UNREACHABLE_TIMEOUT`].
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conclave_runtime::Shutdown;
+use conclave_runtime::{FailureTimeout, Shutdown};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
+use tokio::time::Instant;
 
 use crate::log_store::LogStore;
 use crate::peers::{Peer, Peers};
@@ -27,6 +32,23 @@ use crate::types::{LogId, Vote};
 const ELECTION_STAGGER: Duration = Duration::from_millis(25);
 /// Delay before watching the leader again when its stream closed but its process is still running.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+
+/// How long all requests to the leader must fail before it counts as unreachable.
+const UNREACHABLE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(2500);
+
+/// The vote of the leader to which this node's requests keep failing, if there is one.
+#[derive(Clone, Default)]
+pub(crate) struct UnreachableLeader(Arc<Mutex<Option<Vote>>>);
+
+impl UnreachableLeader {
+    fn set(&self, leader: Option<Vote>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = leader;
+    }
+
+    pub(crate) fn get(&self) -> Option<Vote> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// A follower's view of its leader and of the voters that could replace it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,23 +66,34 @@ pub(crate) struct LeaderWatch {
     raft: Raft,
     log: LogStore,
     peers: Arc<dyn Peers>,
+    unreachable: UnreachableLeader,
 }
 
 impl LeaderWatch {
     pub(crate) fn new(raft: Raft, log: LogStore, peers: Arc<dyn Peers>) -> Self {
-        Self { raft, log, peers }
+        Self {
+            raft,
+            log,
+            peers,
+            unreachable: UnreachableLeader::default(),
+        }
+    }
+
+    pub(crate) fn unreachable_leader(&self) -> UnreachableLeader {
+        self.unreachable.clone()
     }
 
     pub(crate) async fn run(self, shutdown: Shutdown) {
         let mut server_metrics = self.raft.server_metrics();
         while !shutdown.is_requested() {
             server_metrics.borrow_and_update();
+            self.unreachable.set(None);
             let watching = async {
                 let Some(view) = self.view() else {
                     return std::future::pending().await;
                 };
                 self.peers.wait_for_disconnect(&view.leader).await;
-                self.handle_leader_disconnect(&view).await;
+                self.probe_until_reachable(&view).await;
                 tokio::time::sleep(RECONNECT_DELAY).await;
             };
             tokio::select! {
@@ -102,11 +135,25 @@ impl LeaderWatch {
         })
     }
 
-    async fn handle_leader_disconnect(&self, view: &FollowerView) {
-        let me = self.raft.node_id();
-        if !self.peers.has_exited(&view.leader).await {
-            return;
+    /// Probes the leader until it responds, and tries to replace it while it has exited or is unreachable.
+    async fn probe_until_reachable(&self, view: &FollowerView) {
+        let since = Instant::now();
+        loop {
+            if self.peers.has_exited(&view.leader).await {
+                self.start_election(view, "the leader's process has exited").await;
+            } else if self.peers.read_index(&view.leader).await.is_ok() {
+                return;
+            } else if since.elapsed() >= UNREACHABLE_TIMEOUT.get() {
+                self.unreachable.set(Some(view.vote));
+                self.start_election(view, "the leader accepts no requests").await;
+            }
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
+    }
+
+    /// Starts an election if a majority confirms that the leader has failed.
+    async fn start_election(&self, view: &FollowerView, reason: &'static str) {
+        let me = self.raft.node_id();
         let rank = view.others.iter().position(|peer| peer.id == *me).unwrap_or(0);
         tokio::time::sleep(ELECTION_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
         if self.view().as_ref() != Some(view) {
@@ -130,11 +177,7 @@ impl LeaderWatch {
         if confirmed <= view.voters / 2 {
             return;
         }
-        tracing::info!(
-            leader = view.leader.id,
-            confirmed,
-            "the leader's process has exited; starting an election"
-        );
+        tracing::info!(leader = view.leader.id, confirmed, "{reason}; starting an election");
         let request = TransferLeaderRequest::new(view.vote, *me, None);
         match self.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => {
@@ -146,7 +189,7 @@ impl LeaderWatch {
         }
     }
 
-    /// Handles another voter's request to confirm that the leader has exited. The error is a reason for that voter to
+    /// Handles another voter's request to confirm that the leader has failed. The error is a reason for that voter to
     /// log.
     pub(crate) async fn confirm_leader_exit(&self, leader: Vote, last: Option<LogId>) -> Result<(), &'static str> {
         let view = self.view().ok_or("it has no leader, or is the leader itself")?;
@@ -156,7 +199,7 @@ impl LeaderWatch {
         if self.log.last_log_id() > last {
             return Err("its Raft log is longer");
         }
-        if !self.peers.has_exited(&view.leader).await {
+        if self.unreachable.get() != Some(leader) && !self.peers.has_exited(&view.leader).await {
             return Err("the leader's process is still running");
         }
         Ok(())

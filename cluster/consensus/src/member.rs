@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, NodeId};
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
 use openraft::async_runtime::WatchReceiver;
 use openraft::network::NetSnapshot;
 use openraft::{Config, Instant as _, RaftNetworkFactory, ServerState};
@@ -28,7 +28,7 @@ use crate::{Consensus, ConsensusError};
 
 /// A node that has had no contact with its leader (or, as the leader, with a majority) for this long reports that it
 /// has no quorum.
-const QUORUM_TIMEOUT: Duration = Duration::from_millis(1000);
+const QUORUM_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1000);
 /// Interval between checks while there is no quorum.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -43,6 +43,7 @@ pub(crate) struct Storage {
 pub(crate) struct MemberComponents<N> {
     pub(crate) node_id: u64,
     pub(crate) config: Config,
+    pub(crate) heartbeat_interval: Duration,
     pub(crate) network: N,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) storage: Storage,
@@ -78,7 +79,7 @@ where
         snapshots,
         current,
     } = components.storage;
-    let tick_schedule = TickSchedule::from_config(&components.config);
+    let tick_schedule = TickSchedule::new(&components.config, components.heartbeat_interval);
     let timings = components.timings;
     let log = log.write_metrics(components.node_id, timings.dispatch.clone());
     let (machine, state) = StateMachine::new(snapshots.clone(), current, components.offload, timings.apply.clone());
@@ -107,23 +108,25 @@ where
         stamp_source: components.stamp_source,
         report: components.report,
         leader_contact: leader_contact.clone(),
+        unreachable_leader: watch.unreachable_leader(),
+        last_transfer: Arc::default(),
         timings,
     };
     let shutdown = tasks.shutdown();
-    tasks.spawn(
+    tasks.spawn_critical(
         "leadership",
         watch_leadership(raft.clone(), leader_contact.clone(), publish, shutdown.clone()),
     );
-    tasks.spawn(
+    tasks.spawn_critical(
         "membership",
         Reconciler::new(raft.clone(), consensus.clone()).run(shutdown.clone()),
     );
-    tasks.spawn("leader watch", watch.clone().run(shutdown.clone()));
-    tasks.spawn(
+    tasks.spawn_critical("leader watch", watch.clone().run(shutdown.clone()));
+    tasks.spawn_critical(
         "raft pacer",
         tick_scheduler::run(tick_schedule, raft.clone(), leader_contact.clone(), shutdown.clone()),
     );
-    tasks.spawn(
+    tasks.spawn_critical(
         "raft compaction",
         compaction::run(components.policy, raft.clone(), log, snapshots.clone(), shutdown),
     );
@@ -146,6 +149,9 @@ async fn watch_leadership(
     let mut server_metrics = raft.server_metrics();
     let mut metrics = raft.metrics();
     loop {
+        if metrics.borrow_watched().running_state.is_err() {
+            break;
+        }
         let (view, is_stable, pause) = current_leadership(&raft, &leader_contact);
         publish.send_if_modified(|old| {
             let changed = *old != view;
@@ -165,11 +171,18 @@ async fn watch_leadership(
         tokio::select! {
             biased;
             () = shutdown.requested() => return,
-            changed = server_metrics.changed() => if changed.is_err() { return },
+            changed = server_metrics.changed() => if changed.is_err() { break },
             () = progress => {}
             () = tokio::time::sleep(pause) => {}
         }
     }
+    // Raft has stopped, for example after a failed write, so this node must not appear to lead.
+    publish.send_modify(|view| {
+        *view = Leadership {
+            term: view.term,
+            ..Leadership::default()
+        }
+    });
 }
 
 /// Returns the current leadership view, whether that view is stable until the role changes or the quorum is lost, and
@@ -190,7 +203,7 @@ fn current_leadership(raft: &Raft, leader_contact: &LastLeaderContact) -> (Leade
     } else {
         now.last_quorum_acked.map(|acked| acked.elapsed())
     };
-    let remaining = since_contact.and_then(|since_contact| QUORUM_TIMEOUT.checked_sub(since_contact));
+    let remaining = since_contact.and_then(|since_contact| QUORUM_TIMEOUT.get().checked_sub(since_contact));
     let has_quorum = remaining.is_some_and(|remaining| !remaining.is_zero());
     let view = Leadership {
         term: now.current_term,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use conclave_cluster_state::{Command, NodeId};
-use conclave_runtime::Shutdown;
+use conclave_runtime::{FailureTimeout, Shutdown};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers};
@@ -18,7 +18,7 @@ use crate::handle::PROPOSE_TIMEOUT;
 use crate::state_machine::Raft;
 
 /// A node that sends no acknowledgement for this long is declared dead.
-const DEAD_AFTER: Duration = Duration::from_millis(700);
+const DEAD_AFTER: FailureTimeout = FailureTimeout::from_millis(700);
 /// Maximum lag, in entries, at which a learner may be promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 100;
 /// How long a removed node still receives the Raft log, so that it learns of its removal and stops.
@@ -149,7 +149,7 @@ impl Reconciler {
             let Some(since_last_ack) = since_last_ack.map(|since_last_ack| since_last_ack.min(leading)) else {
                 continue;
             };
-            let alive = since_last_ack < DEAD_AFTER;
+            let alive = since_last_ack < DEAD_AFTER.get();
             let certain = !alive || heartbeats.get(&node.id.0).is_none_or(Option::is_some);
             if alive != node.alive && certain {
                 tracing::info!(node = %node.id, name = node.name, alive, "node liveness changed");

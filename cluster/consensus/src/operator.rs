@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
 use crate::backup::{BackupSource, BackupStream};
-use crate::{AdminClient, Consensus, ConsensusError};
+use crate::{AdminClient, Consensus, ConsensusError, NodeCondition};
 
 /// Timeout for an operator RPC. It is longer than an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +46,9 @@ pub struct Inspection {
     /// The nodes that must not get new work.
     #[serde(default)]
     pub drained: Vec<NodeId>,
+    /// The conditions that the nodes have reported.
+    #[serde(default)]
+    pub conditions: BTreeMap<NodeId, NodeCondition>,
 }
 
 fn next_authority(state: &ClusterState) -> Option<String> {
@@ -76,6 +79,11 @@ impl Inspection {
             database: state.database().clone(),
             certificate_generation: state.certificate_generation(),
             next_authority: next_authority(state),
+            conditions: state
+                .nodes()
+                .keys()
+                .map(|id| (*id, NodeCondition::of(state, *id)))
+                .collect(),
             drained: state
                 .nodes()
                 .keys()

@@ -3,12 +3,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::raft_client::RaftClient;
 use conclave_proto::consensus::{AttendRequest, ConfirmLossRequest, ReadIndexRequest};
-use conclave_runtime::Tasks;
+use conclave_runtime::{FailureTimeout, Tasks};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
@@ -44,10 +43,10 @@ pub(crate) trait Peers: Send + Sync + 'static {
 }
 
 /// Timeout for a connection probe. A reachable machine refuses a connection sooner than this.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(100);
 /// Timeout for one attempt to forward a proposal. It is longer than a slow disk write and shorter than the caller's
 /// overall timeout.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
+const FORWARD_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 
 /// The gRPC implementation of [`Peers`].
 pub(crate) struct GrpcPeers {
@@ -85,13 +84,13 @@ impl Peers for GrpcPeers {
 
     async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError> {
         self.proposal_stream(leader)?
-            .propose(proposal, true, FORWARD_TIMEOUT)
+            .propose(proposal, true, FORWARD_TIMEOUT.get())
             .await
     }
 
     async fn read_index(&self, leader: &Peer) -> Result<u64, PeerError> {
         let mut client = MembershipClient::new(self.channel(leader)?);
-        let response = tokio::time::timeout(CALL_TIMEOUT, client.read_index(ReadIndexRequest {}))
+        let response = tokio::time::timeout(CALL_TIMEOUT.get(), client.read_index(ReadIndexRequest {}))
             .await
             .map_err(|_| "the leader is not responding".to_owned())?
             .map_err(|status| status.message().to_owned())?;
@@ -101,7 +100,7 @@ impl Peers for GrpcPeers {
     async fn wait_for_disconnect(&self, peer: &Peer) {
         let Ok(channel) = self.channel(peer) else { return };
         let mut client = RaftClient::new(channel);
-        let opened = tokio::time::timeout(CALL_TIMEOUT, client.attend(AttendRequest {})).await;
+        let opened = tokio::time::timeout(CALL_TIMEOUT.get(), client.attend(AttendRequest {})).await;
         if let Ok(Ok(stream)) = opened {
             let mut stream = stream.into_inner();
             // HTTP/2 keepalive pings close the stream if the peer disappears without closing it.
@@ -110,7 +109,7 @@ impl Peers for GrpcPeers {
     }
 
     async fn has_exited(&self, peer: &Peer) -> bool {
-        let probe = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(&peer.address)).await;
+        let probe = tokio::time::timeout(PROBE_TIMEOUT.get(), TcpStream::connect(&peer.address)).await;
         matches!(probe, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
@@ -120,7 +119,7 @@ impl Peers for GrpcPeers {
             leader: Some(vote_to_proto(&leader)),
             last: last.map(log_id_to_proto),
         };
-        let response = tokio::time::timeout(CALL_TIMEOUT, client.confirm_loss(request))
+        let response = tokio::time::timeout(CALL_TIMEOUT.get(), client.confirm_loss(request))
             .await
             .map_err(|_| "timed out waiting for a response".to_owned())?
             .map_err(|status| status.message().to_owned())?

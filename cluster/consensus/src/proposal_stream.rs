@@ -10,7 +10,7 @@ use bytes::Bytes;
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::propose_response::Outcome;
 use conclave_proto::consensus::{ProposeRequest, ProposeResponse};
-use conclave_runtime::Tasks;
+use conclave_runtime::{FailureTimeout, Tasks};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -22,7 +22,7 @@ use crate::rpc::{PeerError, ProposeOutcome};
 /// Capacity of the queue of proposals waiting to be sent.
 const QUEUE_CAPACITY: usize = 256;
 /// Timeout for connecting and receiving the stream's response headers.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 
 type ProposeResult = Result<ProposeOutcome, PeerError>;
 
@@ -111,7 +111,7 @@ async fn run_stream(
     };
     let broken = || "the proposal stream was interrupted".to_owned();
     requests.send(send(first, pending)).await.map_err(|_| broken())?;
-    let mut responses = tokio::time::timeout(OPEN_TIMEOUT, client.propose(ReceiverStream::new(stream)))
+    let mut responses = tokio::time::timeout(OPEN_TIMEOUT.get(), client.propose(ReceiverStream::new(stream)))
         .await
         .map_err(|_| "timed out connecting".to_owned())?
         .map_err(|status| status.message().to_owned())?

@@ -1,11 +1,10 @@
 //! Types and timeouts shared by the client and server sides of RPCs between members.
 
-use std::time::Duration;
-
 use conclave_cluster_state::Response;
+use conclave_runtime::FailureTimeout;
 
 /// Timeout for an RPC that the peer serves from memory.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(crate) const CALL_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
 
 /// Result of submitting a proposal to the leader.
 pub(crate) enum ProposeOutcome {

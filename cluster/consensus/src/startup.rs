@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use conclave_cluster_state::RequestId;
 use conclave_net::{NodeIdentity, PeerConnector};
-use conclave_runtime::{Tasks, clock};
+use conclave_runtime::{FailureTimeout, Tasks, clock, timeout_scale};
 use openraft::{BasicNode, Config, SnapshotPolicy};
 use tokio::sync::Semaphore;
 
@@ -64,6 +65,7 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
                 allow_log_reversion: Some(true),
                 ..config(options.profile, &options.identity.cluster_id)?
             },
+            heartbeat_interval: options.profile.heartbeat_interval(),
             network: GrpcNetwork {
                 channels: channels.clone(),
                 log: storage.log.clone(),
@@ -91,7 +93,7 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
     let member_list_writer =
         repair::maintain_members_file(member.consensus.clone(), options.data_dir.clone(), tasks.shutdown());
     tasks.spawn("member list writer", member_list_writer);
-    tasks.spawn("certificate renewal", renewal.run(tasks.shutdown()));
+    tasks.spawn_critical("certificate renewal", renewal.run(tasks.shutdown()));
     let member_check = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
     let consensus = member.consensus.clone();
     let service = Service {
@@ -160,16 +162,28 @@ impl Routes {
     }
 }
 
+impl Profile {
+    /// Returns the interval between heartbeats.
+    pub(crate) fn heartbeat_interval(self) -> Duration {
+        let interval = match self {
+            Self::Lan => FailureTimeout::from_millis(75),
+            Self::Cautious => FailureTimeout::from_millis(100),
+        };
+        interval.get()
+    }
+}
+
 pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, ConsensusError> {
-    let (heartbeat_interval, election_timeout_min, election_timeout_max) = match profile {
-        Profile::Lan => (75, 150, 300),
-        Profile::Cautious => (100, 300, 600),
+    let (response_timeout, election_timeout_min, election_timeout_max) = match profile {
+        Profile::Lan => (200, 150, 300),
+        Profile::Cautious => (400, 300, 600),
     };
+    let scale = u64::from(timeout_scale());
     let config = Config {
         cluster_name: cluster_id.to_owned(),
-        heartbeat_interval,
-        election_timeout_min,
-        election_timeout_max,
+        heartbeat_interval: u64::try_from(profile.heartbeat_interval().as_millis()).unwrap_or(u64::MAX),
+        election_timeout_min: election_timeout_min * scale,
+        election_timeout_max: election_timeout_max * scale,
         enable_pre_vote: Some(true),
         backoff: "50ms 100ms ..200ms".into(),
         // A leader that lost the end of its log in a crash must not resume its old term, because it would write
@@ -180,9 +194,15 @@ pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, Conse
         max_in_snapshot_log_to_keep: RETAINED_ENTRIES,
         ..Config::default()
     };
-    config
+    let config = config
         .validate()
-        .map_err(|error| ConsensusError::Setup(format!("raft configuration: {error}")))
+        .map_err(|error| ConsensusError::Setup(format!("raft configuration: {error}")))?;
+    // openraft discards a response that takes longer than its `heartbeat_interval`. That value therefore becomes the
+    // response timeout, and `tick_scheduler` sends the heartbeats at the interval that was validated above.
+    Ok(Config {
+        heartbeat_interval: response_timeout * scale,
+        ..config
+    })
 }
 
 /// Initializes a single-node group and proposes the command that creates the cluster, if this is the first start after

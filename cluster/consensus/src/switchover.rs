@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use conclave_cluster_state::database::DatabaseCommand;
 use conclave_cluster_state::{Command, NodeId, NodeRecord};
+use conclave_runtime::FailureTimeout;
 
 use crate::{AdminClient, ConsensusError, Inspection};
 
@@ -12,13 +13,13 @@ use crate::{AdminClient, ConsensusError, Inspection};
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before a leadership transfer is requested again. A transfer takes two round trips, so one that has not
 /// finished by then has failed.
-const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(700);
+const TRANSFER_RETRY_INTERVAL: FailureTimeout = FailureTimeout::from_millis(700);
 const MAX_SWITCHOVERS: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Inspection {
-    /// Returns the best node to take over from `from`: a live voter that is in the commit quorum and, if possible, not
-    /// drained.
+    /// Returns the best node to take over from `from`: a live voter that is in the commit quorum and may be active. It
+    /// prefers a node that is not drained, and then one that is already the primary or the leader.
     pub fn successor(&self, from: NodeId) -> Option<NodeRecord> {
         let voters = self.voters.as_deref().unwrap_or_default();
         let quorum_members = self
@@ -29,14 +30,26 @@ impl Inspection {
         let is_eligible = |node: &&NodeRecord| {
             node.id != from
                 && node.alive
+                && self.reason_to_avoid(node.id).is_none()
                 && voters.contains(&node.id)
                 && quorum_members.is_none_or(|quorum_members| quorum_members.contains(&node.id))
         };
         self.nodes
             .iter()
             .filter(is_eligible)
-            .min_by_key(|node| self.drained.contains(&node.id))
+            .min_by_key(|node| {
+                (
+                    self.drained.contains(&node.id),
+                    !self.is_primary(node.id),
+                    self.leader != Some(node.id),
+                )
+            })
             .cloned()
+    }
+
+    /// Returns why a node should be neither the primary nor the leader, if it should not.
+    pub fn reason_to_avoid(&self, node: NodeId) -> Option<&'static str> {
+        self.conditions.get(&node)?.reason_to_avoid()
     }
 
     /// Returns whether the current replication configuration makes `node` the PostgreSQL primary.
@@ -53,9 +66,16 @@ impl AdminClient {
     /// moves it runs on the leader and should not be interrupted by a leader change.
     ///
     /// # Errors
+    /// [`ConsensusError::Setup`] if the node must not be active, and
     /// [`ConsensusError::NotMoved`] if the primary or the leadership did not move. Otherwise the same as
     /// [`Self::propose`] and [`Self::transfer_leadership`].
     pub async fn make_active(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
+        if let Some(reason) = self.inspect().await?.reason_to_avoid(target.id) {
+            let name = &target.name;
+            return Err(ConsensusError::Setup(format!(
+                "cannot make {name} the active node: {reason}"
+            )));
+        }
         self.move_primary(target).await?;
         self.move_leadership(target).await
     }
@@ -97,7 +117,7 @@ impl AdminClient {
         loop {
             let requested = self.transfer_leadership(target.id).await;
             let moved = |inspection: &Inspection| inspection.leader == Some(target.id);
-            let waited = tokio::time::timeout(TRANSFER_RETRY_INTERVAL, self.poll_until(moved)).await;
+            let waited = tokio::time::timeout(TRANSFER_RETRY_INTERVAL.get(), self.poll_until(moved)).await;
             match (waited, requested) {
                 (Ok(done), _) => return done.map(drop),
                 (Err(_), Err(error)) if Instant::now() >= deadline => return Err(error),

@@ -1,6 +1,6 @@
 //! Disables openraft's ticks while no timer can expire, to reduce idle CPU usage.
 //!
-//! openraft checks its timers five times per heartbeat interval, about seventy times a second, which is most of an idle
+//! openraft checks its timers about 25 times a second, which is much of an idle
 //! member's work. The next timer event is predictable. On a leader it is the next heartbeat. On a follower nothing
 //! happens until the leader has been silent for the minimum election timeout. Ticks are therefore disabled during these
 //! periods, and enabled whenever no leader is known.
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::state_machine::Raft;
 
 /// Number of openraft ticks before the minimum election timeout at which ticking resumes.
-const EARLY_TICKS: u64 = 2;
+const EARLY_TICKS: u64 = 1;
 
 /// The time at which this node last received a message from its leader.
 #[derive(Clone, Default)]
@@ -55,10 +55,10 @@ enum TickAction {
 }
 
 impl TickSchedule {
-    pub(crate) fn from_config(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config, heartbeat: Duration) -> Self {
         let tick = config.heartbeat_interval / 5;
         Self {
-            heartbeat: Duration::from_millis(config.heartbeat_interval),
+            heartbeat,
             leader_timeout: Duration::from_millis(config.election_timeout_min.saturating_sub(EARLY_TICKS * tick)),
         }
     }

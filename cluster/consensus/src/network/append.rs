@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use conclave_proto::consensus::AppendRequest;
 use conclave_proto::consensus::raft_client::RaftClient;
+use conclave_runtime::FailureTimeout;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
@@ -23,9 +24,9 @@ use crate::wire::{append_to_proto, result_from_proto};
 
 /// Timeout for the response to an append, after which the member is assumed not to be writing. It is longer than a slow
 /// sync and shorter than HTTP/2's own timeout for a dead connection.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 /// Timeout for connecting and receiving the stream's response headers.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 /// Delay before a connection failure is reported. openraft applies its backoff inside the request stream, which is only
 /// polled after connecting. Without this delay it would retry a dead member hundreds of times a second.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -64,7 +65,7 @@ where
         .inspect(move |_: &AppendRequest| {
             send_times.lock().push_back(Instant::now());
         });
-    let opening = tokio::time::timeout(OPEN_TIMEOUT, client.append_stream(requests));
+    let opening = tokio::time::timeout(OPEN_TIMEOUT.get(), client.append_stream(requests));
     let responses = match opening.await {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
@@ -116,11 +117,11 @@ impl StreamState {
     async fn next(&mut self) -> Result<Option<StreamAppendResult<Group>>, Unreachable<Group>> {
         loop {
             let waiting = !self.in_flight.lock().is_empty();
-            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, self.responses.message()).await else {
+            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT.get(), self.responses.message()).await else {
                 if waiting {
                     return Err(unreachable(format!(
                         "an append request timed out after {} ms",
-                        RESPONSE_TIMEOUT.as_millis()
+                        RESPONSE_TIMEOUT.get().as_millis()
                     )));
                 }
                 // No request is in flight, so the timeout is not an error.

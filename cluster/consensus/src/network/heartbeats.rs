@@ -4,10 +4,11 @@
 //! both nodes a dozen times a second per member, which would be most of an idle leader's work. All heartbeats therefore
 //! share one gRPC stream that stays open.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use conclave_proto::consensus::raft_client::RaftClient;
 use conclave_proto::consensus::{AppendRequest, AppendResponse};
+use conclave_runtime::FailureTimeout;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, Unreachable};
@@ -24,9 +25,9 @@ use crate::wire::{append_to_proto, result_from_proto};
 
 /// Capacity of the request queue. Each heartbeat gets its response before the next is sent.
 const QUEUE_CAPACITY: usize = 1;
-/// Timeout for opening the stream and for each response. openraft itself waits for one heartbeat interval; this timeout
+/// Timeout for opening the stream and for each response. openraft itself gives up sooner; this timeout
 /// bounds any work left running after that.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 
 /// An open heartbeat stream. Every request sent on it has received its response.
 pub(super) struct HeartbeatStream {
@@ -35,10 +36,12 @@ pub(super) struct HeartbeatStream {
 }
 
 impl HeartbeatStream {
-    async fn open(mut client: RaftClient<Channel>) -> Result<Self, Unreachable<Group>> {
+    /// Opens a stream and sends its first request in the same round trip. With two round trips, openraft's timeout
+    /// would cancel every attempt on a slow link.
+    async fn open(mut client: RaftClient<Channel>, first: AppendRequest) -> Result<Self, Unreachable<Group>> {
         let (requests, stream) = mpsc::channel(QUEUE_CAPACITY);
-        let opening = client.append_stream(ReceiverStream::new(stream));
-        let responses = tokio::time::timeout(TIMEOUT, opening)
+        let opening = client.append_stream(futures::stream::iter([first]).chain(ReceiverStream::new(stream)));
+        let responses = tokio::time::timeout(TIMEOUT.get(), opening)
             .await
             .map_err(|_| unreachable("timed out opening the heartbeat stream"))?
             .map_err(|status| unreachable(status.message()))?
@@ -50,15 +53,22 @@ impl HeartbeatStream {
         &mut self,
         request: AppendRequest,
     ) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
-        let closed = || unreachable("the heartbeat stream was closed");
         self.requests.send(request).await.map_err(|_| closed())?;
-        let response = tokio::time::timeout(TIMEOUT, self.responses.message())
+        self.next_response().await
+    }
+
+    async fn next_response(&mut self) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
+        let response = tokio::time::timeout(TIMEOUT.get(), self.responses.message())
             .await
             .map_err(|_| unreachable("a heartbeat timed out"))?
             .map_err(|status| unreachable(status.message()))?
             .ok_or_else(closed)?;
         result_from_proto(response).map_err(unreachable)
     }
+}
+
+fn closed() -> Unreachable<Group> {
+    unreachable("the heartbeat stream was closed")
 }
 
 /// Sends the requests from `input` over the stream in `cached`. A stream is opened if there is none, and is left in
@@ -104,8 +114,8 @@ async fn send(
         return Ok(response);
     }
     // There is no stream, or the cached one has failed, for example because the member was down.
-    let mut open = HeartbeatStream::open(client.clone()).await?;
-    let response = open.send_heartbeat(request).await?;
+    let mut open = HeartbeatStream::open(client.clone(), request).await?;
+    let response = open.next_response().await?;
     *cached = response.is_ok().then_some(open);
     Ok(response)
 }

@@ -54,6 +54,7 @@ pub(super) async fn start(world: &World, node: u64) {
     let components = MemberComponents {
         node_id: node,
         config: config(Profile::Lan, "simulation").expect("the configuration is valid"),
+        heartbeat_interval: Profile::Lan.heartbeat_interval(),
         network: network.clone(),
         peers: Arc::new(network),
         storage: Storage {
