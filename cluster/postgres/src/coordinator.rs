@@ -34,6 +34,11 @@ const MAJORITY_TIMEOUT_MS: u64 = 1_000;
 const WRITE_PAUSE_TIMEOUT_MS: u64 = 1_000;
 /// Time for the primary's clients to finish and for the successor to catch up, after which a switchover is abandoned.
 const DRAIN_TIMEOUT_MS: u64 = 5_000;
+/// How long the standbys may receive no WAL from a reachable primary before a failover starts.
+const COMMIT_STALL_TIMEOUT_MS: u64 = 4_000;
+/// Minimum time between a finished change and an automatic switchover. It limits how often a switchover that keeps
+/// failing pauses writes.
+const AUTOMATIC_SWITCHOVER_DELAY_MS: u64 = 5_000;
 /// Maximum replication lag at which a standby may become a quorum member.
 const MAX_QUORUM_JOIN_LAG_BYTES: u64 = 16 << 20;
 
@@ -91,6 +96,8 @@ pub struct NodeObservation {
     pub not_running: bool,
     /// Time for which the node's database has been down while its driver responds, in milliseconds.
     pub down_ms: u64,
+    /// Time for which the node's standby has been waiting for WAL without receiving any, in milliseconds.
+    pub stalled_ms: u64,
 }
 
 impl NodeObservation {
@@ -113,8 +120,36 @@ pub struct CoordinatorView<'a> {
     /// The Raft voters, or `None` during a membership change.
     pub voters: Option<&'a BTreeSet<NodeId>>,
     pub nodes: &'a BTreeMap<NodeId, NodeObservation>,
-    /// Time since the pending change last advanced, in milliseconds.
+    /// Time since the pending change last advanced or the last one finished, in milliseconds.
     pub change_age_ms: u64,
+    pub policy: &'a FailoverPolicy,
+}
+
+/// The operator's and the nodes' wishes about the primary. They affect only liveness, never safety.
+#[derive(Debug, Clone)]
+pub struct FailoverPolicy {
+    /// Whether the coordinator must not start a failover or a switchover by itself. A change in progress continues.
+    pub is_paused: bool,
+    /// Nodes that become primary only if no other node has every acknowledged commit, and then hand over.
+    pub avoided: BTreeSet<NodeId>,
+    /// The factor for the timeouts that detect failures.
+    pub timeout_scale: u64,
+}
+
+impl Default for FailoverPolicy {
+    fn default() -> Self {
+        Self {
+            is_paused: false,
+            avoided: BTreeSet::new(),
+            timeout_scale: 1,
+        }
+    }
+}
+
+impl CoordinatorView<'_> {
+    fn scaled(&self, timeout_ms: u64) -> u64 {
+        timeout_ms * self.policy.timeout_scale
+    }
 }
 
 /// A command from the coordinator to a driver.
@@ -204,14 +239,70 @@ fn bootstrap(view: &CoordinatorView<'_>) -> Vec<Action> {
 
 /// Checks whether a change is needed while none is in progress.
 fn check_for_change(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Vec<Action> {
-    if is_lost(view, config.primary) {
-        return claim_failover(view, config);
+    if let Some(actions) = replace_failed_primary(view, config) {
+        return actions;
     }
     let quorum_members = desired_quorum_members(view, config);
-    if quorum_members == config.quorum_members {
-        return Vec::new();
+    if quorum_members != config.quorum_members {
+        return claim(view, ChangeKind::QuorumMembers(quorum_members));
     }
-    claim(view, ChangeKind::QuorumMembers(quorum_members))
+    match successor_of_avoided_primary(view, config) {
+        Some(successor) => claim(view, ChangeKind::Switchover(successor)),
+        None => Vec::new(),
+    }
+}
+
+/// Returns the actions for a primary that is lost or cannot commit, or `None` if the primary works or cannot be replaced
+/// while it is still running.
+fn replace_failed_primary(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Option<Vec<Action>> {
+    let actions = || match view.policy.is_paused {
+        true => Vec::new(),
+        false => claim_failover(view, config),
+    };
+    if is_lost(view, config.primary) {
+        return Some(actions());
+    }
+    are_commits_stalled(view, config)
+        .then(actions)
+        .filter(|actions| !actions.is_empty())
+}
+
+/// Returns whether too few standbys receive WAL for a commit to be acknowledged, although they are running. A firewall
+/// that blocks only the database port has this effect.
+fn are_commits_stalled(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> bool {
+    let is_stalled = |id: &&NodeId| {
+        // A stall that began before the last change says nothing about the current primary.
+        let stalled_ms = view
+            .nodes
+            .get(*id)
+            .map_or(0, |node| node.stalled_ms.min(view.change_age_ms));
+        is_available_standby(view, **id) && stalled_ms >= view.scaled(COMMIT_STALL_TIMEOUT_MS)
+    };
+    config.quorum_members.iter().filter(is_stalled).count() >= config.majority()
+}
+
+/// Returns the standby that should take over now, if the primary is on a node that the policy avoids.
+fn successor_of_avoided_primary(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Option<NodeId> {
+    let policy = view.policy;
+    if policy.is_paused
+        || !policy.avoided.contains(&config.primary)
+        || view.change_age_ms < AUTOMATIC_SWITCHOVER_DELAY_MS
+    {
+        return None;
+    }
+    let primary = observation(view, config.primary).filter(|primary| primary.serving == Some(config.epoch))?;
+    let standbys = config.quorum_members.difference(&policy.avoided).copied();
+    standbys
+        .filter(|id| is_caught_up(view, *id, primary))
+        .min_by_key(|id| *id != view.me)
+}
+
+fn is_caught_up(view: &CoordinatorView<'_>, node: NodeId, primary: &Observation) -> bool {
+    observation(view, node).is_some_and(|observed| {
+        observed.role == Role::Standby
+            && observed.streaming
+            && primary.lsn.0.saturating_sub(observed.lsn.0) <= MAX_QUORUM_JOIN_LAG_BYTES
+    })
 }
 
 fn claim(view: &CoordinatorView<'_>, kind: ChangeKind) -> Vec<Action> {
@@ -248,7 +339,7 @@ fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let down = view
         .nodes
         .get(&node)
-        .is_some_and(|observed| observed.down_ms >= SERVER_DOWN_TIMEOUT_MS);
+        .is_some_and(|observed| observed.down_ms >= view.scaled(SERVER_DOWN_TIMEOUT_MS));
     is_unreachable(view, node) || down
 }
 
@@ -257,7 +348,7 @@ fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 fn is_unreachable(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.nodes
         .get(&node)
-        .is_none_or(|observed| observed.not_running || observed.unresponsive_ms >= UNRESPONSIVE_TIMEOUT_MS)
+        .is_none_or(|observed| observed.not_running || observed.unresponsive_ms >= view.scaled(UNRESPONSIVE_TIMEOUT_MS))
 }
 
 /// Returns the Raft voters if all new standbys among them are streaming and nearly caught up, and otherwise the current
@@ -267,14 +358,7 @@ fn desired_quorum_members(view: &CoordinatorView<'_>, config: &ReplicationConfig
     let (Some(voters), Some(primary)) = (view.voters, observation(view, config.primary)) else {
         return config.quorum_members.clone();
     };
-    let ready = |id: &NodeId| {
-        config.quorum_members.contains(id)
-            || observation(view, *id).is_some_and(|observed| {
-                observed.role == Role::Standby
-                    && observed.streaming
-                    && primary.lsn.0.saturating_sub(observed.lsn.0) <= MAX_QUORUM_JOIN_LAG_BYTES
-            })
-    };
+    let ready = |id: &NodeId| config.quorum_members.contains(id) || is_caught_up(view, *id, primary);
     let voters_ready = voters.contains(&config.primary) && voters.iter().all(ready);
     let settled = primary.serving == Some(config.epoch);
     if voters_ready && settled {
@@ -319,7 +403,7 @@ fn switchover(
     if received || successor.promised_epoch >= epoch {
         return choose_candidate(view, config, epoch, to);
     }
-    if view.change_age_ms > DRAIN_TIMEOUT_MS {
+    if view.change_age_ms > view.scaled(DRAIN_TIMEOUT_MS) {
         return claim(view, ChangeKind::QuorumMembers(config.quorum_members.clone()));
     }
     let busy = |(_, observed): &(&NodeId, &NodeObservation)| {
@@ -328,7 +412,7 @@ fn switchover(
             .is_some_and(|observed| observed.quiet != Some(epoch))
     };
     let busy: Vec<NodeId> = view.nodes.iter().filter(busy).map(|(id, _)| *id).collect();
-    if !busy.is_empty() && view.change_age_ms < WRITE_PAUSE_TIMEOUT_MS {
+    if !busy.is_empty() && view.change_age_ms < view.scaled(WRITE_PAUSE_TIMEOUT_MS) {
         return busy
             .into_iter()
             .map(|id| Action::SendCommand(id, DriverCommand::Hold { epoch }))
@@ -374,7 +458,7 @@ fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, c
     let timeout = if upgrades {
         UPGRADE_TIMEOUT_MS
     } else {
-        PROMOTION_TIMEOUT_MS
+        view.scaled(PROMOTION_TIMEOUT_MS)
     };
     let timed_out = view.change_age_ms > timeout && (!promoted || replaceable);
     // The candidate may be the currently configured primary, whose server is in recovery only because it was ordered to
@@ -400,11 +484,13 @@ fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, c
         .collect()
 }
 
-/// Requests epoch promises until a majority of the quorum members has promised, then chooses the most advanced node.
+/// Requests epoch promises until a majority of the quorum members has promised, then chooses the next primary.
 ///
 /// Nodes are compared by timeline first, because a later timeline contains everything that an earlier one acknowledged,
-/// and then by WAL position. Ties go to `preferred`, then to the lowest ID. In a failover `preferred` is the Raft
-/// leader, so that operators find the leader and the primary on the same node.
+/// and then by WAL position. The most advanced node of any majority has every acknowledged commit. Among those nodes,
+/// the old primary and the avoided nodes come last, and the most advanced comes first. Ties go to `preferred`, then to
+/// the lowest ID. In a failover `preferred` is the Raft leader, so that operators find the leader and the primary on
+/// the same node.
 fn choose_candidate(
     view: &CoordinatorView<'_>,
     config: &ReplicationConfig,
@@ -417,14 +503,29 @@ fn choose_candidate(
         .filter_map(|id| observation(view, *id).map(|observed| (*id, observed)))
         .filter(|(_, observed)| observed.promised_epoch == epoch && observed.settled && observed.role == Role::Standby)
         .collect();
-    let best = promised.iter().max_by_key(|(id, observed)| {
+    let position = |observed: &Observation| (observed.timeline, observed.lsn);
+    let leads_a_majority = |(_, candidate): &&(NodeId, &Observation)| {
+        let not_ahead = promised
+            .iter()
+            .filter(|(_, other)| position(other) <= position(candidate));
+        not_ahead.count() >= config.majority()
+    };
+    let is_wanted = |id: NodeId| id != config.primary && !view.policy.avoided.contains(&id);
+    let best = promised.iter().filter(leads_a_majority).max_by_key(|(id, observed)| {
+        let is_allowed = !view.policy.avoided.contains(id);
         (
-            observed.timeline,
-            observed.lsn,
+            is_allowed,
+            is_wanted(*id),
+            position(observed),
             *id == preferred,
             std::cmp::Reverse(*id),
         )
     });
+    // One more promise may make a wanted node eligible, so the choice of any other node waits briefly for it.
+    let is_expected = |id: &NodeId| is_available_standby(view, *id) && promised.iter().all(|(other, _)| other != id);
+    let may_improve =
+        view.change_age_ms <= view.scaled(MAJORITY_TIMEOUT_MS) && config.quorum_members.iter().any(is_expected);
+    let best = best.filter(|(id, _)| is_wanted(*id) || !may_improve);
     // Too few nodes with usable data may be left, for example if the new primary fails while two standbys are being
     // rewound. The one node that is known to have every commit is then sufficient once it has promised the epoch,
     // because no other node could get a commit acknowledged.
@@ -434,7 +535,7 @@ fn choose_candidate(
     let best = if promised.len() >= config.majority() {
         best
     } else {
-        has_all_commits.filter(|_| view.change_age_ms > MAJORITY_TIMEOUT_MS)
+        has_all_commits.filter(|_| view.change_age_ms > view.scaled(MAJORITY_TIMEOUT_MS))
     };
     if let Some((node, observed)) = best {
         let choose = DatabaseCommand::Choose {
@@ -471,8 +572,8 @@ fn change_quorum(
     change: &ReplicationChange,
     quorum_members: &BTreeSet<NodeId>,
 ) -> Vec<Action> {
-    if is_lost(view, config.primary) {
-        return claim_failover(view, config);
+    if let Some(actions) = replace_failed_primary(view, config) {
+        return actions;
     }
     match observation(view, config.primary) {
         Some(primary) if primary.serving == Some(change.epoch) => {
@@ -481,7 +582,9 @@ fn change_quorum(
                 switch_lsn: None,
             })]
         }
-        _ if view.change_age_ms > PROMOTION_TIMEOUT_MS && desired_quorum_members(view, config) != *quorum_members => {
+        _ if view.change_age_ms > view.scaled(PROMOTION_TIMEOUT_MS)
+            && desired_quorum_members(view, config) != *quorum_members =>
+        {
             claim(view, ChangeKind::QuorumMembers(desired_quorum_members(view, config)))
         }
         _ => {

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{Command, NodeId};
-use conclave_consensus::{Consensus, ConsensusError};
-use conclave_runtime::Shutdown;
+use conclave_consensus::{Consensus, ConsensusError, avoided_nodes, is_failover_paused};
+use conclave_runtime::{FailureTimeout, Shutdown, timeout_scale};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use crate::coordinator::{Action, CoordinatorView, Observation, decide};
+use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, Observation, decide};
 use crate::service::DriverClients;
 use crate::tracking::{NodeTracker, ObserveError};
 
@@ -29,7 +29,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const CHANGE_INTERVAL: Duration = Duration::from_millis(15);
 /// Maximum duration of an election. It caps how much of the previous leader's silence counts towards its timeout,
 /// because earlier silence is not meaningful.
-const MAX_PREDECESSOR_SILENCE: Duration = Duration::from_millis(600);
+const MAX_PREDECESSOR_SILENCE: FailureTimeout = FailureTimeout::from_millis(600);
 
 /// The result of a long poll: the node, the time at which the request was sent, and the response.
 type PollResult = (NodeId, Duration, Result<Observation, ObserveError>);
@@ -112,7 +112,7 @@ impl CoordinatorTask {
             let since = self
                 .started
                 .elapsed()
-                .saturating_sub(silence.min(MAX_PREDECESSOR_SILENCE));
+                .saturating_sub(silence.min(MAX_PREDECESSOR_SILENCE.get()));
             self.predecessor = self.followed.take().filter(|_| is_leader).map(|id| (id, since));
         }
         if !is_leader && let Some(leader) = leader.filter(|leader| *leader != self.consensus.me()) {
@@ -198,6 +198,11 @@ impl CoordinatorTask {
             voters: voters.as_ref(),
             nodes: &nodes,
             change_age_ms,
+            policy: &FailoverPolicy {
+                is_paused: is_failover_paused(&state),
+                avoided: avoided_nodes(&state),
+                timeout_scale: timeout_scale().into(),
+            },
         };
         let actions = decide(&view);
         let drivers = self.drivers.clone();

@@ -109,14 +109,14 @@ impl ExternalDatabase {
             .map_err(DatabaseError::file("listen on", "the proxy's address"))?;
         let clients = Clients::new();
         let accepting = accept((acceptor, connector), proxy, clients.clone(), tasks.clone());
-        tasks.spawn("external database proxy", accepting);
+        tasks.spawn_critical("external database proxy", accepting);
         let watcher = Watcher {
             options,
             proxy: address,
             status,
             client: None,
         };
-        tasks.spawn("external database watcher", watcher.run(tasks.shutdown()));
+        tasks.spawn_critical("external database watcher", watcher.run(tasks.shutdown()));
         Ok(Self {
             status: status_receiver,
             clients,

@@ -123,6 +123,15 @@ pub struct Database {
     manager: Arc<ManagerRole>,
 }
 
+/// The kind of an unhealthy database's cause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DatabaseProblem {
+    WrongRole,
+    NotStreaming,
+    ChangeInProgress,
+    StandbyLag,
+}
+
 /// Database status, as returned by the status API.
 #[derive(Debug, Clone, Serialize)]
 pub struct DatabaseStatus {
@@ -130,6 +139,8 @@ pub struct DatabaseStatus {
     pub healthy: bool,
     /// The reason why the database is not healthy.
     pub cause: Option<String>,
+    #[serde(skip)]
+    pub problem: Option<DatabaseProblem>,
     /// The role that the replication configuration assigns to this node: `primary` or `standby`.
     pub wanted: Option<&'static str>,
     /// Process ID of the server.
@@ -197,7 +208,7 @@ impl Database {
             consensus: consensus.clone(),
             local: driver.clone(),
         };
-        tasks.spawn(
+        tasks.spawn_critical(
             "database coordinator",
             CoordinatorTask::new(drivers).run(tasks.shutdown()),
         );
@@ -253,7 +264,7 @@ impl Database {
         let (sender, write_pause) = watch::channel(false);
         let (driver, shutdown) = (self.driver.clone(), tasks.shutdown());
         let (mut state, mut requested_pause) = (self.consensus.state(), self.driver.requested_pause());
-        tasks.spawn("planned switchover", async move {
+        tasks.spawn_critical("planned switchover", async move {
             loop {
                 state.mark_unchanged();
                 requested_pause.mark_unchanged();
@@ -312,13 +323,21 @@ impl Database {
                 format!("{role_mismatch}: {last_error}")
             })
         });
-        let cause = cause
-            .or(change_in_progress)
-            .or(waiting)
-            .or_else(|| self.driver.warning());
+        let mismatch_kind = match observation.role {
+            _ if change_in_progress.is_some() => DatabaseProblem::ChangeInProgress,
+            Role::Standby if is_primary == Some(false) && !observation.streaming => DatabaseProblem::NotStreaming,
+            _ => DatabaseProblem::WrongRole,
+        };
+        let (problem, cause) = (cause.map(|cause| (mismatch_kind, cause)))
+            .or(change_in_progress
+                .or(waiting)
+                .map(|cause| (DatabaseProblem::ChangeInProgress, cause)))
+            .or_else(|| self.driver.warning().map(|cause| (DatabaseProblem::StandbyLag, cause)))
+            .unzip();
         DatabaseStatus {
             healthy: cause.is_none(),
             cause,
+            problem,
             wanted,
             connections: self.clients.count(),
             details: self.driver.details(),

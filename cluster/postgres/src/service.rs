@@ -8,6 +8,7 @@ use conclave_net::NetError;
 use conclave_proto::database::driver_client::DriverClient;
 use conclave_proto::database::driver_server::{Driver as DriverService, DriverServer};
 use conclave_proto::database::{ObserveRequest, OrderRequest, Reply};
+use conclave_runtime::FailureTimeout;
 use tonic::{Request, Response, Status};
 
 use crate::coordinator::{DriverCommand, Observation};
@@ -15,12 +16,12 @@ use crate::driver::Driver;
 use crate::tracking::ObserveError;
 
 /// Timeout for an observation request, in addition to its long-poll wait. The driver responds from memory.
-const OBSERVE_TIMEOUT: Duration = Duration::from_millis(400);
+const OBSERVE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(400);
 /// Maximum wait of a long poll.
 const MAX_LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 /// Timeout for a command, which the driver writes to disk before it responds. A command that times out is retried, so
 /// that waiting for a lost node does not delay the other nodes.
-const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
+const COMMAND_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(500);
 
 pub(crate) struct Service {
     driver: Driver,
@@ -89,7 +90,7 @@ impl DriverClients {
             known: known.map_err(|_| ObserveError::NoResponse)?.unwrap_or_default().into(),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
-        match tokio::time::timeout(wait + OBSERVE_TIMEOUT, client.observe(request)).await {
+        match tokio::time::timeout(wait + OBSERVE_TIMEOUT.get(), client.observe(request)).await {
             Err(_) => Err(ObserveError::NoResponse),
             Ok(Ok(reply)) => serde_json::from_slice(&reply.into_inner().body).map_err(|_| ObserveError::NoResponse),
             Ok(Err(status)) => Err(if is_not_listening(&status) {
@@ -112,7 +113,7 @@ impl DriverClients {
         let channel = self.consensus.channel(node).map_err(|error| error.to_string())?;
         let mut client = DriverClient::new(channel);
         let call = client.order(OrderRequest { body: body.into() });
-        let response = tokio::time::timeout(COMMAND_TIMEOUT, call)
+        let response = tokio::time::timeout(COMMAND_TIMEOUT.get(), call)
             .await
             .map_err(|_| "timed out waiting for a response".to_owned())?;
         response.map(drop).map_err(|status| status.message().to_owned())

@@ -22,7 +22,8 @@ pub(crate) enum ObserveError {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeTracker {
     nodes: BTreeMap<NodeId, TrackedNode>,
-    change: Option<(ReplicationChange, Duration)>,
+    /// The pending change, if any, and the time since which it has been the same.
+    change: Option<(Option<ReplicationChange>, Duration)>,
 }
 
 #[derive(Debug, Clone)]
@@ -32,6 +33,7 @@ struct TrackedNode {
     /// Number of consecutive failed requests.
     failures: u32,
     down_since: Option<Duration>,
+    stalled_since: Option<Duration>,
 }
 
 impl NodeTracker {
@@ -78,22 +80,36 @@ impl NodeTracker {
         id: NodeId,
         record: Result<Observation, ObserveError>,
     ) {
+        let primary_lsn = primary
+            .and_then(|primary| self.last_observation(primary))
+            .filter(|observed| observed.role == Role::Primary)
+            .map(|observed| observed.lsn);
         let tracked = self.nodes.entry(id).or_insert_with(|| TrackedNode {
             observed: NodeObservation {
                 last: None,
                 unresponsive_ms: 0,
                 not_running: false,
                 down_ms: 0,
+                stalled_ms: 0,
             },
             unresponsive_since: None,
             failures: 0,
             down_since: None,
+            stalled_since: None,
         });
         match record {
             Ok(observation) => {
                 // A configured primary that is in recovery counts as down.
                 let down = observation.role != Role::Primary && primary == Some(id);
                 tracked.down_since = if down { tracked.down_since.or(Some(now)) } else { None };
+                let has_advanced = tracked
+                    .observed
+                    .last
+                    .as_ref()
+                    .is_none_or(|last| last.lsn != observation.lsn);
+                let is_waiting = primary_lsn.is_some_and(|end| !observation.streaming || observation.lsn < end);
+                let is_stalled = observation.role == Role::Standby && is_waiting && !has_advanced;
+                tracked.stalled_since = is_stalled.then(|| tracked.stalled_since.unwrap_or(now));
                 tracked.unresponsive_since = None;
                 tracked.failures = 0;
                 tracked.observed.not_running = false;
@@ -102,6 +118,7 @@ impl NodeTracker {
             Err(error) => {
                 // The node has been unresponsive since the request was sent.
                 tracked.unresponsive_since.get_or_insert(sent_at);
+                tracked.stalled_since = None;
                 tracked.failures = tracked.failures.saturating_add(1);
                 tracked.observed.not_running = error == ObserveError::NotRunning;
             }
@@ -114,20 +131,17 @@ impl NodeTracker {
         let snapshot = |node: &TrackedNode| NodeObservation {
             unresponsive_ms: node.unresponsive_since.map_or(0, |at| since(at).max(1)),
             down_ms: node.down_since.map_or(0, since),
+            stalled_ms: node.stalled_since.map_or(0, since),
             ..node.observed.clone()
         };
         self.nodes.iter().map(|(id, node)| (*id, snapshot(node))).collect()
     }
 
-    /// Returns the time since the pending change last advanced.
+    /// Returns the time since the pending change last advanced, or since there has been none.
     pub(crate) fn change_age_ms(&mut self, now: Duration, change: Option<&ReplicationChange>) -> u64 {
-        match (change, &self.change) {
-            (None, _) => self.change = None,
-            (Some(current), Some((known, _))) if current == known => {}
-            (Some(current), _) => self.change = Some((current.clone(), now)),
-        }
-        let since = self.change.as_ref().map(|(_, since)| *since);
-        since.map_or(0, |since| millis(now.saturating_sub(since)))
+        self.change.take_if(|(known, _)| known.as_ref() != change);
+        let (_, since) = self.change.get_or_insert_with(|| (change.cloned(), now));
+        millis(now.saturating_sub(*since))
     }
 }
 

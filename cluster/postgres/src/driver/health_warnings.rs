@@ -1,4 +1,4 @@
-//! Early warnings about disk space and replication lag. They appear in the status, so that an operator can act before a
+//! Early warnings about replication lag. They appear in the status, so that an operator can act before a
 //! failover becomes necessary or impossible.
 
 use std::collections::BTreeMap;
@@ -8,9 +8,6 @@ use serde::Serialize;
 use super::task::DriverTask;
 use crate::DatabaseError;
 
-/// Free space below which the status shows a warning: four WAL segments. The server stops if it has no space for the
-/// next segment.
-const MIN_FREE_BYTES: u64 = 64 << 20;
 /// Lag above which the status shows a warning. A standby that is further behind would delay a failover.
 const MAX_LAG_BYTES: i64 = 64 << 20;
 
@@ -37,7 +34,7 @@ pub struct Lag {
 }
 
 impl DriverTask {
-    /// Checks the free disk space and, on a primary, the lag of the standbys.
+    /// Checks the lag of the standbys, if this node is the primary.
     pub(super) async fn update_health_warnings(&self, in_recovery: bool) -> Result<(), DatabaseError> {
         let lags = match &self.session {
             Some(session) if !in_recovery => session.lags().await?,
@@ -47,11 +44,7 @@ impl DriverTask {
             let state = self.shared.state.borrow();
             state.nodes().values().map(|node| node.name.clone()).collect()
         };
-        let warning = warning(
-            conclave_runtime::free_bytes(&self.programs.layout.data).ok(),
-            &lags,
-            &members,
-        );
+        let warning = warning(&lags, &members);
         self.shared.details.send_modify(|details| {
             details.lag = lags.into_iter().filter(|(name, _)| members.contains(name)).collect();
         });
@@ -64,21 +57,12 @@ impl DriverTask {
     }
 }
 
-fn warning(free_bytes: Option<u64>, lags: &[(String, Lag)], members: &[String]) -> Option<String> {
-    let low_space = free_bytes
-        .filter(|free_bytes| *free_bytes < MIN_FREE_BYTES)
-        .map(|free_bytes| {
-            format!(
-                "only {} MB are free on the PostgreSQL data disk: free some space, because PostgreSQL stops when the \
-             disk is full",
-                free_bytes >> 20
-            )
-        });
+fn warning(lags: &[(String, Lag)], members: &[String]) -> Option<String> {
     let lagging = lags
         .iter()
         .filter(|(name, lag)| lag.bytes > MAX_LAG_BYTES && members.contains(name))
         .map(|(name, lag)| format!("{name} is {} MB of WAL behind the primary", lag.bytes >> 20));
-    let all: Vec<String> = low_space.into_iter().chain(lagging).collect();
+    let all: Vec<String> = lagging.collect();
     (!all.is_empty()).then(|| all.join("; "))
 }
 
@@ -87,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warns_about_low_disk_space_and_lagging_members() {
+    fn warns_about_lagging_members() {
         let members = ["node2".to_owned(), "node3".to_owned()];
         let lag = |name: &str, mebibytes: i64| {
             (
@@ -98,10 +82,9 @@ mod tests {
                 },
             )
         };
-        assert_eq!(warning(Some(1 << 30), &[lag("node2", 3)], &members), None);
-        assert_eq!(warning(None, &[lag("a backup", 300)], &members), None);
-        let message = warning(Some(7 << 20), &[lag("node2", 300), lag("node3", 1)], &members).unwrap();
-        assert!(message.starts_with("only 7 MB are free"), "{message}");
+        assert_eq!(warning(&[lag("node2", 3)], &members), None);
+        assert_eq!(warning(&[lag("a backup", 300)], &members), None);
+        let message = warning(&[lag("node2", 300), lag("node3", 1)], &members).unwrap();
         assert!(
             message.ends_with("node2 is 300 MB of WAL behind the primary"),
             "{message}"

@@ -148,7 +148,7 @@ impl Driver {
             settings_sync: SettingsSync::default(),
             started: Instant::now(),
         };
-        tasks.spawn("database driver", task.run(tasks.shutdown()));
+        tasks.spawn_critical("database driver", task.run(tasks.shutdown()));
         Ok((Self { shared }, layout))
     }
 

@@ -8,10 +8,14 @@ use std::path::Path;
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::ReplicationConfig;
+use conclave_runtime::FailureTimeout;
 
 use super::layout::{LOCAL_PORT, UPSTREAM_PORT};
 use super::programs::Programs;
 use crate::DatabaseError;
+
+/// Time without a message after which either side closes a replication connection.
+const REPLICATION_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 
 const FILE: &str = "conclave.conf";
 
@@ -135,6 +139,7 @@ fn write_if_changed(programs: &Programs, path: &Path, text: &str) -> Result<(), 
 
 fn render(programs: &Programs, node_name: &str, quorum: &SyncQuorum, parameters: &BTreeMap<String, String>) -> String {
     let layout = &programs.layout;
+    let replication_timeout = format!("{}s", REPLICATION_TIMEOUT.get().as_secs());
     let archive_timeout = programs.archive_timeout.map_or(0, |age| age.as_secs());
     let conninfo = format!(
         "host={socket} port={UPSTREAM_PORT} user=conclave_replication passfile={passfile} application_name={node_name} \
@@ -163,8 +168,8 @@ fn render(programs: &Programs, node_name: &str, quorum: &SyncQuorum, parameters:
         ("archive_timeout", format!("{archive_timeout}s")),
         ("wal_keep_size", "512MB".into()),
         ("max_slot_wal_keep_size", "2GB".into()),
-        ("wal_receiver_timeout", "5s".into()),
-        ("wal_sender_timeout", "5s".into()),
+        ("wal_receiver_timeout", replication_timeout.clone()),
+        ("wal_sender_timeout", replication_timeout),
         ("wal_retrieve_retry_interval", "100ms".into()),
         ("recovery_target_timeline", "latest".into()),
         ("restart_after_crash", "off".into()),

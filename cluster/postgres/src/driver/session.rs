@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
+use conclave_runtime::FailureTimeout;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_postgres::{Client, Config, NoTls, Row, Statement};
@@ -14,7 +15,7 @@ use crate::{DatabaseError, SUPERUSER};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the driver's status query. A server that does not respond in time is not considered healthy.
-const OBSERVE_TIMEOUT: Duration = Duration::from_millis(500);
+const OBSERVE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(500);
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(4);
 
@@ -160,7 +161,7 @@ impl Session {
     }
 
     pub(crate) async fn server_state(&self) -> Result<ServerState, DatabaseError> {
-        let row = tokio::time::timeout(OBSERVE_TIMEOUT, self.observe())
+        let row = tokio::time::timeout(OBSERVE_TIMEOUT.get(), self.observe())
             .await
             .map_err(|_| DatabaseError::Timeout("observing the local server"))?
             .map_err(DatabaseError::query("observe"))?;

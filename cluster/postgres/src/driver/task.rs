@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::DatabaseState;
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
 use tokio::time::Instant;
 
 use super::decide::{DriverState, DriverView, Gates, ShutdownState, Step};
@@ -32,7 +32,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Timeout for preparing the upstream as a copy source, which may include a checkpoint.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 
 pub(super) struct DriverTask {
     pub(super) shared: Arc<Shared>,
@@ -338,7 +338,7 @@ impl DriverTask {
             .as_ref()
             .ok_or(DatabaseError::Timeout("connecting to the primary"))?;
         session.reload().await?;
-        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let deadline = Instant::now() + PROBE_TIMEOUT.get();
         // The backends reload one by one, and the probe commit must be written under the new quorum.
         while session.synchronous_standby_names().await? != quorum.setting() {
             if Instant::now() >= deadline {
@@ -354,7 +354,7 @@ impl DriverTask {
             session.checkpoint().await?;
             self.driver_state.record_quorum_loaded(quorum);
         }
-        tokio::time::timeout(PROBE_TIMEOUT, session.write_probe_commit(epoch))
+        tokio::time::timeout(PROBE_TIMEOUT.get(), session.write_probe_commit(epoch))
             .await
             .map_err(|_| DatabaseError::Timeout("the quorum's acknowledgement of the new primary"))??;
         tracing::info!(epoch, "this node is primary, and its quorum acknowledges commits");

@@ -24,7 +24,7 @@ use std::time::Duration;
 use conclave_cluster_state::NodeId;
 use conclave_consensus::Consensus;
 use conclave_net::{PeerConnector, PeerIdentity, PeerStream, ServerTls, accept_peers};
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -40,17 +40,17 @@ pub(crate) use forwarding::{
 pub(crate) use startup::Acceptor;
 
 /// How long a node that has lost contact with the majority keeps routing clients to the last known primary.
-const ROUTE_LEASE: Duration = Duration::from_millis(1500);
+const ROUTE_LEASE: FailureTimeout = FailureTimeout::from_millis(1500);
 /// Time without quorum contact after which a node counts as isolated and sends its clients elsewhere. It is longer than
 /// any election.
-const ISOLATION_TIMEOUT: Duration = Duration::from_secs(3);
+const ISOLATION_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a WAL request from the local server waits for an upstream.
-const UPSTREAM_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const UPSTREAM_WAIT_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 /// Interval between attempts to connect to the upstream.
 const UPSTREAM_RETRY_INTERVAL: Duration = Duration::from_millis(15);
 /// Timeout for each step of the relay handshake. Peers send these bytes immediately.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 
 /// Error message for clients of an isolated node.
 const NO_QUORUM_MESSAGE: &str =
@@ -141,12 +141,12 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     if !members.borrow_and_update().nodes().contains_key(&id) {
         return Err("the peer is not a member of this cluster");
     }
-    let purpose = tokio::time::timeout(HANDSHAKE_TIMEOUT, peer.read_u8()).await;
+    let purpose = tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u8()).await;
     let Ok(Ok(purpose)) = purpose else {
         return Err("the peer did not send a connection request");
     };
     if purpose == FOR_CLIENTS {
-        let epoch = tokio::time::timeout(HANDSHAKE_TIMEOUT, peer.read_u64()).await;
+        let epoch = tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u64()).await;
         let Ok(Ok(epoch)) = epoch else {
             return Err("the peer did not send its replication epoch");
         };
@@ -213,7 +213,7 @@ fn start_upstream(
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o777))
         .map_err(DatabaseError::file("open", socket))?;
     let (context, connections, shutdown) = (context.clone(), tasks.clone(), tasks.shutdown());
-    tasks.spawn("database upstream", async move {
+    tasks.spawn_critical("database upstream", async move {
         while let Some(accepted) = shutdown.run_until(listener.accept()).await {
             let Ok((stream, _)) = accepted else { continue };
             if from_server {
@@ -231,7 +231,7 @@ fn start_upstream(
 async fn upstream(context: &ListenerContext, mut stream: UnixStream, wait_for_connection: bool, shutdown: &Shutdown) {
     let mut gates = context.driver.gates();
     let connection = if wait_for_connection {
-        let connecting = tokio::time::timeout(UPSTREAM_WAIT_TIMEOUT, retry_connect_upstream(context, &mut gates));
+        let connecting = tokio::time::timeout(UPSTREAM_WAIT_TIMEOUT.get(), retry_connect_upstream(context, &mut gates));
         shutdown.run_until(connecting).await.and_then(Result::ok)
     } else {
         connect_upstream(context, &mut gates).await
@@ -269,9 +269,9 @@ async fn retry_connect_upstream(context: &ListenerContext, gates: &mut watch::Re
 fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
     let (route, routes) = watch::channel(Route::default());
     let (consensus, shutdown) = (context.consensus.clone(), tasks.shutdown());
-    tasks.spawn("database route", update_route(consensus, route, shutdown.clone()));
+    tasks.spawn_critical("database route", update_route(consensus, route, shutdown.clone()));
     let connections = tasks.clone();
-    tasks.spawn("database proxy", async move {
+    tasks.spawn_critical("database proxy", async move {
         while let Some(accepted) = shutdown.run_until(listener.accept()).await {
             let Ok((stream, _)) = accepted else { continue };
             if stream.set_nodelay(true).is_err() {
@@ -323,7 +323,7 @@ async fn update_route(consensus: Consensus, route: watch::Sender<Route>, shutdow
         let database = state.borrow_and_update().database().clone();
         let without_contact = contact.time_without_contact(has_quorum, Instant::now());
         let remaining = |limit: Duration| limit.saturating_sub(without_contact);
-        let (lease, until_isolated) = (remaining(ROUTE_LEASE), remaining(ISOLATION_TIMEOUT));
+        let (lease, until_isolated) = (remaining(ROUTE_LEASE.get()), remaining(ISOLATION_TIMEOUT.get()));
         let paused = is_switchover_in_progress(&database);
         let config = database.replication_config.filter(|_| !lease.is_zero());
         let next = Route {
@@ -453,7 +453,7 @@ async fn connect_to_relay(context: &ListenerContext, node: NodeId, handshake: &[
         .map_err(|error| error.to_string())?;
     let rejected = |_| format!("{} is not accepting connections", record.name);
     peer.write_all(handshake).await.map_err(rejected)?;
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, peer.read_u8()).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u8()).await {
         Ok(Ok(OPEN)) => Ok(peer),
         _ => Err(format!("{} is not accepting connections", record.name)),
     }

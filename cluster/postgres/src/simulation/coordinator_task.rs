@@ -98,6 +98,7 @@ impl World {
             voters: Some(&self.raft.voters).filter(|_| !changing),
             nodes: &observed,
             change_age_ms: age,
+            policy: &self.policy,
         };
         let mut actions = decide(&view);
         super::mutants::corrupt(self.mutant, &view, &mut actions);

@@ -257,7 +257,7 @@ impl World {
             Server::Primary(primary) => self.now >= primary.ready,
             _ => false,
         };
-        let open = ready && source.gates.replication && self.connected(id, from) && !node.disk_full;
+        let open = ready && source.gates.replication && self.reaches_database(id, from) && !node.disk_full;
         let Some(upstream_data) = source.data.as_ref().filter(|_| open) else {
             return;
         };
@@ -314,7 +314,7 @@ impl World {
             return;
         };
         let flowing = !receiver.disconnected
-            && self.connected(id, receiver.from)
+            && self.reaches_database(id, receiver.from)
             && self.is_attached(receiver.from, receiver.incarnation, id);
         let upstream_end = self.peek(receiver.from).data.as_ref().map(|data| data.flushed);
         let sent = match upstream_end {
@@ -366,7 +366,7 @@ impl World {
         let (primary, reads) = (config.primary, self.rng.once_in(3));
         let primary_state = self.raft.state(self.peek(primary).applied);
         let open = self.peek(primary).gates.serving.is_some() && config.epoch >= primary_state.primary_since(primary);
-        if !self.connected(client, primary) || !open {
+        if !self.reaches_database(client, primary) || !open {
             return;
         }
         let latest = self
@@ -410,7 +410,7 @@ impl World {
     /// Returns the current data of the copy's source, or `None` if the source is no longer reachable.
     pub(super) fn source(&self, id: NodeId, copy: CopyJob) -> Option<DataDirectory> {
         let source = self.peek(copy.from);
-        let fed = self.is_attached(copy.from, copy.incarnation, id) && self.connected(id, copy.from);
+        let fed = self.is_attached(copy.from, copy.incarnation, id) && self.reaches_database(id, copy.from);
         let ready = match &source.server {
             Server::Primary(primary) => self.now >= primary.ready,
             _ => false,

@@ -133,8 +133,20 @@ impl World {
                     }
                 }
             }
+            25 if self.has_gray_faults => self.toggle_gray_fault(id),
             _ => {}
         }
+    }
+
+    /// Starts or ends a fault that leaves every process running.
+    fn toggle_gray_fault(&mut self, id: NodeId) {
+        let toggle = |set: &mut BTreeSet<NodeId>| set.remove(&id) || set.insert(id);
+        match self.rng.below(5) {
+            0 | 1 => _ = toggle(&mut self.blocked_ports),
+            2 | 3 => _ = toggle(&mut self.policy.avoided),
+            _ => self.policy.is_paused = !self.policy.is_paused,
+        }
+        note!(self, "fault: blocked ports {:?}, {:?}", self.blocked_ports, self.policy);
     }
 
     fn maybe_lose_promise(&mut self, id: NodeId) {
@@ -304,6 +316,8 @@ impl World {
     pub(super) fn heal_all(&mut self) {
         note!(self, "all faults end");
         self.faults_enabled = false;
+        self.blocked_ports.clear();
+        self.policy.is_paused = false;
         self.cut_links.clear();
         for id in self.members() {
             (self.node(id).disk_full, self.node(id).disk_slow) = (false, false);

@@ -20,6 +20,7 @@ mod node;
 mod quorum_probe;
 mod raft;
 mod rng;
+mod scenarios;
 mod server;
 mod tests;
 mod wal;

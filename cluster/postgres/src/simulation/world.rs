@@ -11,7 +11,7 @@ use super::node::{ManagerState, Node};
 use super::raft::Raft;
 use super::rng::Rng;
 use super::wal::Wal;
-use crate::coordinator::{DriverCommand, Observation};
+use crate::coordinator::{DriverCommand, FailoverPolicy, Observation};
 use crate::tracking::ObserveError;
 
 /// A deliberate bug in the code under test, which shows that the simulation can detect it.
@@ -93,6 +93,11 @@ pub(super) struct World {
     pub(super) raft: Raft,
     /// The directed links that are down.
     pub(super) cut_links: BTreeSet<(NodeId, NodeId)>,
+    /// The nodes whose database port accepts no connections from other nodes.
+    pub(super) blocked_ports: BTreeSet<NodeId>,
+    pub(super) policy: FailoverPolicy,
+    /// Whether this run also blocks ports and changes the policy.
+    pub(super) has_gray_faults: bool,
     messages: BTreeMap<(u64, u64), Message>,
     sent: u64,
     pub(super) checks: Checks,
@@ -133,6 +138,9 @@ impl World {
             nodes,
             raft,
             cut_links: BTreeSet::new(),
+            blocked_ports: BTreeSet::new(),
+            policy: FailoverPolicy::default(),
+            has_gray_faults: seed % 4 == 2,
             messages: BTreeMap::new(),
             sent: 0,
             checks: Checks::new(),
@@ -172,6 +180,11 @@ impl World {
     /// Returns whether a message from `from` can currently reach `to`.
     pub(super) fn can_reach(&self, from: NodeId, to: NodeId) -> bool {
         from == to || !self.cut_links.contains(&(from, to))
+    }
+
+    /// Returns whether `client` can use the database port of `server`.
+    pub(super) fn reaches_database(&self, client: NodeId, server: NodeId) -> bool {
+        self.connected(client, server) && (client == server || !self.blocked_ports.contains(&server))
     }
 
     /// Returns whether both managers are running and can reach each other.

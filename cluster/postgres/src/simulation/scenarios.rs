@@ -1,0 +1,93 @@
+//! Simulations of single faults that the cluster must heal while the fault lasts.
+
+use conclave_cluster_state::NodeId;
+
+use super::BOOTSTRAP_TIMEOUT_MS;
+use super::world::World;
+
+const SEEDS: u64 = 100;
+/// Simulated time in which a fault must have been detected and healed.
+const HEALING_MS: u64 = 25_000;
+
+/// Runs `scenario` on a healthy cluster of three or five nodes, for each seed.
+fn for_each_cluster(scenario: impl Fn(&mut World, u64)) {
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed, None, false);
+        if world.nodes.len() > 1 {
+            assert!(world.run_until_healthy(BOOTSTRAP_TIMEOUT_MS), "seed {seed}");
+            scenario(&mut world, seed);
+            assert_eq!(world.checks.violation, None, "seed {seed}");
+        }
+    }
+}
+
+impl World {
+    fn primary(&self) -> NodeId {
+        self.raft.latest().replication_config.as_ref().unwrap().primary
+    }
+
+    fn run_for(&mut self, duration_ms: u64) {
+        let end = self.now + duration_ms;
+        while self.now < end {
+            self.step();
+        }
+    }
+
+    fn assert_accepts_writes(&mut self, seed: u64) {
+        assert!(
+            self.accepts_writes(self.checks.acknowledged),
+            "seed {seed}: {}",
+            self.summary()
+        );
+    }
+}
+
+#[test]
+fn healthy_cluster_keeps_its_primary() {
+    for_each_cluster(|world, seed| {
+        let epoch = world.raft.latest().last_epoch;
+        world.run_for(HEALING_MS);
+        assert_eq!(world.raft.latest().last_epoch, epoch, "seed {seed}");
+    });
+}
+
+#[test]
+fn primary_with_a_blocked_port_is_replaced() {
+    for_each_cluster(|world, seed| {
+        let blocked = world.primary();
+        world.blocked_ports.insert(blocked);
+        world.run_for(HEALING_MS);
+        assert_ne!(world.primary(), blocked, "seed {seed}");
+        world.assert_accepts_writes(seed);
+    });
+}
+
+#[test]
+fn avoided_nodes_do_not_stay_primary() {
+    for_each_cluster(|world, seed| {
+        let first = world.primary();
+        world.policy.avoided.insert(first);
+        world.run_for(HEALING_MS);
+        let second = world.primary();
+        assert_ne!(second, first, "seed {seed}");
+        world.node(second).cut_power();
+        world.run_for(HEALING_MS);
+        assert!(![first, second].contains(&world.primary()), "seed {seed}");
+        world.assert_accepts_writes(seed);
+    });
+}
+
+#[test]
+fn paused_cluster_fails_over_only_after_it_is_resumed() {
+    for_each_cluster(|world, seed| {
+        let (lost, epoch) = (world.primary(), world.raft.latest().last_epoch);
+        world.policy.is_paused = true;
+        world.node(lost).cut_power();
+        world.run_for(HEALING_MS);
+        assert_eq!(world.raft.latest().last_epoch, epoch, "seed {seed}");
+        world.policy.is_paused = false;
+        world.run_for(HEALING_MS);
+        assert_ne!(world.primary(), lost, "seed {seed}");
+        world.assert_accepts_writes(seed);
+    });
+}
