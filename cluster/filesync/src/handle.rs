@@ -15,7 +15,9 @@ use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_proto::files::contents_server::ContentsServer;
 use conclave_proto::files::operator_server::OperatorServer;
 use conclave_runtime::{RESERVE_BYTES, Tasks, clock};
+use futures::StreamExt;
 use futures::TryStreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, mpsc, watch};
 
@@ -182,9 +184,9 @@ impl FileSync {
             command_sender: commands,
             tasks: tasks.clone(),
         };
-        tasks.spawn("file tree", reconciler.run());
+        tasks.spawn_critical("file tree", reconciler.run());
         tasks.spawn("chunk cache", cache.evict_idle(tasks.shutdown()));
-        tasks.spawn("file maintenance", maintenance.run(tasks.shutdown()));
+        tasks.spawn_critical("file maintenance", maintenance.run(tasks.shutdown()));
         Ok(files)
     }
 
@@ -562,6 +564,19 @@ impl FileSync {
         status.bytes_sent = counters.bytes_sent.load(Ordering::Relaxed);
         status.error = self.fetcher.failure().or(status.error);
         status
+    }
+
+    /// Returns whether this node reaches enough peers to store a write on a majority.
+    pub async fn reaches_majority(&self) -> bool {
+        let peers = &self.sources.peers;
+        let probes: FuturesUnordered<_> = peers.others().into_iter().map(|node| peers.responds(node)).collect();
+        let needed = peers.majority() - 1;
+        probes
+            .filter(|responds| std::future::ready(*responds))
+            .take(needed)
+            .count()
+            .await
+            == needed
     }
 
     /// Returns a receiver that is notified when the tree's status changes.

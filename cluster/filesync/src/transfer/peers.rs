@@ -11,13 +11,14 @@ use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_proto::files::contents_client::ContentsClient;
 use conclave_proto::files::{FetchRequest, MissingRequest};
+use conclave_runtime::FailureTimeout;
 use futures::stream;
 use tonic::transport::Channel;
 
 use super::{MESSAGE_BYTES_MAX, hash_from_proto, hash_to_proto, messages};
 use crate::chunk::{Chunk, hash_of};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 /// Timeout for sending one batch to a peer, and between two messages of a response. It allows 4 MiB at 1 Mbit/s, with a
 /// margin.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -116,6 +117,15 @@ impl Peers {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
+    /// Returns whether a node responds on its file port.
+    pub(crate) async fn responds(&self, node: NodeId) -> bool {
+        let Ok(mut client) = self.client(node, TrafficClass::Small) else {
+            return false;
+        };
+        let request = client.missing(MissingRequest { hashes: Vec::new() });
+        matches!(tokio::time::timeout(CALL_TIMEOUT.get(), request).await, Ok(Ok(_)))
+    }
+
     /// Sends a node the chunks that it is missing. The node has stored them durably when this returns.
     pub(crate) async fn send_chunks(&self, node: NodeId, chunks: &[Chunk]) -> Result<(), String> {
         let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len()).sum();
@@ -131,7 +141,7 @@ impl Peers {
             let request = MissingRequest {
                 hashes: chunks.iter().map(|chunk| hash_to_proto(&chunk.hash)).collect(),
             };
-            let missing = tokio::time::timeout(CALL_TIMEOUT, client.missing(request))
+            let missing = tokio::time::timeout(CALL_TIMEOUT.get(), client.missing(request))
                 .await
                 .map_err(|_| "timed out waiting for a response".to_owned())?
                 .map_err(|status| status.message().to_owned())?;
@@ -171,7 +181,7 @@ impl Peers {
         let request = FetchRequest {
             hashes: hashes.iter().map(hash_to_proto).collect(),
         };
-        let response = tokio::time::timeout(CALL_TIMEOUT, client.fetch(request));
+        let response = tokio::time::timeout(CALL_TIMEOUT.get(), client.fetch(request));
         let messages = response
             .await
             .map_err(timeout_message)?
