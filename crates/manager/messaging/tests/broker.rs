@@ -160,26 +160,30 @@ async fn a_running_server_is_adopted_and_stopped_by_the_next_manager() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_key_rotation_changes_the_broker_password() {
+async fn member_key_rotation_changes_the_password_without_a_restart() {
     let broker = TestBroker::start().await;
     let (pid, tasks, old_passwords) = (broker.pid(), Tasks::new("test"), (broker.access().passwords)());
+    let removed = BrokerCredentials {
+        passwords: Arc::new(move || old_passwords.clone()),
+        ..broker.access()
+    };
+    let removed = publisher(vec![broker.address()], removed, &tasks).await;
     let identity = &broker.options().identity;
     let (mut generations, credentials) = (identity.member_keys.generations(), &identity.credentials);
     generations.current.secret = vec![9; 32];
     let next = MemberKeys::new(generations, credentials.certificate_pem(), credentials.key_pem());
     identity.member_keys.replace(&next.unwrap());
-    let mut status = broker.broker().status();
-    let replaced = status.wait_for(|status| status.pid.is_some_and(|other| other != pid));
-    tokio::time::timeout(TIMEOUT, replaced).await.unwrap().unwrap();
-    broker.wait_running().await;
-
-    let removed = BrokerCredentials {
-        passwords: Arc::new(move || old_passwords.clone()),
-        ..broker.access()
-    };
-    let removed = Publisher::start(removed, watch::channel(vec![broker.address()]).1, &tasks);
     let member = publisher(vec![broker.address()], broker.access(), &tasks).await;
-    assert!(member.is_connected() && !removed.is_connected());
+    let disconnected = async {
+        while removed.is_connected() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, disconnected).await.unwrap();
+    // The change also closes a connection that was opened with the new password just before it ended.
+    tokio::time::timeout(TIMEOUT, member.connected()).await.unwrap();
+    broker.wait_running().await;
+    assert_eq!((broker.pid(), removed.is_connected()), (pid, false));
     tasks.stop(TIMEOUT).await;
     broker.stop().await;
 }

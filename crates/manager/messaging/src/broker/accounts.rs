@@ -9,11 +9,11 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use super::Broker;
 use super::installation::Installation;
 use super::settings::password_hash;
-use crate::MessagingError;
+use super::{Broker, BrokerOptions};
 use crate::topology::{AGENT_PREFIX, MONITORING, REPLIES_QUEUE, reply_key};
+use crate::{MANAGER_USER, MessagingError};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -43,11 +43,12 @@ impl Broker {
     /// # Errors
     /// Returns an error if the server does not respond or rejects the change.
     pub async fn add_accounts(&self, accounts: &[&AgentAccount]) -> Result<(), MessagingError> {
-        self.evaluate(
-            "rabbit_definitions:import_raw(Given).",
-            &definitions(accounts).to_string(),
-        )
-        .await
+        self.options
+            .evaluate(
+                "rabbit_definitions:import_raw(Given).",
+                &definitions(accounts).to_string(),
+            )
+            .await
     }
 
     /// Deletes all agent accounts except those in `queues`, and closes their connections. Their queues expire later.
@@ -63,20 +64,33 @@ impl Broker {
             end || User <- rabbit_auth_backend_internal:list_users(), {{user, <<\"{AGENT_PREFIX}\", _/binary>> = Name}} <- User,
                 not sets:is_element(Name, Kept)], ok."
         );
-        self.evaluate(&code, &queues.join(" ")).await
+        self.options.evaluate(&code, &queues.join(" ")).await
+    }
+}
+
+impl BrokerOptions {
+    /// Changes the managers' password on the running server, and disconnects every client that used the previous one.
+    /// Agents have their own accounts and stay connected.
+    pub(super) async fn change_password(&self, password: &str, salt: [u8; 4]) -> Result<(), MessagingError> {
+        let code = format!(
+            "ok = rabbit_definitions:import_raw(Given),
+            rabbit_networking:close_all_user_connections(<<\"{MANAGER_USER}\">>, \"the password was rotated\"), ok."
+        );
+        let definitions = super::settings::definitions(MANAGER_USER, password, salt);
+        self.evaluate(&code, &definitions.to_string()).await
     }
 
     /// Evaluates Erlang code on the server. The code must return `ok`. It receives `input` as the binary `Given`, which
     /// is never interpreted as code.
     async fn evaluate(&self, code: &str, input: &str) -> Result<(), MessagingError> {
-        let layout = super::Layout::new(&self.options.data_dir);
-        let program = Installation::find(self.options.rabbitmq_dir.as_deref(), &layout)?
+        let layout = super::Layout::new(&self.data_dir);
+        let program = Installation::find(self.rabbitmq_dir.as_deref(), &layout)?
             .erl
             .with_file_name("erl_call");
         let mut command = tokio::process::Command::new(&program);
         // `erl_call` reads the cookie from the home directory. On the command line, every account could read it.
         command.env_clear().env("HOME", &layout.base).kill_on_drop(true);
-        command.args(["-address", &self.options.distribution.to_string(), "-R", "-e"]);
+        command.args(["-address", &self.distribution.to_string(), "-R", "-e"]);
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

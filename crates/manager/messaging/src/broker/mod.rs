@@ -46,6 +46,7 @@ const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(200);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 /// The restart backoff is reset after the server has run for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
+const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A running server that does not respond for this long is restarted.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -114,7 +115,7 @@ impl Broker {
     /// Starts the supervisor task and returns immediately.
     pub fn start(options: BrokerOptions, tasks: &Tasks) -> Self {
         let (broker, task) = Self::with_task(options);
-        tasks.spawn("broker", task.run(tasks.shutdown()));
+        tasks.spawn_critical("broker", task.run(tasks.shutdown()));
         broker
     }
 
@@ -252,7 +253,8 @@ impl Supervisor {
                 server.stop(STOP_GRACE_PERIOD).await;
                 error
             }
-            () = self.password_changed(&password) => {
+            error = self.rotate_password(password) => {
+                tracing::warn!(%error, "failed to change the password of the running broker");
                 // The restart also disconnects all clients that logged in with the previous password.
                 server.stop(STOP_GRACE_PERIOD).await;
                 MessagingError::PasswordRotated
@@ -262,10 +264,20 @@ impl Supervisor {
         reason
     }
 
-    /// Resolves when the managers' password differs from `launched`.
-    async fn password_changed(&self, launched: &str) {
-        while current_password(&self.options.identity) == launched {
-            tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
+    /// Gives the running server each new password of the managers. All nodes get a new password at the same time, so
+    /// restarting for it would leave the cluster without a broker. Returns only if a change fails.
+    async fn rotate_password(&self, mut applied: String) -> MessagingError {
+        let identity = &self.options.identity;
+        loop {
+            let password = current_password(identity);
+            if password != applied {
+                if let Err(error) = self.options.change_password(&password, salt(identity)).await {
+                    return error;
+                }
+                tracing::info!("the broker has the managers' new password");
+                applied = password;
+            }
+            tokio::time::sleep(PASSWORD_CHECK_INTERVAL).await;
         }
     }
 

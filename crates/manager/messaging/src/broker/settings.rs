@@ -165,7 +165,7 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
 
 /// Returns the definitions of users, the virtual host and policies. With definitions, the server does not create
 /// `guest`.
-fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
+pub(super) fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
     json!({
         "users": [{
             "name": user, "password_hash": password_hash(password, salt), "tags": ["administrator"],
