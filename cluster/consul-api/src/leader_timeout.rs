@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_consensus::Consensus;
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
 use tokio::time::Instant;
 
 /// Timeout for waiting for a leader. It is longer than an election and shorter than client timeouts (Patroni's default
 /// is 3.3 s).
-const LEADER_TIMEOUT: Duration = Duration::from_millis(2500);
+const LEADER_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(2500);
 /// Delay between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -25,7 +25,7 @@ pub(crate) struct LeaderTimeout {
 impl LeaderTimeout {
     pub(crate) fn start(consensus: &Consensus, tasks: &Tasks) -> Self {
         let leader_timeout = Self::default();
-        tasks.spawn(
+        tasks.spawn_critical(
             "leader watch",
             leader_timeout
                 .clone()
@@ -64,9 +64,9 @@ impl LeaderTimeout {
     pub(crate) fn deadline(&self) -> Instant {
         let now = Instant::now();
         match self.leaderless_since() {
-            None => now + LEADER_TIMEOUT,
+            None => now + LEADER_TIMEOUT.get(),
             // The request still gets one short attempt.
-            Some(since) => (since + LEADER_TIMEOUT).max(now + RETRY_INTERVAL),
+            Some(since) => (since + LEADER_TIMEOUT.get()).max(now + RETRY_INTERVAL),
         }
     }
 

@@ -29,8 +29,9 @@ mod start;
 mod watch;
 
 pub use cluster::{
-    Cause, ClusterEvent, ClusterEventFeed, ClusterStatus, ComponentHealth, Health, LeaderStatus, NodeReport,
-    NodeStatus, collect,
+    Cause, CauseCode, ClusterEvent, ClusterEventFeed, ClusterStatus, ComponentHealth, DrillReport, Health,
+    LatencySample, LeaderStatus, NodeReport, NodeStatus, Objective, Phase, Severity, StepReport, Webhook, WebhookError,
+    WebhookStatus, collect,
 };
 pub use consul::{ACL_SETTING, token};
 pub use start::{ConsulApi, ConsulApiOptions};

@@ -1,22 +1,30 @@
 //! Requests a report from every node and combines the reports into the cluster status.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use conclave_cluster_state::database::ChangeKind;
 use conclave_cluster_state::{ClusterState, NodeRecord};
-use conclave_consensus::Consensus;
-use conclave_runtime::clock;
+use conclave_consensus::{Consensus, is_failover_paused};
+use conclave_runtime::{FailureTimeout, clock};
 use futures::future::join_all;
 
+use super::assess::Assessment;
 use super::clock_skew::{ClockReading, skews};
+use super::history::Head;
 use super::{ClusterStatus, Health, LeaderStatus, NodeReport, NodeStatus};
 
 /// Timeout for a node's report. Nodes respond from memory, so a slower response indicates a problem that should be
 /// shown.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
+const REPORT_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(800);
 
-/// Returns the current status of the cluster as this node sees it. Takes at most the report timeout.
+/// How long a request waits for a leader, so that a leadership transfer does not appear as an outage.
+const ELECTION_WAIT: FailureTimeout = FailureTimeout::from_millis(300);
+
+/// Returns the current status of the cluster as this node sees it. It does not wait for a node that is down.
 pub async fn collect(consensus: &Consensus) -> ClusterStatus {
+    let mut changes = consensus.leadership();
+    let elected = changes.wait_for(|leadership| leadership.has_quorum);
+    let _elected_or_timed_out = tokio::time::timeout(ELECTION_WAIT.get(), elected).await.map(drop);
     let state: Arc<ClusterState> = Arc::clone(&consensus.state().borrow());
     let leadership = consensus.leadership().borrow().clone();
     let records: Vec<NodeRecord> = state.nodes().values().cloned().collect();
@@ -46,47 +54,52 @@ pub async fn collect(consensus: &Consensus) -> ClusterStatus {
             .find(|record| record.id == id)
             .map(|record| record.name.clone())
     };
-    let config = state.database().replication_config.clone();
-    let has_primary = nodes.iter().any(|node| match &config {
-        Some(config) => node.id == config.primary && is_database_healthy(node.report.as_ref()),
-        None => is_external(node.report.as_ref()) && is_database_healthy(node.report.as_ref()),
-    });
     let mut status = ClusterStatus {
         cluster_id: state.facts().map(|facts| facts.cluster_id.clone()).unwrap_or_default(),
         status: Health::Healthy,
         answered_by: name_of(me).unwrap_or_else(|| format!("node {me}")),
         minority: !leadership.has_quorum,
+        failure_tolerance: 0,
+        failover_paused: is_failover_paused(&state),
         leader: leadership
             .leader
+            .filter(|_| leadership.has_quorum)
             .and_then(|id| name_of(id).map(|name| LeaderStatus { id, name })),
         term: leadership.term,
-        database: config,
+        database: state.database().replication_config.clone(),
         files_version: state.files().version(),
         causes: Vec::new(),
         nodes,
     };
-    status.compute_health(has_primary);
+    // A switchover may have begun or ended while the reports were being collected.
+    let assessment = Assessment {
+        voters: consensus.voters(),
+        is_switching_over: is_switching_over(&state) || is_switching_over(&consensus.state().borrow()),
+    };
+    assessment.apply_to(&mut status);
+    set_start_times(&mut status, &state);
     status
 }
 
-/// Returns whether the node uses an external database. There is then no replication configuration, and any node that
-/// can reach the database can serve requests.
-fn is_external(report: Option<&NodeReport>) -> bool {
-    report
-        .and_then(|report| report.parts.get("postgres"))
-        .is_some_and(|component| component.details["role"] == "external")
+fn is_switching_over(state: &ClusterState) -> bool {
+    let change = state.database().change.as_ref();
+    // An upgrade of PostgreSQL pauses writes for longer than clients wait.
+    change.is_some_and(|change| matches!(change.kind, ChangeKind::Switchover(_)) && change.upgrade.is_none())
 }
 
-fn is_database_healthy(report: Option<&NodeReport>) -> bool {
-    report
-        .and_then(|report| report.parts.get("postgres"))
-        .is_some_and(|component| component.healthy)
+/// Gives each cause that has no start time of its own the time from the history, which is the same on all nodes.
+fn set_start_times(status: &mut ClusterStatus, state: &ClusterState) {
+    let (head, now) = (Head::read(state), clock::now());
+    let node_causes = status.nodes.iter_mut().flat_map(|node| &mut node.causes);
+    for cause in status.causes.iter_mut().chain(node_causes) {
+        cause.since = cause.since.or_else(|| head.recorded.start_of(cause)).or(Some(now));
+    }
 }
 
 async fn report(consensus: &Consensus, record: &NodeRecord) -> Result<NodeReport, String> {
-    let response = tokio::time::timeout(REPORT_TIMEOUT, consensus.report_of(record.id))
+    let response = tokio::time::timeout(REPORT_TIMEOUT.get(), consensus.report_of(record.id))
         .await
-        .map_err(|_| format!("did not respond within {} ms", REPORT_TIMEOUT.as_millis()))?
+        .map_err(|_| format!("did not respond within {} ms", REPORT_TIMEOUT.get().as_millis()))?
         .map_err(|error| error.to_string())?;
     serde_json::from_value(response).map_err(|error| format!("its report cannot be read: {error}"))
 }

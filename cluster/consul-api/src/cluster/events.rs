@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 /// An event in the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterEvent {
     /// A sequence number that increases by one with each event on the responding node.
     pub number: u64,
@@ -94,6 +95,12 @@ pub(super) fn state_events(old: &ClusterState, new: &ClusterState) -> Vec<Pendin
     events.extend(database_events(new, old.database(), new.database()));
     for change in old.settings().diff(new.settings()) {
         let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = change;
+        if [super::history::SETTING_PREFIX, super::drills::SETTING_PREFIX]
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
+        {
+            continue;
+        }
         // The event omits the value, because it can be secret.
         let text = format!("the setting {key:?} was changed");
         events.push(PendingEvent::new("setting", Some(key), text, Value::Null));

@@ -6,47 +6,76 @@ use jiff::SignedDuration;
 use serde::{Deserialize, Serialize};
 
 use super::clock_skew::describe;
-use super::{ComponentHealth, NodeReport};
-
-/// The subject of causes that concern the cluster rather than a single node.
-const CLUSTER_SUBJECT: &str = "cluster";
+use super::{CauseCode, ComponentHealth, NodeReport, Severity};
 
 /// The health of a node or of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
-    /// All components work.
+    /// Writes work, every component works, and the expected redundancy and backups exist.
     Healthy,
-    /// Requests are served, but something is failing or missing.
+    /// Writes work, but something is failing or missing.
     Degraded,
-    /// Requests are not served.
+    /// Writes fail.
     Unavailable,
 }
 
 /// One reason why a node or the cluster is not healthy.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Cause {
-    /// The subject: `cluster`, a node name, or `NODE/COMPONENT`.
+    /// The subject: `cluster`, `cluster/TOPIC`, a node name, or `NODE/COMPONENT`.
     pub what: String,
-    /// A description of the problem.
+    /// A description of the problem. Its wording may change between releases.
     pub why: String,
-    /// The time at which the problem started, if known.
+    /// The time at which the problem started or was first noticed.
     pub since: Option<jiff::Timestamp>,
+    pub code: CauseCode,
+    pub severity: Severity,
+    /// What an operator should do.
+    pub remedy: String,
+    /// The page and heading in the manual that explain the code.
+    pub runbook: String,
+}
+
+impl Cause {
+    pub(crate) fn new(
+        code: CauseCode,
+        what: impl Into<String>,
+        why: impl Into<String>,
+        since: Option<jiff::Timestamp>,
+    ) -> Self {
+        Self {
+            what: what.into(),
+            why: why.into(),
+            since,
+            code,
+            severity: code.severity(),
+            remedy: code.remedy().to_owned(),
+            runbook: code.runbook(),
+        }
+    }
 }
 
 /// The Raft leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LeaderStatus {
+    #[cfg_attr(test, schemars(with = "u64"))]
     pub id: NodeId,
     pub name: String,
 }
 
 /// The status of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeStatus {
+    #[cfg_attr(test, schemars(with = "u64"))]
     pub id: NodeId,
     pub name: String,
     pub address: String,
+    #[cfg_attr(test, schemars(with = "std::collections::BTreeMap<String, u16>"))]
     pub ports: NodePorts,
     pub status: Health,
     /// Whether the leader considers the node alive.
@@ -59,6 +88,7 @@ pub struct NodeStatus {
 
 /// The status of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
     pub cluster_id: String,
     pub status: Health,
@@ -66,11 +96,16 @@ pub struct ClusterStatus {
     pub answered_by: String,
     /// Whether the responding node is cut off from the majority. Its data may then be stale, and it rejects writes.
     pub minority: bool,
-    /// The leader, as far as the responding node knows.
+    /// How many more nodes can fail without stopping writes.
+    pub failure_tolerance: usize,
+    /// Whether an operator has paused automatic failover.
+    pub failover_paused: bool,
+    /// The leader. It is absent while the responding node has no quorum.
     pub leader: Option<LeaderStatus>,
     /// The Raft term.
     pub term: u64,
     /// The current PostgreSQL replication configuration.
+    #[cfg_attr(test, schemars(with = "Option<super::reference::Replication>"))]
     pub database: Option<ReplicationConfig>,
     /// Version of the file manifest.
     pub files_version: u64,
@@ -99,25 +134,31 @@ impl NodeStatus {
                 Some(report)
             }
             Err(why) => {
-                causes.push(Cause {
-                    what: record.name.clone(),
+                causes.push(Cause::new(
+                    CauseCode::NodeUnreachable,
+                    &record.name,
                     why,
-                    since: record.down_since,
-                });
+                    record.down_since,
+                ));
                 None
             }
         };
         if !record.alive && report.is_some() && !is_me {
-            causes.push(Cause {
-                what: record.name.clone(),
-                why: "the leader has marked it as down, although it responds".into(),
-                since: record.down_since,
-            });
+            let why = "the leader has marked it as down, although it responds";
+            causes.push(Cause::new(
+                CauseCode::NodeMarkedDown,
+                &record.name,
+                why,
+                record.down_since,
+            ));
         }
-        causes.extend(skew.map(|skew| Cause {
-            what: format!("{}/clock", record.name),
-            why: describe(skew),
-            since: None,
+        causes.extend(skew.map(|skew| {
+            Cause::new(
+                CauseCode::ClockSkew,
+                format!("{}/clock", record.name),
+                describe(skew),
+                None,
+            )
         }));
         let status = match &report {
             None => Health::Unavailable,
@@ -145,168 +186,35 @@ fn cause(node: &str, component: &str, state: &ComponentHealth) -> Option<Cause> 
         .cause
         .clone()
         .unwrap_or_else(|| "unhealthy; the node reports no cause".into());
-    Some(Cause {
-        what: format!("{node}/{component}"),
-        why,
-        since: Some(state.since),
-    })
+    let code = state.code.unwrap_or(CauseCode::ComponentUnhealthy);
+    Some(Cause::new(code, format!("{node}/{component}"), why, Some(state.since)))
 }
 
 impl ClusterStatus {
-    /// Sets the start time of the cluster-wide causes that have none.
-    pub(crate) fn set_cluster_causes_since(&mut self, since: jiff::Timestamp) {
-        let cluster_causes = self
-            .causes
-            .iter_mut()
-            .filter(|cause| cause.what == CLUSTER_SUBJECT && cause.since.is_none());
-        cluster_causes.for_each(|cause| cause.since = Some(since));
+    /// Returns the causes that are at least as severe as `severity`.
+    pub fn causes_from(&self, severity: Severity) -> impl Iterator<Item = &Cause> {
+        self.causes.iter().filter(move |cause| cause.severity >= severity)
     }
 
-    /// Computes the overall health and the list of causes. To be available, the cluster needs a leader, a majority and
-    /// a primary.
-    pub(crate) fn compute_health(&mut self, has_primary: bool) {
-        let mut cluster_causes = Vec::new();
-        if self.minority {
-            cluster_causes.push("this node has no quorum; it rejects writes until it reconnects to a majority");
-        }
-        if self.leader.is_none() {
-            cluster_causes.push("there is no leader; an election is in progress, or the cluster has no quorum");
-        }
-        if !has_primary {
-            cluster_causes.push("no PostgreSQL primary is available");
-        }
-        self.causes = cluster_causes
+    /// Returns the node that the replication configuration makes the primary.
+    pub fn primary(&self) -> Option<&NodeStatus> {
+        let primary = self.database.as_ref()?.primary;
+        self.nodes.iter().find(|node| node.id == primary)
+    }
+
+    /// Returns the responding node's own report.
+    pub(crate) fn own_report(&self) -> Option<&NodeReport> {
+        self.nodes
             .iter()
-            .map(|why| Cause {
-                what: CLUSTER_SUBJECT.into(),
-                why: (*why).into(),
-                since: None,
-            })
-            .collect();
-        self.causes
-            .extend(self.nodes.iter().flat_map(|node| node.causes.clone()));
-        self.status = if !cluster_causes.is_empty() {
-            Health::Unavailable
-        } else if self.causes.is_empty() {
-            Health::Healthy
-        } else {
-            Health::Degraded
-        };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use super::*;
-
-    fn record(alive: bool) -> conclave_cluster_state::NodeRecord {
-        conclave_cluster_state::NodeRecord {
-            id: NodeId(1),
-            name: "node1".into(),
-            address: "127.0.0.11".into(),
-            ports: NodePorts::default(),
-            joined_at: jiff::Timestamp::UNIX_EPOCH,
-            alive,
-            down_since: None,
-        }
+            .find(|node| node.name == self.answered_by)?
+            .report
+            .as_ref()
     }
 
-    fn report(healthy: bool) -> NodeReport {
-        let component = ComponentHealth {
-            healthy,
-            cause: (!healthy).then(|| "starting".into()),
-            since: jiff::Timestamp::UNIX_EPOCH,
-            details: serde_json::Value::Null,
-        };
-        NodeReport {
-            node: NodeId(1),
-            name: "node1".into(),
-            version: "0".into(),
-            pid: 1,
-            started_at: None,
-            clock: jiff::Timestamp::UNIX_EPOCH,
-            ready: true,
-            parts: BTreeMap::from([("broker".to_owned(), component)]),
-        }
-    }
-
-    fn cluster_status(node: NodeStatus, leader: bool) -> ClusterStatus {
-        ClusterStatus {
-            cluster_id: "c".into(),
-            status: Health::Healthy,
-            answered_by: "node1".into(),
-            minority: false,
-            leader: leader.then(|| LeaderStatus {
-                id: NodeId(1),
-                name: "node1".into(),
-            }),
-            term: 1,
-            database: None,
-            files_version: 0,
-            causes: Vec::new(),
-            nodes: vec![node],
-        }
-    }
-
-    #[test]
-    fn node_health_reflects_component_health() {
-        assert_eq!(
-            NodeStatus::from_report(&record(true), Ok(report(true)), None, false).status,
-            Health::Healthy
-        );
-        let degraded = NodeStatus::from_report(&record(true), Ok(report(false)), None, false);
-        assert_eq!(degraded.status, Health::Degraded);
-        assert_eq!(
-            (degraded.causes[0].what.as_str(), degraded.causes[0].why.as_str()),
-            ("node1/broker", "starting")
-        );
-        let unreachable = NodeStatus::from_report(&record(false), Err("connection refused".into()), None, false);
-        assert_eq!(unreachable.status, Health::Unavailable);
-        assert_eq!(unreachable.causes[0].why, "connection refused");
-        let skewed = NodeStatus::from_report(
-            &record(true),
-            Ok(report(true)),
-            Some(SignedDuration::from_secs(-9)),
-            false,
-        );
-        assert_eq!(
-            (skewed.status, skewed.causes[0].what.as_str()),
-            (Health::Degraded, "node1/clock")
-        );
-    }
-
-    #[test]
-    fn responding_node_marked_dead_is_degraded() {
-        assert_eq!(
-            NodeStatus::from_report(&record(false), Ok(report(true)), None, false).status,
-            Health::Degraded
-        );
-    }
-
-    #[test]
-    fn cluster_is_unavailable_without_leader_or_primary() {
-        let node = NodeStatus::from_report(&record(true), Ok(report(true)), None, false);
-        let mut status = cluster_status(node.clone(), true);
-        status.compute_health(true);
-        assert_eq!(status.status, Health::Healthy);
-        status.compute_health(false);
-        assert_eq!(status.status, Health::Unavailable);
-        let mut leaderless = cluster_status(node, false);
-        leaderless.compute_health(true);
-        assert_eq!(leaderless.status, Health::Unavailable);
-        assert!(leaderless.causes[0].why.contains("leader"));
-    }
-
-    #[test]
-    fn unhealthy_component_degrades_cluster_and_is_reported() {
-        let mut status = cluster_status(
-            NodeStatus::from_report(&record(true), Ok(report(false)), None, false),
-            true,
-        );
-        status.compute_health(true);
-        assert_eq!(status.status, Health::Degraded);
-        assert_eq!(status.causes[0].what, "node1/broker");
+    /// Returns whether the responding node can serve clients. A failover or switchover that is short enough for
+    /// requests to wait does not change this, because the node's own `ready` flag allows for it.
+    pub(crate) fn is_node_ready(&self) -> bool {
+        let blocks = |cause: &Cause| cause.code != CauseCode::NoPrimary;
+        !self.causes_from(Severity::Critical).any(blocks) && self.own_report().is_some_and(|report| report.ready)
     }
 }

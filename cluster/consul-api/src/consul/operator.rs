@@ -5,6 +5,7 @@ use std::time::Duration;
 use conclave_cluster_state::consul::member_uuid;
 use conclave_cluster_state::{NodeId, NodeRecord};
 use conclave_consensus::Role;
+use conclave_runtime::FailureTimeout;
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -16,7 +17,7 @@ use super::{Api, duration};
 
 /// Autopilot's thresholds. A server is unhealthy if it lags by more entries or has been out of contact for longer.
 const MAX_TRAILING_LOGS: u64 = 250;
-const LAST_CONTACT_THRESHOLD: Duration = Duration::from_millis(700);
+const LAST_CONTACT_THRESHOLD: FailureTimeout = FailureTimeout::from_millis(700);
 
 /// Capitalizes the first letter: `leader` becomes `Leader`.
 pub(super) fn capitalize(word: &str) -> String {
@@ -154,7 +155,7 @@ pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<
         let is_lagging = member.matched.is_some_and(|matched| matched + MAX_TRAILING_LOGS < last) && !is_leader;
         let is_unresponsive = member
             .since_last_ack
-            .is_some_and(|silence| silence > LAST_CONTACT_THRESHOLD)
+            .is_some_and(|silence| silence > LAST_CONTACT_THRESHOLD.get())
             && !is_leader;
         let healthy = node.alive && !is_lagging && !is_unresponsive;
         voters += usize::from(member.voter);
@@ -198,7 +199,7 @@ pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<
 pub(super) fn autopilot_configuration(request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     request.json(&json!({
         "CleanupDeadServers": false,
-        "LastContactThreshold": duration::format_duration(LAST_CONTACT_THRESHOLD),
+        "LastContactThreshold": duration::format_duration(LAST_CONTACT_THRESHOLD.get()),
         "MaxTrailingLogs": MAX_TRAILING_LOGS,
         "MinQuorum": 0,
         "ServerStabilizationTime": "0s",

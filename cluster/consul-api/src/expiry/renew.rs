@@ -1,7 +1,5 @@
 //! Forwards TTL renewals to the leader over port 8300.
 
-use std::time::Duration;
-
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::consul::SessionId;
 use conclave_consensus::Consensus;
@@ -9,6 +7,7 @@ use conclave_proto::directory::directory_client::DirectoryClient;
 use conclave_proto::directory::directory_server::{Directory as DirectoryService, DirectoryServer};
 use conclave_proto::directory::renew_request::What;
 use conclave_proto::directory::{Check, Outcome, RenewReply, RenewRequest};
+use conclave_runtime::FailureTimeout;
 use tonic::{Request, Response, Status};
 
 use super::{ExpiryManager, Renewal, Timer};
@@ -16,7 +15,7 @@ use crate::leader_timeout::LeaderTimeout;
 use crate::read_barrier::NotConfirmed;
 
 /// Timeout for one renewal RPC. The leader responds from memory after one round trip to a majority.
-const RPC_TIMEOUT: Duration = Duration::from_millis(1500);
+const RPC_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
 
 /// The result of a renewal.
 pub(crate) type RenewalResult = Result<Renewal, NotConfirmed>;
@@ -73,7 +72,7 @@ impl Renewer {
         };
         let mut client = DirectoryClient::new(self.consensus.channel(leader).ok()?);
         let call = client.renew(RenewRequest { what: Some(target) });
-        let reply = tokio::time::timeout(RPC_TIMEOUT, call).await.ok()?.ok()?;
+        let reply = tokio::time::timeout(RPC_TIMEOUT.get(), call).await.ok()?.ok()?;
         match reply.into_inner().outcome() {
             Outcome::NotLeader => None,
             Outcome::Renewed => Some(Renewal::Renewed),

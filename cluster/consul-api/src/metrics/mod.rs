@@ -92,13 +92,13 @@ impl Metrics {
         consensus: &Consensus,
         tracked_sessions: usize,
         waiters: usize,
-        report: &Value,
+        report: Option<&NodeReport>,
     ) -> String {
         let mut page = MetricsPage::default();
         write_raft_metrics(&mut page, consensus);
         consul_state(&mut page, consensus, tracked_sessions, waiters);
-        if let Ok(report) = serde_json::from_value::<NodeReport>(report.clone()) {
-            write_component_metrics(&mut page, &report);
+        if let Some(report) = report {
+            write_component_metrics(&mut page, report);
         }
         self.write_counters(&mut page);
         consul::raft_summaries(&mut page, consensus);

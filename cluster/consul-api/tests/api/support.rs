@@ -97,7 +97,7 @@ impl Node {
                 let routes = routes.merge(peer_routes).into_router();
                 serve(&tasks, "peers", listen(listeners.peer), peer_tls, routes);
                 let tls = ServerTls::for_users_and_peers(&identity).unwrap();
-                serve(&tasks, "status", listen(listeners.status), tls, api.router());
+                serve(&tasks, "status", listen(listeners.status), tls, api.router(&[]));
                 std::mem::forget(tasks);
                 consensus
             });

@@ -4,11 +4,13 @@
 //! that it configures.
 
 mod load;
+mod monitoring;
 mod node;
 #[cfg(test)]
 mod reference;
 
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
+pub use monitoring::{DrillsSection, StatusApiSection, WebhookSection};
 pub use node::{
     Accounts, AgentsSection, BackupSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection,
     NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusContract, Testing, Uploads, Workflows,

@@ -91,6 +91,15 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
     if let Some(backup) = &config.backup {
         validate_backup(backup)?;
     }
+    if !(1..=20).contains(&config.timeout_scale) {
+        return Err("timeout_scale: must be from 1 to 20".into());
+    }
+    config.status_api.validate()?;
+    if config.external_database.is_some() && config.drills.schedule.is_some() {
+        return Err(
+            "drills.schedule: cannot be used with external_database, whose primary Conclave does not move".into(),
+        );
+    }
     if config.workflows.concurrent_operations == 0 {
         return Err("workflows.concurrent_operations: must be at least 1".into());
     }

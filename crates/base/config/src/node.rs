@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+use crate::{DrillsSection, StatusApiSection};
 use serde::{Deserialize, Serialize};
 
 /// The configuration of one node. The doc comments of the fields below are the text of docs/configuration.md.
@@ -26,6 +27,16 @@ pub struct NodeConfig {
     /// busy machines and slow disks.
     #[serde(default)]
     pub election: Election,
+    /// Multiplies every timeout that detects failures, from 1 to 20. Raise it on all nodes for a slow or lossy
+    /// network; failovers then take longer.
+    #[serde(default = "default_timeout_scale")]
+    pub timeout_scale: u32,
+    /// The status API on port 8500.
+    #[serde(default)]
+    pub status_api: StatusApiSection,
+    /// Scheduled drills.
+    #[serde(default)]
+    pub drills: DrillsSection,
     /// The database proxy.
     #[serde(default)]
     pub database: DatabaseSection,
@@ -192,6 +203,10 @@ impl Default for Accounts {
     }
 }
 
+fn default_timeout_scale() -> u32 {
+    1
+}
+
 /// Raft's timers, as profiles whose values were measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -215,6 +230,9 @@ pub struct DatabaseSection {
     /// An address on which other machines can reach the database proxy. They must use TLS and a user from `conclave
     /// database login create`.
     pub proxy_address: Option<IpAddr>,
+    /// Keeps the primary and the Raft leadership away from this node, for example at a remote site. The node takes
+    /// either role only while no other node safely can.
+    pub never_primary: bool,
 }
 
 impl Default for DatabaseSection {
@@ -222,6 +240,7 @@ impl Default for DatabaseSection {
         Self {
             client_wait: 15,
             proxy_address: None,
+            never_primary: false,
         }
     }
 }

@@ -1,0 +1,110 @@
+//! The durable history of cluster events.
+//!
+//! The leader records the events as cluster settings, so every node serves the same history, also while the database
+//! is down. The events are kept in a ring. An event becomes visible when the [`Head`] includes it.
+
+mod changes;
+mod recorder;
+mod webhooks;
+
+use conclave_cluster_state::{ClusterState, Command};
+use conclave_runtime::FailureTimeout;
+use serde::{Deserialize, Serialize};
+
+use super::{CauseCode, Severity};
+use changes::Summary;
+pub(crate) use recorder::record_while_leader;
+pub use webhooks::{Webhook, WebhookError, WebhookStatus};
+
+pub(super) const SETTING_PREFIX: &str = "history.";
+/// A longer time without a quorum is an outage, not an election.
+pub(super) const MIN_OUTAGE: FailureTimeout = FailureTimeout::from_secs(3);
+/// Number of events that are kept.
+const CAPACITY: u64 = 1000;
+
+/// The kind of a recorded event. Later releases may add kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum EventKind {
+    LeaderElected,
+    PrimaryChanged,
+    QuorumRestored,
+    NodeJoined,
+    NodeRemoved,
+    NodeDown,
+    NodeUp,
+    CauseStarted,
+    CauseEnded,
+    DrillFinished,
+    /// An event that a later release recorded.
+    #[serde(other)]
+    Other,
+}
+
+/// A recorded event.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct HistoryEvent {
+    /// Increases by one with each event, and is the same on all nodes.
+    pub id: u64,
+    /// The time at which the event happened or the leader noticed it.
+    pub at: jiff::Timestamp,
+    pub kind: EventKind,
+    /// The node or component that the event concerns.
+    pub subject: String,
+    /// A description for people.
+    pub text: String,
+    /// The code of a cause that started or ended.
+    pub code: Option<CauseCode>,
+    /// The severity of that code.
+    pub severity: Option<Severity>,
+}
+
+/// A page of the history.
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct HistoryPage {
+    /// The events, oldest first.
+    pub(super) items: Vec<HistoryEvent>,
+    /// The ID of the newest event in the history, or 0 if it is empty.
+    pub(super) last_id: u64,
+}
+
+/// The end of the history, and the state of the cluster that its events lead to. A new leader continues from here.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Head {
+    pub(super) last_id: u64,
+    pub(super) recorded: Summary,
+}
+
+impl Head {
+    pub(super) fn read(state: &ClusterState) -> Self {
+        read_setting(state, "head").unwrap_or_default()
+    }
+}
+
+/// Returns the retained events whose ID is greater than `after`, oldest first.
+pub(super) fn events_after(state: &ClusterState, after: u64) -> impl Iterator<Item = HistoryEvent> + '_ {
+    let last_id = Head::read(state).last_id;
+    let first_id = after.max(last_id.saturating_sub(CAPACITY)).saturating_add(1);
+    // The leader overwrites the oldest slots before it moves the head.
+    (first_id..=last_id).filter_map(|id| read_setting::<HistoryEvent>(state, &slot(id)).filter(|event| event.id == id))
+}
+
+fn slot(id: u64) -> String {
+    format!("event.{}", id % CAPACITY)
+}
+
+fn read_setting<'a, T: Deserialize<'a>>(state: &'a ClusterState, name: &str) -> Option<T> {
+    T::deserialize(state.settings().get(&format!("{SETTING_PREFIX}{name}"))?).ok()
+}
+
+fn write_setting(name: &str, value: &impl Serialize) -> Command {
+    Command::PutSetting {
+        key: format!("{SETTING_PREFIX}{name}"),
+        // These types are plain data, so serialization cannot fail.
+        value: serde_json::to_value(value).unwrap_or_default(),
+    }
+}
