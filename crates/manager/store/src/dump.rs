@@ -8,10 +8,11 @@ use crate::{Store, StoreError};
 
 /// Tables that belong to this cluster instead of holding user data. They are neither dumped nor replaced by a restore.
 /// `event_counts` is maintained automatically as events are written.
-const CLUSTER_TABLES: [&str; 21] = [
+const CLUSTER_TABLES: [&str; 22] = [
     "audit_log",
     "change_feed",
     "changes",
+    "drill_probes",
     "event_counts",
     "identity_providers",
     "installation",

@@ -17,6 +17,7 @@ mod connection;
 mod dependencies;
 mod deployment_groups;
 mod deployments;
+mod drill_probes;
 mod dump;
 mod encrypted_values;
 mod error;

@@ -138,7 +138,10 @@ impl Store {
             // This check runs frequently, so it uses a single round trip.
             client.batch_execute("SELECT 1").await.ok()
         };
-        matches!(tokio::time::timeout(Duration::from_secs(1), check).await, Ok(Some(())))
+        matches!(
+            tokio::time::timeout(conclave_runtime::FailureTimeout::from_secs(1).get(), check).await,
+            Ok(Some(()))
+        )
     }
 
     /// Returns a number that changes after every commit that modified data.

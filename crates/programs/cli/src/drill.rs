@@ -1,69 +1,189 @@
-//! `conclave drill`: injects faults into a local cluster and measures their effect on clients.
+//! `conclave drill`: injects faults into a cluster and measures their effect on clients.
 
-use std::path::PathBuf;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
-use conclave_localcluster::{DrillResult, DrillStep, LocalCluster, Progress, default_dir};
+use anyhow::{Context, Result, bail, ensure};
+use conclave_consul_api::{DrillReport, Severity};
+use conclave_drill::{ProcessFault, Runner, Step};
+use conclave_localcluster::{LocalCluster, default_dir};
 use serde_json::json;
 
 use crate::out::print_line;
 
 #[derive(clap::Args)]
 pub(crate) struct DrillCommand {
-    /// Steps of the form FAULT:NODE. FAULT is kill, kill-database, freeze or cut (requires root). NODE is primary,
-    /// standby, leader or a node name [default: each fault on the primary, then kill:standby].
-    plan: Vec<DrillStep>,
-    /// The cluster's directory, as given to `conclave local up`.
+    /// Steps of the form FAULT:NODE. FAULT is switchover, kill, kill-database, freeze or cut. NODE is primary, standby,
+    /// leader or a node name [default: every fault that the cluster supports].
+    plan: Vec<Step>,
+    /// The configuration file of this machine's node [default: the cluster of `conclave local up` if there is one,
+    /// and otherwise the installed node].
+    #[arg(long, conflicts_with = "dir")]
+    config: Option<PathBuf>,
+    /// The directory of a local cluster, as given to `conclave local up`.
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Do not ask for confirmation. A local cluster needs none.
+    #[arg(long)]
+    yes: bool,
+    /// The longest write pause with which the drill passes [default: `drills.max_pause_ms`].
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    max_pause: Option<f64>,
+    /// The longest time from the end of a fault to a healthy cluster with which the drill passes [default: 120].
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    max_healing: Option<f64>,
+    /// Also write the report to this file, as a self-contained page.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
     /// Output JSON.
     #[arg(long)]
     json: bool,
 }
 
-impl Progress for DrillCommand {
-    fn step(&self, text: &str) {
-        if !self.json {
-            eprintln!("{text} …");
+fn parse_seconds(text: &str) -> Result<f64, &'static str> {
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|seconds: &f64| seconds.is_finite() && *seconds > 0.0);
+    seconds.ok_or("expected a positive number of seconds")
+}
+
+/// The arguments of the helper that a manager starts for a fault of its own process.
+#[derive(clap::Args)]
+pub(crate) struct FaultCommand {
+    manager: i32,
+    milliseconds: u64,
+    config_file: PathBuf,
+    #[arg(long, num_args = 0..)]
+    kill: Option<Vec<i32>>,
+}
+
+impl From<FaultCommand> for ProcessFault {
+    fn from(command: FaultCommand) -> Self {
+        Self {
+            manager: command.manager,
+            kill: command.kill,
+            config_file: command.config_file,
+            duration: Duration::from_millis(command.milliseconds),
         }
     }
 }
 
-/// Runs the drill. The exit code is 1 if an acknowledged write was lost.
-pub(crate) async fn run(mut command: DrillCommand) -> Result<ExitCode> {
-    if command.plan.is_empty() {
-        command.plan = DrillStep::default_plan();
+impl DrillCommand {
+    /// Returns the configuration file of the node whose identity the drill uses, and whether it belongs to a local
+    /// cluster.
+    fn find_node(&self) -> Result<(PathBuf, bool)> {
+        if let Some(file) = &self.config {
+            return Ok((file.clone(), false));
+        }
+        let installed =
+            std::env::var_os("CONCLAVE_CONFIG").map_or_else(|| conclave_config::DEFAULT_FILE.into(), PathBuf::from);
+        match LocalCluster::load(&self.dir.clone().unwrap_or_else(default_dir)) {
+            Ok(cluster) => Ok((cluster.layout().node(1).config_file(), true)),
+            Err(_) if self.dir.is_none() && installed.exists() => Ok((installed, false)),
+            Err(error) => Err(error.into()),
+        }
     }
-    let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
-    let results = tokio::select! {
-        results = cluster.drill(&command.plan, &command) => results?,
-        _ = tokio::signal::ctrl_c() => bail!("interrupted: run `conclave local up` to restart any node that was killed"),
-    };
-    if command.json {
-        print_line(json!({"steps": results}));
-    } else {
-        print_line(format_report(&results));
-    }
-    Ok(ExitCode::from(u8::from(results.iter().any(|result| result.lost > 0))))
 }
 
-fn format_report(results: &[DrillResult]) -> String {
-    let mut text = format!(
-        "{:<23}NODE   WRITES PAUSED  HEALED AFTER  ACKNOWLEDGED  FAILED  LOST",
-        "STEP"
-    );
-    for result in results {
-        text += &format!(
-            "\n{:<23}{:<7}{:>11.2} s{:>12.1} s{:>14}{:>8}{:>6}",
-            result.step,
-            result.node,
-            result.pause_seconds,
-            result.healing_seconds,
-            result.acknowledged,
-            result.failed,
-            result.lost
-        );
+/// Runs the drill. The exit code is 1 unless it passes.
+pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
+    let (config_file, is_local) = command.find_node()?;
+    let config = conclave_config::load(&config_file)?;
+    conclave_runtime::set_timeout_scale(config.timeout_scale);
+    let mut runner = Runner::new(&config, crate::cluster::identity(&config)?)?;
+    let objectives = &mut runner.objectives;
+    objectives.max_pause_seconds = command.max_pause.unwrap_or(objectives.max_pause_seconds);
+    objectives.max_healing_seconds = command.max_healing.unwrap_or(objectives.max_healing_seconds);
+    if is_local {
+        runner.refuses_from = Severity::Error;
+        let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
+        cluster.wait_healthy(1, Duration::from_secs(120)).await?;
     }
-    text
+    let plan = if command.plan.is_empty() {
+        runner.default_plan().await?
+    } else {
+        command.plan.clone()
+    };
+    runner.check(&plan).await?;
+    if !is_local && !command.yes {
+        confirm(&plan, &config.node.name)?;
+    }
+    // An unwritable path must fail before any fault is injected.
+    command.html.as_deref().map(|file| write_page(file, "")).transpose()?;
+    let progress = |step: &str| {
+        if !command.json {
+            eprintln!("{step} …");
+        }
+    };
+    let report = tokio::select! {
+        report = runner.run(&plan, "conclave drill", &progress) => report?,
+        _ = tokio::signal::ctrl_c() => bail!("interrupted; the current fault ends by itself"),
+    };
+    print_line(if command.json {
+        json!(report).to_string()
+    } else {
+        format_report(&report)
+    });
+    command
+        .html
+        .as_deref()
+        .map(|file| write_page(file, &report.to_html()))
+        .transpose()?;
+    Ok(ExitCode::from(u8::from(!report.passed)))
+}
+
+fn write_page(file: &Path, page: &str) -> Result<()> {
+    std::fs::write(file, page).with_context(|| format!("failed to write {}", file.display()))
+}
+
+fn confirm(plan: &[Step], node_name: &str) -> Result<()> {
+    let steps = plan.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    ensure!(
+        std::io::stdin().is_terminal(),
+        "this drill would interrupt the cluster ({steps}): add --yes to confirm"
+    );
+    eprint!("This drill interrupts the cluster of {node_name}: {steps}.\nType yes to continue: ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    ensure!(
+        answer.trim() == "yes",
+        "the drill was not confirmed; nothing was changed"
+    );
+    Ok(())
+}
+
+fn format_report(report: &DrillReport) -> String {
+    let width = report.steps.iter().map(|step| step.node.len() + 2).fold(7, usize::max);
+    let mut lines = vec![format!(
+        "{:<23}{:<width$}WRITES PAUSED  HEALED AFTER  ACKNOWLEDGED  FAILED  LOST",
+        "STEP", "NODE"
+    )];
+    for step in &report.steps {
+        lines.push(format!(
+            "{:<23}{:<width$}{:>11.2} s{:>12.1} s{:>14}{:>8}{:>6}",
+            step.step, step.node, step.pause_seconds, step.healing_seconds, step.acknowledged, step.failed, step.lost
+        ));
+    }
+    let missed = report.objectives.iter().filter(|objective| !objective.passed);
+    lines.extend(missed.map(|objective| {
+        format!(
+            "! {} was {}, above the limit of {}",
+            objective.name, objective.measured, objective.limit
+        )
+    }));
+    lines.extend(
+        report
+            .error
+            .iter()
+            .map(|error| format!("! the drill stopped early: {error}")),
+    );
+    lines.push(format!(
+        "drill {} {}",
+        report.id,
+        if report.passed { "passed" } else { "failed" }
+    ));
+    lines.join("\n")
 }

@@ -80,12 +80,17 @@ enum Command {
     /// Run a trial cluster on this machine.
     #[command(subcommand)]
     Local(local::LocalCommand),
-    /// Run failure tests on a local cluster.
+    /// Inject faults into a cluster, and judge how it recovers.
     ///
-    /// Injects each fault while clients read and write, restores the node, and reports how long writes paused.
-    /// Exits with 1 if an acknowledged write was lost.
-    #[command(after_help = "Examples:\n  conclave drill\n  conclave drill cut:leader kill:node3 --json")]
+    /// Injects one fault at a time while a client writes through every node, and stores a report in the cluster. Each
+    /// fault ends by itself. Exits with 1 if the drill could not finish or missed an objective.
+    #[command(after_help = "Examples:\n  \
+        conclave drill\n  \
+        conclave drill switchover:standby cut:leader --yes --max-pause 3 --html drill.html")]
     Drill(drill::DrillCommand),
+    /// Freeze or kill a manager for a drill, and restore it. The manager starts this command.
+    #[command(hide = true)]
+    DrillFault(drill::FaultCommand),
     /// Generate shell completions.
     #[command(after_help = "Example:\n  source <(conclave completion bash)")]
     Completion {
@@ -125,15 +130,19 @@ fn run(command: Command) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Drill(command) => runtime()?.block_on(drill::run(command)),
-        Command::Manager { config } => {
+        Command::DrillFault(command) => {
+            runtime()?.block_on(conclave_drill::run_process_fault(&command.into()))?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Manager { config: config_file } => {
             conclave_runtime::process::set_inherited_fds_cloexec();
             conclave_runtime::process::raise_open_file_limit()?;
-            let config = conclave_config::load(&config)?;
+            let config = conclave_config::load(&config_file)?;
             // These libraries log events that Conclave's own messages describe better.
             let filter = format!("{},openraft=error,lapin=off,deadpool.postgres=error", config.log);
             conclave_telemetry::init(&filter, conclave_telemetry::Format::Text)?;
             let program = std::env::current_exe()?;
-            let exit_reason = conclave_node::run(config, &program)?;
+            let exit_reason = conclave_node::run(config, &config_file, &program)?;
             if exit_reason == conclave_node::ExitReason::Restart {
                 // `exec` keeps the process ID, so a supervisor sees no exit. It also loads the new binary if that was
                 // upgraded.

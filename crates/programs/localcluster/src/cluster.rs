@@ -346,7 +346,13 @@ impl LocalCluster {
 
     /// Returns a node's manager process, if it is running.
     pub fn manager(&self, number: u8) -> Option<Process> {
-        Process::read_pid_file(&self.layout.node(number).process_file())
+        let node = self.layout.node(number);
+        Process::read_pid_file(&node.process_file()).or_else(|| {
+            // A drill restarts the manager that it killed. Only the data directory's lock names that process.
+            let pid = std::fs::read_to_string(node.data_dir().join("manager.lock")).ok()?;
+            Process::running(pid.trim().parse().ok()?)
+                .filter(|process| process.command_line_contains(&node.config_file()))
+        })
     }
 
     /// Returns a node's postmaster process according to `postmaster.pid`, if it is running.
@@ -391,7 +397,8 @@ impl LocalCluster {
     pub async fn down(&self, wipe: bool, progress: &dyn Progress) -> Result<(), UpError> {
         let stops = (1..=self.metadata.nodes).map(|number| async move {
             if let Some(manager) = self.manager(number) {
-                manager.terminate(Signal::SIGTERM, STOP_GRACE_PERIOD).await?;
+                // Unlike SIGTERM, this signal does not hand over to the other nodes, which are stopping too.
+                manager.terminate(Signal::SIGINT, STOP_GRACE_PERIOD).await?;
                 progress.step(&format!("node{number} stopped"));
             }
             self.stop_orphans(number).await

@@ -8,10 +8,8 @@
 
 mod cluster;
 mod demo;
-mod drill;
 mod example;
 mod layout;
-mod partition;
 mod ports;
 mod rest;
 mod stall;
@@ -21,7 +19,6 @@ pub use conclave_runtime::process::{Process, Signal};
 
 pub use cluster::{Admin, ClusterSpec, LocalCluster, NodeInfo, Progress, UpError};
 pub use demo::run_demo;
-pub use drill::{DrillError, DrillResult, DrillStep};
 pub use example::write_example;
 pub use layout::{FIRST_ADDRESS, Layout, NodeLayout, default_dir};
 pub use ports::{PortHolder, find_port_holder};

@@ -75,7 +75,11 @@ impl LocalCluster {
             let status = client.get_status("/v1/cluster/status").await;
             let status = status.map_err(|error| error.to_string())?;
             let nodes = status["nodes"].as_array().map_or(0, Vec::len);
-            if status["status"] == "healthy" && nodes == expected {
+            // A warning, such as a missing backup, does not end by waiting.
+            let causes = status["causes"].as_array();
+            if causes.is_some_and(|causes| causes.iter().all(|cause| cause["severity"] == "warning"))
+                && nodes == expected
+            {
                 return Ok(());
             }
             Err(format!("{nodes} of {expected} nodes; {}", format_causes(&status)))

@@ -103,6 +103,9 @@ pub(crate) enum ClusterCommand {
         /// Name of the node.
         name: String,
     },
+    /// Pause or resume automatic failover of the database.
+    #[command(subcommand)]
+    Failover(FailoverCommand),
     /// Manage the PostgreSQL parameters of all nodes.
     #[command(subcommand)]
     Settings(settings::SettingsCommand),
@@ -147,6 +150,16 @@ pub(crate) enum ClusterCommand {
     },
     /// Print cluster events as they happen, until interrupted.
     Watch(NodeArgs),
+}
+
+#[derive(Subcommand)]
+pub(crate) enum FailoverCommand {
+    /// Keep the primary where it is, even if it fails, for example during network maintenance.
+    ///
+    /// The status is degraded until `resume`. `set-active` still works, and Raft still elects leaders.
+    Pause(NodeArgs),
+    /// Replace a failed primary automatically again.
+    Resume(NodeArgs),
 }
 
 #[derive(Subcommand)]
@@ -242,6 +255,10 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         } => restart::rolling(&node, postgres_only).await?,
         ClusterCommand::Drain { node, name, timeout } => drain::drain(&node, &name, timeout).await?,
         ClusterCommand::Undrain { node, name } => drain::undrain(&node, &name).await?,
+        ClusterCommand::Failover(FailoverCommand::Pause(node)) => switchover::set_failover_paused(&node, true).await?,
+        ClusterCommand::Failover(FailoverCommand::Resume(node)) => {
+            switchover::set_failover_paused(&node, false).await?
+        }
         ClusterCommand::Settings(command) => settings::run(command).await?,
         ClusterCommand::JoinToken(TokenCommand::Create(node)) => tokens::create(&node).await?,
         ClusterCommand::JoinToken(TokenCommand::List(node)) => tokens::list(&node).await?,

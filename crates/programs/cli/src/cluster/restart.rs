@@ -253,7 +253,7 @@ fn has_pending_decrease(status: &Value, primary: &str) -> bool {
     pending.as_array().is_some_and(|items| items.iter().any(lower))
 }
 
-/// The problems in a cluster status, keyed by the affected node or component.
+/// The problems in a cluster status, keyed by the affected node or component. Warnings do not count.
 struct Problems(BTreeMap<String, String>);
 
 impl Problems {
@@ -262,6 +262,7 @@ impl Problems {
         let text = |cause: &Value, key: &str| cause[key].as_str().unwrap_or("?").to_owned();
         Self(
             list.iter()
+                .filter(|cause| cause["severity"] != "warning")
                 .map(|cause| (text(cause, "what"), text(cause, "why")))
                 .collect(),
         )

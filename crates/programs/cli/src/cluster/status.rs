@@ -108,9 +108,6 @@ fn format_size(bytes: &Value) -> String {
 
 /// Describes the newest backup. Only the primary's node reports it.
 fn newest_backup(backup: &Value) -> Option<String> {
-    if backup["count"] == 0 {
-        return Some("there is no backup yet: create one with `conclave backup create`".into());
-    }
     let (id, minutes) = (backup["id"].as_str()?, backup["age_seconds"].as_u64()? / 60);
     Some(format!(
         "the newest backup is {id}, created {} h {} min ago",
@@ -126,7 +123,7 @@ fn format_status(status: &Value) -> String {
         "cluster {}: {} (leader {}, as seen by {})",
         text(&status["cluster_id"]),
         text(&status["status"]),
-        text(&status["leader"]["name"]),
+        status["leader"]["name"].as_str().unwrap_or("unknown"),
         text(&status["answered_by"])
     )];
     lines.push(format!(
@@ -168,6 +165,9 @@ fn format_status(status: &Value) -> String {
             ));
         }
     }
+    if let Some(count) = status["failure_tolerance"].as_u64() {
+        lines.push(format!("nodes that can fail without stopping writes: {count}"));
+    }
     let nodes = status["nodes"].as_array().into_iter().flatten();
     lines.extend(nodes.filter_map(|node| newest_backup(&node["report"]["parts"]["archive"]["details"]["backup"])));
     for node in status["nodes"].as_array().into_iter().flatten() {
@@ -177,6 +177,9 @@ fn format_status(status: &Value) -> String {
     }
     for cause in status["causes"].as_array().into_iter().flatten() {
         lines.push(format!("! {}: {}", text(&cause["what"]), text(&cause["why"])));
+        if let Some((code, remedy)) = cause["code"].as_str().zip(cause["remedy"].as_str()) {
+            lines.push(format!("  [{code}] {remedy}"));
+        }
     }
     lines.join("\n")
 }

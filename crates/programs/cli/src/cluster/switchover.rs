@@ -1,8 +1,8 @@
-//! Planned switchover of the Raft leader and the PostgreSQL primary.
+//! Commands that control where the Raft leader and the PostgreSQL primary run.
 
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use serde_json::json;
 
 use super::NodeArgs;
@@ -17,5 +17,19 @@ pub(super) async fn set_active(node: &NodeArgs, name: &str) -> Result<()> {
         &json!({"active": name, "id": target.id, "milliseconds": elapsed.as_millis() as u64}),
         &format!("{name} is the active node ({} ms)", elapsed.as_millis()),
     );
+    Ok(())
+}
+
+pub(super) async fn set_failover_paused(node: &NodeArgs, is_paused: bool) -> Result<()> {
+    let (config, admin) = node.connect()?;
+    if is_paused && config.external_database.is_some() {
+        bail!("cannot pause failover: Conclave does not fail over an external database");
+    }
+    admin.set_failover_paused(is_paused).await?;
+    let text = match is_paused {
+        true => "automatic failover is paused; run `conclave cluster failover resume` to end this",
+        false => "automatic failover is enabled",
+    };
+    node.print_result(&json!({"failover_paused": is_paused}), text);
     Ok(())
 }

@@ -1,0 +1,120 @@
+//! The runner's HTTPS client for the managers.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use bytes::Bytes;
+use conclave_cluster_state::NodeRecord;
+use conclave_consul_api::ClusterStatus;
+use conclave_net::{HttpsClient, NodeIdentity};
+use conclave_runtime::FailureTimeout;
+use http::{Method, Request, header};
+use http_body_util::Full;
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use crate::protocol::{DrillState, FaultRequest, authorizations};
+
+const REQUEST_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(15);
+/// Timeout for a probe write. It is longer than a normal failover, and shorter than a fault.
+const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
+
+pub(crate) struct Client {
+    https: HttpsClient,
+    identity: NodeIdentity,
+}
+
+impl Client {
+    pub(crate) fn new(identity: NodeIdentity) -> Result<Self> {
+        Ok(Self {
+            https: HttpsClient::trusting(&identity.ca_bundle)?,
+            identity,
+        })
+    }
+
+    pub(crate) async fn status(&self, node: &NodeRecord) -> Result<ClusterStatus> {
+        let request = Request::get(format!(
+            "https://{}:{}/v1/cluster/status",
+            node.address, node.ports.status
+        ));
+        self.send(node, request.body(Full::default())?, REQUEST_TIMEOUT.get())
+            .await
+    }
+
+    pub(crate) async fn state(&self, node: &NodeRecord) -> Result<DrillState> {
+        self.call(node, Method::GET, "state", Vec::new(), REQUEST_TIMEOUT).await
+    }
+
+    pub(crate) async fn inject(&self, node: &NodeRecord, request: &FaultRequest) -> Result<()> {
+        self.call(
+            node,
+            Method::POST,
+            "faults",
+            serde_json::to_vec(request)?,
+            REQUEST_TIMEOUT,
+        )
+        .await
+    }
+
+    pub(crate) async fn add_probe(&self, node: &NodeRecord, run: Uuid, number: i64) -> Result<()> {
+        self.call(
+            node,
+            Method::PUT,
+            &format!("probes/{run}/{number}"),
+            Vec::new(),
+            PROBE_TIMEOUT,
+        )
+        .await
+    }
+
+    pub(crate) async fn probes(&self, node: &NodeRecord, run: Uuid) -> Result<Vec<i64>> {
+        self.call(node, Method::GET, &format!("probes/{run}"), Vec::new(), REQUEST_TIMEOUT)
+            .await
+    }
+
+    pub(crate) async fn delete_probes(&self, node: &NodeRecord) -> Result<()> {
+        self.call(node, Method::DELETE, "probes", Vec::new(), REQUEST_TIMEOUT)
+            .await
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        node: &NodeRecord,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        timeout: FailureTimeout,
+    ) -> Result<T> {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("https://{}:{}/drill/{path}", node.address, node.ports.internal))
+            .header(
+                header::AUTHORIZATION,
+                authorizations(&self.identity)
+                    .first()
+                    .context("this node has no member keys")?,
+            )
+            .header(header::CONTENT_TYPE, "application/json");
+        self.send(node, request.body(Full::from(body))?, timeout.get()).await
+    }
+
+    async fn send<T: DeserializeOwned>(
+        &self,
+        node: &NodeRecord,
+        request: Request<Full<Bytes>>,
+        timeout: Duration,
+    ) -> Result<T> {
+        let name = &node.name;
+        let response = self
+            .https
+            .send(request, timeout)
+            .await
+            .with_context(|| format!("{name} is not responding"))?;
+        match response.status {
+            200 => serde_json::from_slice(&response.body)
+                .with_context(|| format!("{name} sent an unexpected response; does it run another release?")),
+            404 => bail!("{name} runs a release that does not support drills; upgrade it first"),
+            _ => bail!("{name}: {}", String::from_utf8_lossy(&response.body)),
+        }
+    }
+}

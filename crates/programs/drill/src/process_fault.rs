@@ -1,0 +1,105 @@
+//! The helper process that freezes or kills a manager and then restores it. It runs in its own session, so it depends
+//! on neither the manager nor the drill's runner.
+
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use conclave_runtime::Tasks;
+use conclave_runtime::process::{Process, Signal, detached_command};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Delay before the fault, in which the manager responds to the request for it.
+pub(crate) const RESPONSE_DELAY: Duration = Duration::from_millis(200);
+
+/// A fault of a manager process.
+#[derive(Debug)]
+pub struct ProcessFault {
+    /// The manager's process ID.
+    pub manager: i32,
+    /// The servers that are killed with the manager, or `None` to freeze the manager instead.
+    pub kill: Option<Vec<i32>>,
+    pub config_file: PathBuf,
+    pub duration: Duration,
+}
+
+impl ProcessFault {
+    /// Starts `conclave drill-fault`, which calls [`run_process_fault`].
+    pub(crate) fn spawn(&self, program: &Path, tasks: &Tasks) -> Result<()> {
+        let mut command = detached_command(program);
+        command
+            .args([
+                "drill-fault",
+                &self.manager.to_string(),
+                &self.duration.as_millis().to_string(),
+            ])
+            .arg(&self.config_file);
+        if let Some(servers) = &self.kill {
+            command.arg("--kill").args(servers.iter().map(ToString::to_string));
+        }
+        let mut helper = command
+            .stdin(Stdio::null())
+            .spawn()
+            .context("failed to start the drill's helper")?;
+        let shutdown = tasks.shutdown();
+        tasks.spawn("drill fault", async move {
+            if let Some(Ok(status)) = shutdown.run_until(helper.wait()).await
+                && !status.success()
+            {
+                tracing::error!(%status, "the drill's helper failed");
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Injects the fault and undoes it. After a kill, this process becomes the new manager, unless systemd restarts it.
+///
+/// # Errors
+/// Fails if the manager is not running or cannot be restarted.
+pub async fn run_process_fault(fault: &ProcessFault) -> Result<()> {
+    let manager = Process::running(fault.manager).context("the manager is not running")?;
+    let servers: Vec<Process> = fault
+        .kill
+        .iter()
+        .flatten()
+        .copied()
+        .filter_map(Process::running)
+        .collect();
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let is_restarted_by_systemd = is_systemd_service(manager);
+    tokio::time::sleep(RESPONSE_DELAY).await;
+    manager.signal(if fault.kill.is_some() {
+        Signal::SIGKILL
+    } else {
+        Signal::SIGSTOP
+    });
+    servers.iter().for_each(|server| server.signal(Signal::SIGKILL));
+    if fault.kill.is_some() && is_restarted_by_systemd {
+        return Ok(());
+    }
+    // A request to stop this helper ends the fault early, instead of making it permanent.
+    tokio::select! {
+        () = tokio::time::sleep(fault.duration) => {}
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    if fault.kill.is_none() {
+        manager.signal(Signal::SIGCONT);
+        return Ok(());
+    }
+    manager.wait_for_exit().await;
+    // If another supervisor has already restarted the manager, this one exits because the ports are in use.
+    let error = Command::new(std::env::current_exe()?)
+        .args(["manager", "--config"])
+        .arg(&fault.config_file)
+        .exec();
+    Err(error).context("failed to restart the manager")
+}
+
+/// Returns whether the manager is the main process of a systemd service, whose environment this process inherited.
+fn is_systemd_service(manager: Process) -> bool {
+    std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == manager.pid.to_string())
+}

@@ -1,0 +1,101 @@
+//! Scheduled switchover drills, which the leader runs.
+
+use anyhow::{Context, Result};
+use chrono::DateTime;
+use conclave_consensus::Consensus;
+use conclave_runtime::clock;
+use croner::Cron;
+use croner::parser::{CronParser, Seconds, Year};
+use jiff::{SignedDuration, Timestamp};
+
+use crate::Runner;
+
+/// The longest sleep between two looks at the clock, which may be adjusted in the meantime.
+const MAX_SLEEP: SignedDuration = SignedDuration::from_secs(60);
+
+/// The times of the scheduled drills.
+pub struct DrillSchedule(Cron);
+
+impl DrillSchedule {
+    /// Parses a cron expression. An optional sixth field at the start gives the seconds.
+    ///
+    /// # Errors
+    /// Fails if the expression is invalid or never matches.
+    pub fn parse(expression: &str) -> Result<Self> {
+        let invalid =
+            || format!("drills.schedule: {expression:?} is not a valid cron expression, such as \"0 10 * * 2\"");
+        let parser = CronParser::builder()
+            .seconds(Seconds::Optional)
+            .year(Year::Disallowed)
+            .build();
+        let schedule = Self(parser.parse(expression).with_context(invalid)?);
+        schedule
+            .next_after(clock::now())
+            .context("no date matches it")
+            .with_context(invalid)?;
+        Ok(schedule)
+    }
+
+    fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
+        let next = self
+            .0
+            .find_next_occurrence(&DateTime::from_timestamp(time.as_second(), 0)?, false);
+        Timestamp::from_second(next.ok()?.timestamp()).ok()
+    }
+
+    /// Runs a drill at each scheduled time at which this node is the leader. A missed time is skipped, because a drill
+    /// at an unexpected time would surprise the operators.
+    pub async fn run(self, runner: Runner, consensus: Consensus) {
+        while let Some(next) = self.next_after(clock::now()) {
+            while clock::now() < next {
+                tokio::time::sleep(next.duration_since(clock::now()).min(MAX_SLEEP).unsigned_abs()).await;
+            }
+            let is_leader = consensus.leadership().borrow().is_leader;
+            if is_leader
+                && clock::now().duration_since(next) < MAX_SLEEP
+                && let Err(error) = run_once(&runner).await
+            {
+                tracing::warn!("failed to start the scheduled drill: {error:#}");
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+async fn run_once(runner: &Runner) -> Result<()> {
+    // The previous leader may have started this drill, and made this node the leader with its first step.
+    if runner.is_running_elsewhere().await? {
+        return Ok(());
+    }
+    let progress = |step: &str| tracing::info!(step, "scheduled drill");
+    let report = runner
+        .run(&runner.round_trip_plan().await?, "the schedule", &progress)
+        .await?;
+    match report.passed {
+        true => tracing::info!(id = report.id, "the scheduled drill passed"),
+        false => tracing::warn!(id = report.id, error = report.error, "the scheduled drill failed"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn schedule_is_in_utc_and_must_match_a_date() {
+        let next = DrillSchedule::parse("0 10 * * 2")
+            .unwrap()
+            .next_after(Timestamp::UNIX_EPOCH);
+        assert_eq!(next.unwrap().to_string(), "1970-01-06T10:00:00Z");
+        for invalid in ["weekly", "0 0 30 2 *"] {
+            assert!(
+                DrillSchedule::parse(invalid)
+                    .err()
+                    .unwrap()
+                    .to_string()
+                    .starts_with("drills.schedule")
+            );
+        }
+    }
+}

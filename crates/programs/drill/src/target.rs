@@ -1,0 +1,203 @@
+//! The manager's side of a drill: it stores probe writes, and injects faults into its own node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use axum::Router;
+use axum::extract::{Path, Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Json, Response};
+use axum::routing::{delete, get, post, put};
+use conclave_cluster_state::database::ChangeKind;
+use conclave_consensus::Consensus;
+use conclave_consul_api::{DrillReport, Severity, collect};
+use conclave_messaging::Broker;
+use conclave_net::NodeIdentity;
+use conclave_postgres::Database;
+use conclave_runtime::Tasks;
+use conclave_runtime::process::{Process, Signal};
+use conclave_store::{Store, StoreError, retry_on_unavailable};
+use http::{StatusCode, header};
+use uuid::Uuid;
+
+use crate::partition::Partition;
+use crate::plan::Fault;
+use crate::process_fault::ProcessFault;
+use crate::protocol::{ChangeStage, DrillState, FAULT_DURATION, FaultRequest, Lock, authorizations};
+
+type Failure = (StatusCode, String);
+
+/// The components of a node that a drill uses.
+pub struct DrillTarget {
+    pub consensus: Consensus,
+    pub identity: NodeIdentity,
+    pub store: Store,
+    /// The node's PostgreSQL, unless the database is external.
+    pub database: Option<Database>,
+    pub broker: Broker,
+    /// The manager's executable.
+    pub program: PathBuf,
+    /// The manager's configuration file, unless the node runs inside another process.
+    pub config_file: Option<PathBuf>,
+    pub tasks: Tasks,
+}
+
+impl DrillTarget {
+    /// Returns the routes below `/drill`.
+    pub fn router(self) -> Router {
+        let target = Arc::new(self);
+        Router::new()
+            .route("/drill/state", get(state))
+            .route("/drill/faults", post(inject))
+            .route("/drill/probes", delete(delete_probes))
+            .route("/drill/probes/{run}", get(list_probes))
+            .route("/drill/probes/{run}/{number}", put(add_probe))
+            .route_layer(from_fn_with_state(Arc::clone(&target), authorize))
+            .with_state(target)
+    }
+
+    async fn inject(&self, request: &FaultRequest) -> Result<()> {
+        self.check_support(request.fault).await?;
+        if request.is_dry_run {
+            return Ok(());
+        }
+        let state = self.consensus.linearizable().await?;
+        ensure!(
+            Lock::read(&state).is_some_and(|lock| lock.run == request.run),
+            "another drill has started"
+        );
+        if let Some(cause) = collect(&self.consensus).await.causes_from(Severity::Error).next() {
+            bail!("the cluster is not healthy: {}: {}", cause.what, cause.why);
+        }
+        tracing::warn!(fault = ?request.fault, "a drill is injecting a fault into this node");
+        let postmaster = self
+            .database
+            .as_ref()
+            .and_then(|database| Process::running(database.status().process?));
+        let (config_file, manager) = (
+            self.config_file.clone().unwrap_or_default(),
+            std::process::id().cast_signed(),
+        );
+        let process_fault = |kill| ProcessFault {
+            manager,
+            kill,
+            config_file,
+            duration: FAULT_DURATION.get(),
+        };
+        match request.fault {
+            // The runner performs the switchover.
+            Fault::Switchover => {}
+            Fault::KillDatabase => postmaster.context("PostgreSQL is not running")?.signal(Signal::SIGKILL),
+            Fault::Freeze => process_fault(None).spawn(&self.program, &self.tasks)?,
+            Fault::Kill => {
+                let servers = postmaster
+                    .map(|server| server.pid)
+                    .into_iter()
+                    .chain(self.broker.status().borrow().pid);
+                process_fault(Some(servers.collect())).spawn(&self.program, &self.tasks)?;
+            }
+            Fault::Cut => {
+                Partition::of_node(&state, self.consensus.me())?
+                    .start(FAULT_DURATION.get(), &self.tasks)
+                    .await?
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_support(&self, fault: Fault) -> Result<()> {
+        match fault {
+            Fault::Switchover => {}
+            Fault::KillDatabase => ensure!(self.database.is_some(), "the database is external"),
+            Fault::Kill | Fault::Freeze => {
+                let has_own_process = self.config_file.is_some() && std::process::id() != 1;
+                ensure!(
+                    has_own_process,
+                    "the manager is process 1 or part of another program, so it cannot be signalled"
+                );
+            }
+            Fault::Cut => Partition::check_support().await?,
+        }
+        Ok(())
+    }
+}
+
+async fn authorize(State(target): State<Arc<DrillTarget>>, request: Request, next: Next) -> Response {
+    // The comparison of BLAKE3 hashes takes constant time.
+    let given = request
+        .headers()
+        .get(header::AUTHORIZATION)
+        .map(|value| blake3::hash(value.as_bytes()));
+    if !authorizations(&target.identity)
+        .iter()
+        .any(|valid| given == Some(blake3::hash(valid.as_bytes())))
+    {
+        return (
+            StatusCode::UNAUTHORIZED,
+            "a drill needs the identity of a current member",
+        )
+            .into_response();
+    }
+    next.run(request).await
+}
+
+async fn state(State(target): State<Arc<DrillTarget>>) -> Json<DrillState> {
+    let state = target.consensus.state().borrow().clone();
+    let database = state.database();
+    let change = database
+        .change
+        .as_ref()
+        .filter(|change| !matches!(change.kind, ChangeKind::QuorumMembers(_)));
+    Json(DrillState {
+        lock: Lock::read(&state),
+        last_report: DrillReport::latest_result(&state).map_or(0, |(id, _)| id),
+        timeline: database.replication_config.as_ref().map_or(0, |config| config.timeline),
+        change: change.map(|change| {
+            if change.candidate.is_some() {
+                ChangeStage::Promoting
+            } else {
+                ChangeStage::Electing
+            }
+        }),
+    })
+}
+
+async fn inject(
+    State(target): State<Arc<DrillTarget>>,
+    Json(request): Json<FaultRequest>,
+) -> Result<Json<()>, Failure> {
+    target
+        .inject(&request)
+        .await
+        .map(Json)
+        .map_err(|error| (StatusCode::CONFLICT, format!("{error:#}")))
+}
+
+fn unavailable(error: StoreError) -> Failure {
+    (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+}
+
+async fn add_probe(
+    State(target): State<Arc<DrillTarget>>,
+    Path((run, number)): Path<(Uuid, i64)>,
+) -> Result<Json<()>, Failure> {
+    retry_on_unavailable(|| target.store.drill_probe_add(run, number))
+        .await
+        .map(Json)
+        .map_err(unavailable)
+}
+
+async fn list_probes(State(target): State<Arc<DrillTarget>>, Path(run): Path<Uuid>) -> Result<Json<Vec<i64>>, Failure> {
+    retry_on_unavailable(|| target.store.drill_probes(run))
+        .await
+        .map(Json)
+        .map_err(unavailable)
+}
+
+async fn delete_probes(State(target): State<Arc<DrillTarget>>) -> Result<Json<()>, Failure> {
+    retry_on_unavailable(|| target.store.drill_probes_delete())
+        .await
+        .map(Json)
+        .map_err(unavailable)
+}
