@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}"
 
-suites=(dependencies advisories properties simulations files api aws killed patroni load agents image upgrades drills fuzz)
+suites=(dependencies advisories properties simulations files api aws killed patroni load agents image upgrades drills latency fuzz)
 
 check_suite_names() {
     local name
@@ -119,6 +119,8 @@ suite_upgrades() {
 }
 
 suite_drills() { long_tests '^drills::'; }
+
+suite_latency() { long_tests '^self_healing::'; }
 
 suite_fuzz() {
     local target seconds=60

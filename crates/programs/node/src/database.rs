@@ -3,9 +3,10 @@
 use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
+use conclave_consul_api::CauseCode;
 use conclave_net::NodeIdentity;
 use conclave_postgres::coordinator::Role;
-use conclave_postgres::{Database, DatabaseOptions, ExternalDatabase, ExternalOptions};
+use conclave_postgres::{Database, DatabaseOptions, DatabaseProblem, ExternalDatabase, ExternalOptions};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use serde_json::Value;
@@ -13,6 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::archive;
+use crate::report::Problem;
 
 /// A managed or an external database.
 #[derive(Clone)]
@@ -113,7 +115,7 @@ impl DatabaseBackend {
     ///
     /// `is_non_voter` is set if this node does not vote, like the last node in a cluster of even size. Its standby then
     /// deliberately acknowledges no commits until it is needed, and still counts as healthy.
-    pub(crate) fn health(&self, is_non_voter: bool) -> (Option<String>, Value) {
+    pub(crate) fn health(&self, is_non_voter: bool) -> (Option<Problem>, Value) {
         match self {
             Self::Managed(database) => {
                 let mut status = database.status();
@@ -122,12 +124,18 @@ impl DatabaseBackend {
                     status.healthy = true;
                 }
                 let details = serde_json::to_value(&status).unwrap_or(Value::Null);
-                (status.cause, details)
+                let code = match status.problem {
+                    Some(DatabaseProblem::NotStreaming) => CauseCode::StandbyNotStreaming,
+                    Some(DatabaseProblem::ChangeInProgress) => CauseCode::ReplicationChange,
+                    Some(DatabaseProblem::StandbyLag) => CauseCode::ReplicationLag,
+                    Some(DatabaseProblem::WrongRole) | None => CauseCode::PostgresUnhealthy,
+                };
+                (status.cause.map(|cause| (code, cause)), details)
             }
             Self::External(database) => {
                 let status = database.status();
                 let details = serde_json::to_value(&status).unwrap_or(Value::Null);
-                (status.cause, details)
+                (status.cause.map(|cause| (CauseCode::PostgresUnhealthy, cause)), details)
             }
         }
     }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use conclave_config::NodeConfig;
+use conclave_consul_api::CauseCode;
 use conclave_events::{EventPipeline, EventSink, PipelineOptions};
 use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState};
 use conclave_net::NodeIdentity;
@@ -10,6 +11,8 @@ use conclave_runtime::Tasks;
 use conclave_store::Store;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+
+use crate::report::Problem;
 
 /// The messaging handles that the reporter and the executor need. Cheap to clone.
 #[derive(Clone)]
@@ -65,7 +68,7 @@ impl Messaging {
     }
 
     /// Returns the cause if messaging is unhealthy, and its details.
-    pub(crate) fn health(&self) -> (Option<String>, Value) {
+    pub(crate) fn health(&self) -> (Option<Problem>, Value) {
         let broker = self.broker.status().borrow().clone();
         let (sink, pipeline) = (self.sink.status(), self.pipeline.status());
         let cause = match (broker.state, &broker.cause) {
@@ -78,6 +81,13 @@ impl Messaging {
             }
             (BrokerState::Running, None) => None,
         };
+        let is_broker_healthy = broker.state == BrokerState::Running && broker.cause.is_none();
+        let code = if is_broker_healthy {
+            CauseCode::ConsumerDisconnected
+        } else {
+            CauseCode::BrokerUnavailable
+        };
+        let cause = cause.map(|cause| (code, cause));
         // Dashboards depend on these field names. `published` is always 0, because this node's own logs bypass the
         // broker.
         let sink = json!({"connected": pipeline.consuming, "under_way": sink.pending, "published": 0, "direct": sink.recorded});

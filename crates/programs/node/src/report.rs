@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
-use conclave_consul_api::{ComponentHealth, NodeReport};
+use conclave_consul_api::{CauseCode, ComponentHealth, NodeReport, WebhookStatus};
 use conclave_executor::Executor;
 use conclave_filesync::FileSync;
 use conclave_gossip::Gossip;
@@ -14,22 +14,32 @@ use conclave_gossip::detector::PeerView;
 use conclave_metrics::Metrics;
 use conclave_net::{Credentials, NodeIdentity};
 use conclave_operations::Sandboxes;
-use conclave_runtime::{Tasks, clock};
+use conclave_runtime::clock;
 use conclave_secrets::Secrets;
-use conclave_store::Store;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::archive::Archive;
 use crate::backlog::Backlog;
 use crate::database::DatabaseBackend;
-use crate::disk::{self, DiskSpace};
+use crate::disk::DiskSpace;
+use crate::elections::Elections;
 use crate::links;
 use crate::messaging::Messaging;
 use crate::request_metrics::RequestMetrics;
+use crate::store_probe::StoreProbe;
 
-/// Interval between database health probes.
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The code and the description of a component's problem.
+pub(crate) type Problem = (CauseCode, String);
+
+/// The background measurements that the report includes.
+pub(crate) struct Monitors {
+    pub(crate) store: StoreProbe,
+    pub(crate) disk_space: watch::Receiver<Option<DiskSpace>>,
+    pub(crate) is_file_port_blocked: watch::Receiver<bool>,
+    pub(crate) elections: watch::Receiver<Elections>,
+    pub(crate) webhooks: WebhookStatus,
+}
 
 /// Builds the health report from the status of each component.
 pub(crate) struct HealthReporter {
@@ -49,12 +59,11 @@ pub(crate) struct HealthReporter {
     sandboxes: Arc<Sandboxes>,
     metrics: Arc<Metrics>,
     schema: watch::Receiver<bool>,
-    store_responds: watch::Receiver<bool>,
-    disk_space: watch::Receiver<Option<DiskSpace>>,
+    monitors: Monitors,
     backlog: Mutex<Backlog>,
     pub(crate) requests: RequestMetrics,
-    /// Each component's current problem, if any, and the time at which it last changed.
-    since: Mutex<BTreeMap<&'static str, (Option<String>, jiff::Timestamp)>>,
+    /// Each component's current cause code, if any, and the time at which it last changed.
+    since: Mutex<BTreeMap<&'static str, (Option<CauseCode>, jiff::Timestamp)>>,
 }
 
 impl HealthReporter {
@@ -62,7 +71,7 @@ impl HealthReporter {
         clippy::too_many_arguments,
         reason = "the reporter needs every component and has only one caller"
     )]
-    pub(crate) fn start(
+    pub(crate) fn new(
         config: &NodeConfig,
         identity: &NodeIdentity,
         consensus: &Consensus,
@@ -75,22 +84,13 @@ impl HealthReporter {
         executor: &Executor,
         metrics: &Arc<Metrics>,
         schema: watch::Receiver<bool>,
-        store: &Store,
         sandboxes: &Arc<Sandboxes>,
-        tasks: &Tasks,
+        monitors: Monitors,
     ) -> Self {
         debug_assert_eq!(
             config.node.name, identity.name,
             "configuration and identity name the same node"
         );
-        let (publish, store_responds) = watch::channel(false);
-        let (store, shutdown) = (store.clone(), tasks.shutdown());
-        tasks.spawn("store probe", async move {
-            while !shutdown.is_requested() {
-                publish.send_replace(store.is_ready().await);
-                shutdown.sleep(PROBE_INTERVAL).await;
-            }
-        });
         Self {
             name: identity.name.clone(),
             started_at: clock::now(),
@@ -107,8 +107,7 @@ impl HealthReporter {
             sandboxes: Arc::clone(sandboxes),
             metrics: Arc::clone(metrics),
             schema,
-            store_responds,
-            disk_space: disk::watch(config.data_dir.clone(), tasks),
+            monitors,
             backlog: Mutex::default(),
             requests: RequestMetrics::default(),
             since: Mutex::default(),
@@ -139,6 +138,7 @@ impl HealthReporter {
             ("secrets".to_owned(), self.secrets()),
             ("certificate".to_owned(), self.certificate()),
             ("executor".to_owned(), self.executor()),
+            ("webhooks".to_owned(), self.webhooks()),
         ])
     }
 
@@ -151,24 +151,34 @@ impl HealthReporter {
             pid: std::process::id(),
             started_at: Some(self.started_at),
             clock: clock::now(),
-            ready: components["store"].healthy,
+            ready: *self.schema.borrow()
+                && self.monitors.store.health().is_ready()
+                && !self.consensus.is_leader_unreachable()
+                && !*self.monitors.is_file_port_blocked.borrow(),
             parts: components,
         };
         serde_json::to_value(report).unwrap_or(Value::Null)
     }
 
-    fn component(&self, name: &'static str, cause: Option<String>, details: Value) -> ComponentHealth {
+    fn component(&self, name: &'static str, problem: Option<Problem>, details: Value) -> ComponentHealth {
+        let (code, cause) = problem.unzip();
         let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
-        let entry = since.entry(name).or_insert_with(|| (cause.clone(), clock::now()));
-        if entry.0 != cause {
-            *entry = (cause.clone(), clock::now());
+        let entry = since.entry(name).or_insert_with(|| (code, clock::now()));
+        if entry.0 != code {
+            *entry = (code, clock::now());
         }
         ComponentHealth {
-            healthy: cause.is_none(),
+            healthy: code.is_none(),
             cause,
+            code,
             since: entry.1,
             details,
         }
+    }
+
+    fn webhooks(&self) -> ComponentHealth {
+        let cause = self.monitors.webhooks.cause();
+        self.component("webhooks", cause.map(with_code(CauseCode::WebhookFailing)), Value::Null)
     }
 
     fn executor(&self) -> ComponentHealth {
@@ -180,7 +190,7 @@ impl HealthReporter {
         });
         let mut details = self.executor.stats();
         details["missing_protections"] = json!(self.sandboxes.missing());
-        self.component("executor", cause, details)
+        self.component("executor", cause.map(with_code(CauseCode::NodeDrained)), details)
     }
 
     fn raft(&self) -> ComponentHealth {
@@ -192,18 +202,27 @@ impl HealthReporter {
             Some(_) => "learner",
             None => "changing",
         };
-        let cause = if !leadership.has_quorum {
-            Some("no quorum: a majority of the nodes is unreachable".to_owned())
+        let problem = if !leadership.has_quorum {
+            Some((
+                CauseCode::NodeWithoutQuorum,
+                "no quorum: a majority of the nodes is unreachable",
+            ))
+        } else if self.consensus.is_leader_unreachable() {
+            Some((
+                CauseCode::LeaderUnreachable,
+                "its requests to the leader fail, although the leader's heartbeats arrive",
+            ))
         } else if voters.is_none() {
-            Some("a membership change is in progress".to_owned())
+            Some((CauseCode::MembershipChange, "a membership change is in progress"))
         } else {
             None
         };
-        self.component(
-            "raft",
-            cause,
-            json!({"role": role, "term": leadership.term, "leader": leadership.leader, "voters": voters}),
-        )
+        let elections = self.monitors.elections.borrow();
+        let details = json!({
+            "role": role, "term": leadership.term, "leader": leadership.leader, "voters": voters,
+            "leader_changes": elections.leader_changes, "recent_leadership_losses": elections.recent_losses(),
+        });
+        self.component("raft", problem.map(|(code, cause)| (code, cause.to_owned())), details)
     }
 
     fn postgres(&self) -> ComponentHealth {
@@ -215,11 +234,15 @@ impl HealthReporter {
 
     fn archive(&self) -> ComponentHealth {
         let (cause, details) = self.archive.health();
-        self.component("archive", cause, details)
+        self.component("archive", cause.map(with_code(CauseCode::ArchiveFailing)), details)
     }
 
     fn file_tree(&self) -> ComponentHealth {
         let status = self.files.status();
+        if *self.monitors.is_file_port_blocked.borrow() {
+            let cause = "it cannot store files, because too few nodes respond on their file port".to_owned();
+            return self.component("files", Some((CauseCode::FilePortBlocked, cause)), json!(status));
+        }
         let version = self.consensus.state().borrow().files().version();
         let latest = (status.missing > 0 || status.applied < version).then_some(version);
         let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
@@ -244,17 +267,28 @@ impl HealthReporter {
             None if is_late => Some("the resource directory has not caught up with recent changes".to_owned()),
             None => None,
         };
-        self.component("files", cause, serde_json::to_value(&status).unwrap_or(Value::Null))
+        let is_failing = status.error.is_some() || cause == status.watch_failure;
+        let code = if is_failing {
+            CauseCode::FilesFailing
+        } else {
+            CauseCode::FilesMissing
+        };
+        self.component(
+            "files",
+            cause.map(with_code(code)),
+            serde_json::to_value(&status).unwrap_or(Value::Null),
+        )
     }
 
-    /// Reports the free space on the data directory's disk. It is always healthy, because the components that write to
-    /// the disk decide whether the space is sufficient.
     fn disk(&self) -> ComponentHealth {
-        let details = match *self.disk_space.borrow() {
-            Some(disk_space) => json!({"free_bytes": disk_space.free, "total_bytes": disk_space.total}),
-            None => Value::Null,
+        let Some(space) = *self.monitors.disk_space.borrow() else {
+            return self.component("disk", None, Value::Null);
         };
-        self.component("disk", None, details)
+        let cause = space
+            .is_low
+            .then(|| format!("only {} MB are free on the data disk", space.free >> 20));
+        let details = json!({"free_bytes": space.free, "total_bytes": space.total});
+        self.component("disk", cause.map(with_code(CauseCode::DiskLow)), details)
     }
 
     fn links(&self) -> ComponentHealth {
@@ -266,7 +300,11 @@ impl HealthReporter {
         };
         let cause = links::cause(&view, name);
         let details: BTreeMap<String, &PeerView> = view.iter().map(|(id, peer)| (name(*id), peer)).collect();
-        self.component("links", cause, serde_json::to_value(details).unwrap_or(Value::Null))
+        self.component(
+            "links",
+            cause.map(with_code(CauseCode::NetworkLink)),
+            serde_json::to_value(details).unwrap_or(Value::Null),
+        )
     }
 
     /// Reports the certificate's validity. Renewal is due long before expiry, so it is considered to have failed once
@@ -282,7 +320,7 @@ impl HealthReporter {
         });
         self.component(
             "certificate",
-            cause,
+            cause.map(with_code(CauseCode::CertificateExpiring)),
             json!({
                 "from": validity.from, "until": validity.until,
                 "expires_in_seconds": validity.until.duration_since(clock::now()).as_secs(),
@@ -295,7 +333,7 @@ impl HealthReporter {
             return self.component("metrics", None, json!({"disabled": true}));
         }
         let (cause, details) = self.metrics.health();
-        self.component("metrics", cause, details)
+        self.component("metrics", cause.map(with_code(CauseCode::MetricsUnavailable)), details)
     }
 
     /// Returns whether logs and events can flow from the broker into the database.
@@ -320,12 +358,22 @@ impl HealthReporter {
 
     fn store(&self) -> ComponentHealth {
         let cause = if !*self.schema.borrow() {
-            Some("the database schema is being prepared".to_owned())
-        } else if !*self.store_responds.borrow() {
-            Some("the database is not responding through this node".to_owned())
+            Some((
+                CauseCode::NodeStarting,
+                "the database schema is being prepared".to_owned(),
+            ))
+        } else if !self.monitors.store.health().responds {
+            Some((
+                CauseCode::DatabaseUnreachable,
+                "the database is not responding through this node".to_owned(),
+            ))
         } else {
             None
         };
         self.component("store", cause, Value::Null)
     }
+}
+
+fn with_code(code: CauseCode) -> impl Fn(String) -> Problem {
+    move |cause| (code, cause)
 }

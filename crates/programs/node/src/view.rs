@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_cluster_state::{ClusterState, NodeRecord, Rejection};
-use conclave_consensus::{AdminClient, Consensus, ConsensusError, is_drained};
+use conclave_consensus::{AdminClient, Consensus, ConsensusError, NodeCondition, is_drained};
 use conclave_consul_api::{ClusterEventFeed, NodeStatus, collect};
 use conclave_executor::Resources;
 use conclave_filesync::{FileSync, FileSyncError};
@@ -199,22 +199,29 @@ impl Resources for FileResources {
     }
 }
 
-/// Returns the names of the managers that the leader considers alive. The list is empty while this node has no quorum,
+/// Returns the live managers without those that cannot commit, unless none can.
+fn working_managers(state: &ClusterState) -> Vec<String> {
+    let alive = || state.nodes().values().filter(|node| node.alive);
+    let is_cut_off = |node: &NodeRecord| NodeCondition::of(state, node.id).cannot_commit;
+    let is_outage = alive().all(is_cut_off);
+    alive()
+        .filter(|node| is_outage || !is_cut_off(node))
+        .map(|node| node.name.clone())
+        .collect()
+}
+
+/// Returns the names of the managers that can own work. The list is empty while this node has no quorum,
 /// so that it takes no new work.
 pub(crate) fn live_managers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
     let (publish, live) = watch::channel(Vec::new());
     let (mut state, mut leadership, shutdown) = (consensus.state(), consensus.leadership(), tasks.shutdown());
-    tasks.spawn("live managers", async move {
+    tasks.spawn_critical("live managers", async move {
         loop {
             let has_quorum = leadership.borrow_and_update().has_quorum;
-            let names: Vec<String> = {
-                let state = state.borrow_and_update();
-                state
-                    .nodes()
-                    .values()
-                    .filter(|node| has_quorum && node.alive)
-                    .map(|node| node.name.clone())
-                    .collect()
+            let names = if has_quorum {
+                working_managers(&state.borrow_and_update())
+            } else {
+                Vec::new()
             };
             publish.send_if_modified(|old| {
                 let changed = *old != names;
@@ -261,7 +268,7 @@ fn derive<T: PartialEq + Send + Sync + 'static>(
 ) -> watch::Receiver<T> {
     let (mut state, shutdown) = (consensus.state(), tasks.shutdown());
     let (publish, derived) = watch::channel(value(&state.borrow_and_update()));
-    tasks.spawn(name, async move {
+    tasks.spawn_critical(name, async move {
         while let Some(Ok(())) = shutdown.run_until(state.changed()).await {
             let now = value(&state.borrow_and_update());
             publish.send_if_modified(|old| std::mem::replace(old, now) != *old);

@@ -1,0 +1,74 @@
+//! Reports this node's condition to the cluster, and gives up the leadership while the node is unfit for it. The
+//! database coordinator moves the primary by the same reports.
+
+use std::time::Duration;
+
+use conclave_cluster_state::{ClusterState, NodeId};
+use conclave_consensus::{Consensus, NodeCondition, avoided_nodes, is_failover_paused};
+use tokio::sync::watch;
+
+use crate::disk::DiskSpace;
+use crate::store_probe::StoreProbe;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a leadership transfer that failed, because each attempt pauses Raft's writes.
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+pub(crate) struct ConditionReporter {
+    pub(crate) consensus: Consensus,
+    pub(crate) never_primary: bool,
+    pub(crate) disk_space: watch::Receiver<Option<DiskSpace>>,
+    pub(crate) store: StoreProbe,
+    pub(crate) is_file_port_blocked: watch::Receiver<bool>,
+}
+
+impl ConditionReporter {
+    pub(crate) async fn run(self) {
+        let me = self.consensus.me();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let state = self.consensus.state().borrow().clone();
+            let condition = NodeCondition {
+                never_primary: self.never_primary,
+                low_disk: self.disk_space.borrow().is_some_and(|space| space.is_low),
+                cannot_commit: self.store.is_unreachable() || *self.is_file_port_blocked.borrow(),
+            };
+            let leadership = self.consensus.leadership().borrow().clone();
+            if leadership.has_quorum && condition != NodeCondition::of(&state, me) {
+                tracing::info!(?condition, "this node's condition has changed");
+                if let Err(error) = self.consensus.propose(condition.report(me)).await {
+                    tracing::warn!(%error, "failed to report this node's condition; retrying");
+                }
+            } else if leadership.is_leader
+                && let Some(reason) = condition.reason_to_avoid()
+                && let Some(successor) = self.next_leader(&state)
+            {
+                tracing::info!(%successor, "this node is transferring the leadership, because {reason}");
+                if let Err(error) = self.consensus.transfer_leader(successor).await {
+                    tracing::warn!(%error, "failed to transfer the leadership; retrying");
+                    tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Returns the voter that should lead instead of this node, preferring the primary. It returns `None` during a
+    /// replication change, which a new leader would interrupt.
+    fn next_leader(&self, state: &ClusterState) -> Option<NodeId> {
+        if is_failover_paused(state) || state.database().change.is_some() {
+            return None;
+        }
+        let primary = state
+            .database()
+            .replication_config
+            .as_ref()
+            .map(|config| config.primary);
+        let is_alive = |id: &NodeId| state.nodes().get(id).is_some_and(|node| node.alive);
+        let (voters, avoided) = (self.consensus.voters()?, avoided_nodes(state));
+        voters
+            .difference(&avoided)
+            .copied()
+            .filter(is_alive)
+            .min_by_key(|id| Some(*id) != primary)
+    }
+}

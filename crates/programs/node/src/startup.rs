@@ -1,0 +1,454 @@
+//! Starts the components of a node, from the control plane upwards.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use conclave_agent_manager::{AgentManager, AgentManagerOptions};
+use conclave_auth::{Authenticator, Ldap};
+use conclave_config::{Election, NodeConfig, StatusContract};
+use conclave_consensus::{AdminClient, Consensus, Profile, StartOptions};
+use conclave_console::ConsoleOptions;
+use conclave_consul_api::{ConsulApi, ConsulApiOptions};
+use conclave_executor::{Executor, ExecutorOptions};
+use conclave_fileserver::FileServer;
+use conclave_filesync::{FileSync, FileSyncOptions};
+use conclave_gossip::detector::HealthSummary;
+use conclave_gossip::{Gossip, GossipOptions};
+use conclave_messaging::{Broker, BrokerCredentials};
+use conclave_metrics::{Metrics, MetricsOptions};
+use conclave_net::{NodeIdentity, ServerTls, serve};
+use conclave_rest::RestParts;
+use conclave_runtime::{Shutdown, Tasks};
+use conclave_secrets::Secrets;
+use conclave_snapshots::{SnapshotOptions, Snapshots};
+use conclave_store::{Store, StoreOptions};
+use conclave_workflow::Settings;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use crate::archive::Archive;
+use crate::condition::ConditionReporter;
+use crate::database::DatabaseBackend;
+use crate::listeners::Listeners;
+use crate::messaging::Messaging;
+use crate::preflight::Preflight;
+use crate::report::{HealthReporter, Monitors};
+use crate::store_probe::StoreProbe;
+use crate::view::{FileResources, RaftView, live_managers};
+use crate::{
+    bootstrap, data_dir, disk, elections, file_probe, links, log_bundles, loopback, operations, primary_changes,
+    restart, secrets, view,
+};
+
+const STORE_CONNECTIONS: usize = 24;
+/// Interval for checking whether a paused store has become idle. It is short because requests finish within
+/// milliseconds.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// Maximum time for which a database request waits for a failover.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The components that the running process and its shutdown need.
+pub(crate) struct RunningNode {
+    pub(crate) consensus: Consensus,
+    pub(crate) admin: Arc<AdminClient>,
+    pub(crate) database: DatabaseBackend,
+    pub(crate) broker: Broker,
+    /// Becomes `true` when an operator requests a restart.
+    pub(crate) restart: watch::Receiver<bool>,
+}
+
+/// The node's task groups, in startup order.
+pub(crate) struct TaskGroups {
+    /// Consensus, failure detection, the database and peer RPCs. They run on the dedicated control-plane runtime.
+    pub(crate) control_plane: Tasks,
+    /// The Consul API and the cluster status. They also run on the control-plane runtime, because clients use them to
+    /// decide which nodes are alive.
+    pub(crate) consul: Tasks,
+    /// File replication and messaging, which run on the services runtime.
+    pub(crate) stores: Tasks,
+    pub(crate) services: Tasks,
+}
+
+impl TaskGroups {
+    pub(crate) fn all(&self) -> [&Tasks; 4] {
+        [&self.control_plane, &self.consul, &self.stores, &self.services]
+    }
+}
+
+pub(crate) async fn start_node(
+    config: &NodeConfig,
+    preflight: Preflight,
+    program: &Path,
+    identity: NodeIdentity,
+    listeners: Listeners,
+    services_runtime: &Handle,
+    task_groups: &TaskGroups,
+) -> Result<RunningNode> {
+    let TaskGroups {
+        control_plane,
+        consul,
+        stores,
+        services,
+    } = task_groups;
+    let reporter = Arc::new(OnceLock::<HealthReporter>::new());
+    let source = Arc::clone(&reporter);
+    let options = StartOptions {
+        data_dir: config.data_dir.clone(),
+        identity: identity.clone(),
+        peer_address: format!("{}:{}", config.node.address, config.ports.peer),
+        profile: match config.election {
+            Election::Lan => Profile::Lan,
+            Election::Cautious => Profile::Cautious,
+        },
+        report: Arc::new(move || source.get().map_or(serde_json::Value::Null, HealthReporter::report)),
+    };
+    let (consensus, routes) = conclave_consensus::start(options, control_plane).await?;
+    data_dir::check_address(config, &identity, &consensus.state().borrow())?;
+    let (database, login, database_routes) = DatabaseBackend::start(
+        config,
+        &identity,
+        listeners.proxy,
+        listeners.relay,
+        &consensus,
+        control_plane,
+    )?;
+    let facts_source = Arc::clone(&reporter);
+    let gossip_options = GossipOptions {
+        identity: identity.clone(),
+        socket: listeners.datagrams,
+        listener: listeners.gossip,
+        facts: Arc::new(move || HealthSummary {
+            load: links::load_average(),
+            faults: facts_source.get().map_or(0, HealthReporter::unhealthy_count),
+        }),
+    };
+    let gossip = Gossip::start(gossip_options, &consensus, control_plane)?;
+    let consul_options = ConsulApiOptions {
+        identity: identity.clone(),
+        session_ttl_min: config.consul.session_ttl_min(),
+    };
+    let (consul_api, consul_routes) = ConsulApi::start(consul_options, &consensus, consul)?;
+    let peer_tls = ServerTls::for_peers_and_joiners(&identity)?;
+    serve(
+        control_plane,
+        "peers",
+        listeners.peer,
+        peer_tls,
+        routes.merge(database_routes).merge(consul_routes).into_router(),
+    );
+    // The components below open their connections on the services runtime.
+    let _runtime_guard = services_runtime.enter();
+    let file_options = FileSyncOptions {
+        data_dir: config.data_dir.clone(),
+        identity: identity.clone(),
+        listener: listeners.files,
+    };
+    let files = FileSync::start(file_options, &consensus, stores)?;
+    let archive = Archive::start(config, &identity, database.managed(), &consensus, &files, services)?;
+    let write_pause = database.holds(services);
+    let store = Store::open(&StoreOptions {
+        host: config.proxy_address().to_string(),
+        port: config.ports.database_proxy,
+        user: login.user,
+        password: login.password,
+        database: login.database,
+        connections: STORE_CONNECTIONS,
+        timeout: STORE_TIMEOUT,
+        pause: write_pause.clone(),
+    })?;
+    if let Some(managed) = database.managed() {
+        services.spawn_critical(
+            "quiet store",
+            notify_when_store_idle(
+                store.clone(),
+                write_pause.clone(),
+                managed.quiesced(),
+                services.shutdown(),
+            ),
+        );
+    }
+    let schema = bootstrap::start(store.clone(), consensus.clone(), database.managed().cloned(), services);
+    let settings = Arc::new(secrets::RaftSettings(consensus.clone()));
+    let secrets = Secrets::new(store.clone(), settings, identity.cluster_key.clone());
+    services.spawn_critical(
+        "secrets",
+        secrets::rotate_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
+    );
+    let failover_state = primary_changes::track(consensus.clone(), store.clone(), schema.clone(), services);
+    let messages = Messaging::start(config, &identity, &store, &secrets, &schema, stores, services);
+    let live = live_managers(&consensus, services);
+    let brokers = view::brokers(&consensus, services);
+    // If the static agent binary is missing, this program is used as the agent. That only works on hosts whose C
+    // library is at least as new.
+    let agent = Some(program.with_file_name(conclave_agent_protocol::PROGRAM)).filter(|agent| agent.exists());
+    let agent_manager = AgentManagerOptions {
+        store: store.clone(),
+        secrets: secrets.clone(),
+        broker: messages.broker.clone(),
+        brokers: brokers.clone(),
+        access: BrokerCredentials::for_managers(&identity),
+        rest_port: config.ports.internal,
+        program: agent.unwrap_or_else(|| program.to_owned()),
+        require_host_keys: config.agents.require_host_keys,
+    };
+    let agent_manager = AgentManager::start(agent_manager, services);
+    let sandboxes = operations::sandboxes(config, program)?;
+    for (protection, reason) in sandboxes.missing() {
+        tracing::warn!(protection, "{reason}");
+    }
+    let environments = operations::environments(config, &sandboxes, &store, &files, services)?;
+    let (worker, inherited) = operations::worker(config, &identity, program, &consensus, environments, stores).await?;
+    let workdirs = operations::workdirs(config, &sandboxes, &store, &files, services)?;
+    let options = ExecutorOptions {
+        manager_name: config.node.name.clone(),
+        settings: workflow_settings(config),
+        spread_operations: config.workflows.spread_operations,
+        agent_manager: Arc::clone(&agent_manager),
+        concurrent_operations: config.workflows.concurrent_operations,
+        store: store.clone(),
+        secrets: secrets.clone(),
+        worker,
+        workdirs: workdirs.clone(),
+        logs: messages.sink.clone(),
+        resources: Arc::new(FileResources(files.clone())),
+        live: live.clone(),
+        drained: view::drained_managers(&consensus, services),
+    };
+    let executor = Executor::start(options, inherited, services);
+    let metrics = MetricsOptions {
+        identity: identity.clone(),
+        dir: config.data_dir.join("influxdb"),
+        account: config.accounts.influxdb.clone(),
+        retention_days: config.retention.metrics_days,
+        store: store.clone(),
+        ready: schema.clone(),
+        executor: executor.clone(),
+        resources: Arc::new(FileResources(files.clone())),
+        brokers,
+        status_port: config.ports.status,
+        live: live.clone(),
+    };
+    let metrics = if config.testing.database_only {
+        Metrics::unstarted(metrics)
+    } else {
+        Metrics::start(metrics, services)
+    };
+    let monitors = Monitors {
+        store: StoreProbe::start(store.clone(), write_pause, services),
+        disk_space: disk::watch(config.data_dir.clone(), services),
+        is_file_port_blocked: file_probe::watch(files.clone(), consensus.clone(), services),
+        elections: elections::watch(consensus.clone(), consul),
+        webhooks: consul_api.start_history(preflight.webhooks, services),
+    };
+    let condition = ConditionReporter {
+        consensus: consensus.clone(),
+        never_primary: config.database.never_primary,
+        disk_space: monitors.disk_space.clone(),
+        store: monitors.store.clone(),
+        is_file_port_blocked: monitors.is_file_port_blocked.clone(),
+    };
+    let shutdown = consul.shutdown();
+    consul.spawn_critical(
+        "node condition",
+        async move { shutdown.run_until(condition.run()).await },
+    );
+    let reporting = HealthReporter::new(
+        config, &identity, &consensus, &database, archive, &files, &gossip, &messages, &secrets, &executor, &metrics,
+        schema, &sandboxes, monitors,
+    );
+    let requests = reporting.requests.clone();
+    // This is the only place that sets the value, so it cannot fail.
+    let _ignored = reporter.set(reporting);
+    let user_tls = ServerTls::for_users(&identity)?;
+    serve(
+        consul,
+        "status",
+        listeners.status,
+        ServerTls::for_users_and_peers(&identity)?,
+        consul_api.router(&config.status_api.allowed_origins),
+    );
+    if config.ports.redirect.is_some() {
+        tracing::warn!("ports.redirect has no effect: remove it from the configuration");
+    }
+    let work_dir = config.data_dir.join("uploads");
+    std::fs::create_dir_all(&work_dir).with_context(|| format!("create {}", work_dir.display()))?;
+    data_dir::remove_leftovers(&work_dir, services)?;
+    let admin = Arc::new(AdminClient::new(
+        identity.clone(),
+        &config.node.address.to_string(),
+        config.ports.peer,
+    )?);
+    let snapshots = Snapshots::start(
+        SnapshotOptions {
+            node_name: config.node.name.clone(),
+            store: store.clone(),
+            files: files.clone(),
+            secrets: secrets.clone(),
+            work_dir: work_dir.clone(),
+            live,
+        },
+        services,
+    );
+    let ldap = Ldap::new(store.clone(), secrets.clone());
+    let authenticator =
+        Authenticator::new(store.clone(), services, config.trusted_proxies.clone()).with_ldap(ldap.clone());
+    let file_server = conclave_fileserver::router(FileServer {
+        files: files.clone(),
+        store: store.clone(),
+        authenticator: authenticator.clone(),
+        workdirs,
+        work_dir: work_dir.clone(),
+    });
+    let state = Arc::new(RestParts {
+        resource_service: conclave_services::ResourceService::new(
+            store.clone(),
+            files.clone(),
+            secrets.clone(),
+            work_dir.clone(),
+        ),
+        metrics,
+        agent_manager,
+        authenticator,
+        ldap,
+        admission: conclave_rest::Admission::default(),
+        bodies: conclave_rest::BodyBudget::default(),
+        list_cache: conclave_rest::ListCache::default(),
+        store: store.clone(),
+        secrets,
+        executor,
+        logs: messages.sink.clone(),
+        files,
+        snapshots,
+        cluster: Arc::new(RaftView {
+            consensus: consensus.clone(),
+            admin: Arc::clone(&admin),
+            events: consul_api.events(),
+            repository: config
+                .backup
+                .as_ref()
+                .map(|backup| conclave_backup::BackupRepository::open(&backup.target, &backup.s3))
+                .transpose()?,
+            authorities: identity.ca_bundle.clone(),
+            tasks: services.clone(),
+        }),
+        workflows: config.workflows.clone(),
+        work_dir,
+        allowed_addresses: config.uploads.allowed_addresses.as_slice().into(),
+        active_only: config.status_contract == StatusContract::ActiveOnly,
+        shutdown: services.shutdown(),
+    });
+    let rest = conclave_rest::router(state.clone()).merge(file_server);
+    let local = |port| std::net::SocketAddr::new(config.loopback(), port);
+    let influxdb = conclave_rest::influxdb_router(state.clone());
+    services.spawn(
+        "metrics queries",
+        loopback::metrics(local(config.ports.metrics), influxdb, services.shutdown()),
+    );
+    let is_log_pipeline_healthy = move || reporter.get().is_some_and(HealthReporter::is_log_pipeline_healthy);
+    services.spawn(
+        "log probe",
+        loopback::logs_probe(
+            local(config.ports.logs_probe),
+            is_log_pipeline_healthy,
+            services.shutdown(),
+        ),
+    );
+    let rest = requests.instrument(rest);
+    let console = ConsoleOptions {
+        write_availability: failover_state,
+        rest: rest.clone(),
+        status: consul_api.router(&[]),
+        store: store.clone(),
+        secret: identity.cluster_key.derive("console"),
+    };
+    let pages = conclave_console::start(console, services)?;
+    let drills = conclave_drill::DrillTarget {
+        consensus: consensus.clone(),
+        identity: identity.clone(),
+        store: store.clone(),
+        database: database.managed().cloned(),
+        broker: messages.broker.clone(),
+        program: program.to_owned(),
+        config_file: preflight.config_file,
+        tasks: services.clone(),
+    };
+    if let Some(schedule) = preflight.drill_schedule {
+        let runner = conclave_drill::Runner::new(config, identity.clone())?;
+        let (scheduled, shutdown) = (schedule.run(runner, consensus.clone()), services.shutdown());
+        services.spawn_critical("drill schedule", async move { shutdown.run_until(scheduled).await });
+    }
+    serve(
+        services,
+        "rest",
+        listeners.rest,
+        user_tls.clone(),
+        rest.clone().merge(pages),
+    );
+    serve(
+        services,
+        "internal rest",
+        listeners.internal,
+        user_tls,
+        rest.merge(conclave_rest::agent_router(state.clone()))
+            .merge(conclave_rest::worker_router(state))
+            .merge(drills.router()),
+    );
+    services.spawn(
+        "log bundles",
+        log_bundles::contribute(
+            store.clone(),
+            config.node.name.clone(),
+            config.data_dir.clone(),
+            services.shutdown(),
+        ),
+    );
+    let (restart_sender, restart) = watch::channel(false);
+    services.spawn(
+        "restart requests",
+        restart::handle_requests(
+            config.data_dir.clone(),
+            consensus.clone(),
+            database.managed().cloned(),
+            restart_sender,
+            services.shutdown(),
+        ),
+    );
+    Ok(RunningNode {
+        consensus,
+        admin,
+        database,
+        broker: messages.broker,
+        restart,
+    })
+}
+
+fn workflow_settings(config: &NodeConfig) -> Settings {
+    Settings {
+        max_retries: config.workflows.task_retries,
+        retry_interval: config.workflows.task_retry_interval,
+        lifecycle_retries: config.workflows.subgraph_retries,
+        wait_after_fail: 600.0,
+        is_dry_run: false,
+    }
+}
+
+/// During a planned switchover, notifies the database once all requests that started earlier have finished.
+async fn notify_when_store_idle(
+    store: Store,
+    mut hold: watch::Receiver<bool>,
+    idle: watch::Sender<bool>,
+    shutdown: Shutdown,
+) {
+    while !shutdown.is_requested() {
+        let held = *hold.borrow_and_update();
+        idle.send_replace(held && store.is_idle());
+        let pause = if held { IDLE_POLL_INTERVAL } else { Duration::MAX };
+        tokio::select! {
+            () = shutdown.requested() => return,
+            changed = hold.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(pause) => {}
+        }
+    }
+}
