@@ -149,6 +149,59 @@ impl Hosts {
         }
     }
 
+    /// Drops a host's packets that match an nftables expression, such as `tcp dport 8300`. `hook` is `input` or `output`.
+    /// Packets between the host and the test, or within the host, are not affected.
+    pub fn block(&self, number: u8, hook: &str, packets: &str) {
+        let peers = "ip saddr 10.77.0.0/24 ip daddr 10.77.0.0/24";
+        let loopback = if hook == "input" { "iif lo" } else { "oif lo" };
+        let chain = format!("type filter hook {hook} priority 0; {loopback} accept; {peers} {packets} drop;");
+        self.nft(number, &format!("table ip firewall {{ chain {hook} {{ {chain} }}; }}"));
+    }
+
+    /// Removes the rules of [`Self::block`].
+    pub fn unblock(&self, number: u8) {
+        self.nft(number, "delete table ip firewall");
+    }
+
+    fn nft(&self, number: u8, commands: &str) {
+        run(
+            "nsenter",
+            &[&format!("--net={}", self.namespace(number).display()), "nft", commands],
+        );
+    }
+
+    /// Delays all packets between hosts, and drops some in each direction. The effect lasts until the returned process
+    /// is dropped.
+    ///
+    /// # Panics
+    /// If the kernel has no TUN devices.
+    pub async fn slow_down(&self, round_trip_ms: u32, loss_percent: u32) -> tokio::process::Child {
+        let mut link = tokio::process::Command::new("python3")
+            .arg(crate::package_dir().join("clients/slow_link.py"))
+            .args([
+                "slow",
+                &(f64::from(round_trip_ms) / 2.0).to_string(),
+                &loss_percent.to_string(),
+            ])
+            .stdout(std::process::Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .expect("failed to start Python");
+        let mut output = link.stdout.take().expect("the output is piped");
+        let ready = tokio::io::AsyncReadExt::read_exact(&mut output, &mut [0; 6]).await;
+        ready.expect("failed to create the TUN device");
+        for interface in ["all", "slow"] {
+            let setting = format!("/proc/sys/net/ipv4/conf/{interface}/rp_filter");
+            std::fs::write(setting, "0").expect("failed to disable the reverse path filter");
+        }
+        run("ip", &["link", "set", "slow", "up"]);
+        run("ip", &["route", "add", "10.77.0.0/24", "dev", "slow", "table", "77"]);
+        for number in 1..=self.count() {
+            run("ip", &["rule", "add", "iif", &format!("host{number}"), "lookup", "77"]);
+        }
+        link
+    }
+
     /// Takes a host's link down, so that the test cannot reach the host either.
     pub fn unplug(&self, number: u8) {
         run("ip", &["link", "set", &format!("host{number}"), "down"]);
@@ -160,6 +213,24 @@ impl Hosts {
         let (address, link_address) = (format!("{}/32", address(number)), format!("10.77.{number}.2"));
         run("ip", &["route", "replace", &address, "via", &link_address]);
     }
+}
+
+/// Runs a test on three nodes in separate network namespaces, each with a disk of its own. It does nothing without root.
+///
+/// # Panics
+/// If the cluster does not start.
+pub fn on_three_hosts(config: serde_json::Value, test: impl AsyncFnOnce(&crate::TestCluster, &Hosts)) {
+    let Some(hosts) = Hosts::new(3) else { return };
+    let mut settings = crate::database_only();
+    settings.extend(config.as_object().cloned().unwrap_or_default());
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    runtime.expect("failed to create the runtime").block_on(async {
+        test(
+            &crate::TestCluster::on_hosts(&hosts, crate::drill::DISK_MEBIBYTES, settings).await,
+            &hosts,
+        )
+        .await;
+    });
 }
 
 /// Returns a host's IP address.

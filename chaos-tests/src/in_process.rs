@@ -57,7 +57,10 @@ impl InProcessNodes {
         let file = cluster.layout().node(number).config_file();
         let config = conclave_config::load(&file).expect("the node's configuration is invalid");
         let stop = self.stop.signal();
-        let thread = std::thread::spawn(move || conclave_node::run_embedded(config, &program(), &stop));
+        // An unoptimized manager needs more stack than a thread's default. This is the size of a main thread's.
+        let thread = std::thread::Builder::new().stack_size(8 << 20);
+        let thread = thread.spawn(move || conclave_node::run_embedded(config, &program(), &stop));
+        let thread = thread.expect("failed to start the manager's thread");
         let client = cluster.client(number).expect("failed to read the cluster's CA");
         let serving_or_exited = || async {
             let serves = async {

@@ -21,6 +21,7 @@ pub mod resources;
 mod script_deployment;
 mod shared;
 pub mod statistics;
+mod status;
 pub mod suspended_processes;
 
 use std::collections::BTreeMap;

@@ -377,10 +377,30 @@ impl Drill {
             .await
     }
 
+    /// Waits until these nodes accept writes, and until their readiness checks say so too.
     async fn wait_for_writes(&self, nodes: &[u8]) -> Result<(), String> {
         self.ledger
             .wait_for_writes(nodes, Instant::now(), WRITE_RECOVERY_TIMEOUT)
+            .await?;
+        let is_reported = nodes.iter().map(async |number| {
+            let ready = poll_until(WRITE_RECOVERY_TIMEOUT, || async {
+                self.test.is_ready(*number).await.then_some(())
+            });
+            ready
+                .await
+                .ok_or_else(|| format!("node{number} accepts writes, but does not report that it is ready"))
+        });
+        futures::future::try_join_all(is_reported).await.map(drop)
+    }
+
+    /// Waits until a node that cannot accept writes says so.
+    async fn wait_until_not_ready(&self, number: u8) -> Result<(), String> {
+        let not_ready = poll_until(WRITE_RECOVERY_TIMEOUT, || async {
+            (!self.test.is_ready(number).await).then_some(())
+        });
+        not_ready
             .await
+            .ok_or_else(|| format!("node{number} is cut off, but reports that it is ready"))
     }
 
     /// Returns the primary in the current replication configuration, from any node that is not in a minority.

@@ -12,6 +12,7 @@ impl Drill {
                 self.hosts.isolate(standby);
                 let rest: Vec<u8> = self.nodes().into_iter().filter(|number| *number != standby).collect();
                 self.wait_for_writes(&rest).await?;
+                self.wait_until_not_ready(standby).await?;
             }
             Fault::Mute => {
                 survivors.iter().for_each(|other| self.hosts.cut(primary, *other));
@@ -49,6 +50,7 @@ impl Drill {
             Fault::SplitWithOne => {
                 self.split(&[primary, standby], &others[1..]);
                 self.wait_for_writes(&others[1..]).await?;
+                self.wait_until_not_ready(primary).await?;
             }
             Fault::SplitWithTwo => {
                 self.split(&[primary, standby, third], &others[2..]);
@@ -66,6 +68,7 @@ impl Drill {
             _ => {
                 self.hosts.isolate(primary);
                 self.wait_for_writes(survivors).await?;
+                self.wait_until_not_ready(primary).await?;
             }
         }
         self.hold(500..5000).await;

@@ -66,6 +66,7 @@ async fn cluster_recovers_from_losing_a_majority_and_then_all_nodes() {
         .await
         .unwrap_or_else(|error| test.fail(&error));
     lost.iter().for_each(|number| test.cluster.kill(*number));
+    test.assert_status_matches_writes(&[], &[survivor]).await;
     let unconfirmed = cluster_command(&test, survivor, &["recover"]).unwrap_err();
     assert!(unconfirmed.contains("--i-have-lost-the-majority"), "{unconfirmed}");
     let recover = ["recover", "--i-have-lost-the-majority"];

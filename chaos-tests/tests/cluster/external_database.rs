@@ -138,6 +138,12 @@ async fn manager_with_external_database_survives_database_outage() {
         wait_for("the cause in the status", TIMEOUT, degraded).await
     );
 
+    wait_for("the node to report the outage", TIMEOUT, || async {
+        let readiness = client.get_status("/health/ready").await.ok()?;
+        (readiness["ready"] == false && readiness["status"] == "unavailable").then_some(())
+    })
+    .await;
+
     postgres.restart();
     wait_healthy(&client).await;
     assert_install_succeeds(&client, "after").await;

@@ -162,6 +162,8 @@ async fn the_cluster_survives_the_loss_of_its_leader() {
         (Some("unavailable"), Some("degraded"))
     );
 
+    test.assert_status_matches_writes(&[survivor], &[leader]).await;
+
     test.cluster.start(leader).await.unwrap();
     if let Err(error) = test.cluster.wait_healthy(survivor, timeout).await {
         test.fail(&error);

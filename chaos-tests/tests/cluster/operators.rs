@@ -183,6 +183,10 @@ async fn check_drill_reports_impact_and_cleans_up(test: &TestCluster) {
         .await
         .unwrap();
     assert_eq!(sites["metadata"]["pagination"]["total"], 0);
+    assert_eq!(
+        test.database(1).run("SELECT count(*) FROM drill_probes").await.unwrap(),
+        ["0"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -86,6 +86,7 @@ async fn credentials_of_a_removed_node_are_rejected() {
     // This client keeps the token from before the removal.
     let consul = test.consul(2);
     assert!(consul.put("key", "value").await.is_some());
+    let brokers = [1, 2].map(|number| test.cluster.broker(number));
     conclave_chaos_tests::Cfy::admin(&test, "user", 1).assert_output(&["cluster", "remove", "node3"], &["removed"]);
     wait_for("the removed node's manager to exit", TIMEOUT, || async {
         test.cluster.manager(3).is_none().then_some(())
@@ -133,6 +134,11 @@ async fn credentials_of_a_removed_node_are_rejected() {
     assert!(
         !removed_publisher.is_connected(),
         "the broker password must have changed"
+    );
+    assert_eq!(
+        [1, 2].map(|number| test.cluster.broker(number)),
+        brokers,
+        "the brokers must not restart"
     );
     tasks.stop(TIMEOUT).await;
     for number in [1, 2] {

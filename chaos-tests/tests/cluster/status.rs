@@ -145,6 +145,7 @@ async fn monitoring_reports_node_failure_and_recovery() {
         (code == 503 && readiness["minority"] == true && causes.contains("no quorum")).then_some(())
     })
     .await;
+    test.assert_status_matches_writes(&[], &[witness]).await;
     assert_eq!(status_codes(&test, &[witness], "/health/live").await, [Some(200)]);
     assert_eq!(status_codes(&test, &[witness], "/health/leader").await, [Some(503)]);
     let (_, page) = consul.get("/metrics").await.unwrap();

@@ -48,7 +48,7 @@ fn cluster_page_switches_over_and_survives_node_failures() {
         browser.log_in(&page(active), &admin.username, &admin.password);
         browser.press(".danger[popovertarget=sure-Remove-node3]");
         browser.fill_and_submit(":popover-open input[pattern]", "node3");
-        browser.wait_for_text("h1", "Healthy. Another node failure will stop writes");
+        browser.wait_for_text("h1", "Degraded. Another node failure will stop writes");
         browser.press(".head .button");
         browser.fill("#name", "node4");
         browser.fill_and_submit("#address", &test.cluster.node(active).address);

@@ -22,7 +22,7 @@ async fn table(test: &TestCluster) -> Option<String> {
             rows.insert(name.to_owned(), format!("| `{name}` | {} | {help} |\n", types[name]));
         }
     }
-    rows.contains_key("conclave_postgres_lag_bytes")
+    (rows.contains_key("conclave_postgres_lag_bytes") && rows.contains_key("conclave_replication_lag_bytes"))
         .then(|| rows.into_values().collect())
 }
 

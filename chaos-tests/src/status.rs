@@ -1,0 +1,119 @@
+//! Checks the status API against what clients experience.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::{TestCluster, poll_until, upload};
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout for a write that should succeed. It allows for many round trips on a slow link.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time after which a write that should fail counts as failed, because it may hang instead.
+const FAILING_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
+const BLUEPRINT: &str =
+    "tosca_definitions_version: cloudify_dsl_1_3\nnode_types: {t: {}}\nnode_templates: {n: {type: t}}\n";
+
+impl TestCluster {
+    /// Returns the cluster status as a node reports it.
+    pub async fn status(&self, via_node: u8) -> Option<Value> {
+        self.client(via_node).get_status("/v1/cluster/status").await.ok()
+    }
+
+    /// Waits until a node's status satisfies `condition`, and returns that status.
+    pub async fn wait_for_status(&self, via_node: u8, description: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        match poll_until(TIMEOUT, || async { self.status(via_node).await.filter(&condition) }).await {
+            Some(status) => status,
+            None => self.fail(&format!(
+                "timed out waiting for {description}: {:?}",
+                self.status(via_node).await.map(|status| status["causes"].to_string())
+            )),
+        }
+    }
+
+    /// Waits until a node's status has a cause with this code, and returns the cause.
+    pub async fn wait_for_cause(&self, via_node: u8, code: &str) -> Value {
+        let find = |status: &Value| {
+            status["causes"]
+                .as_array()?
+                .iter()
+                .find(|cause| cause["code"] == code)
+                .cloned()
+        };
+        find(
+            &self
+                .wait_for_status(via_node, code, |status| find(status).is_some())
+                .await,
+        )
+        .unwrap_or_default()
+    }
+
+    /// Waits until the cluster has recovered, and returns the number of the primary's node.
+    pub async fn wait_for_recovery(&self, via_node: u8) -> u8 {
+        self.cluster
+            .wait_healthy(via_node, TIMEOUT)
+            .await
+            .unwrap_or_else(|error| self.fail(&error));
+        let status = self
+            .wait_for_status(via_node, "a primary", |status| status["database"]["primary"].is_u64())
+            .await;
+        status["database"]["primary"]
+            .as_u64()
+            .and_then(|id| id.try_into().ok())
+            .unwrap_or_default()
+    }
+
+    /// Returns whether `/health/ready` responds with 200 on a node.
+    pub async fn is_ready(&self, number: u8) -> bool {
+        self.client(number)
+            .get_status("/health/ready")
+            .await
+            .is_ok_and(|body| body["ready"] == true)
+    }
+
+    /// Waits until writes succeed through the nodes in `working` and fail through those in `failing`, and until the
+    /// status and the readiness of each of these nodes say the same.
+    pub async fn assert_status_matches_writes(&self, working: &[u8], failing: &[u8]) {
+        let check = async |number: u8| {
+            let expected = working.contains(&number);
+            let observe = || async {
+                let accepts_writes = self
+                    .accepts_write(number, if expected { WRITE_TIMEOUT } else { FAILING_WRITE_TIMEOUT })
+                    .await;
+                let is_available = self
+                    .status(number)
+                    .await
+                    .is_some_and(|status| status["status"] != "unavailable");
+                (accepts_writes, self.is_ready(number).await, is_available)
+            };
+            // A cluster is available while any node works, even if another cannot use it.
+            let is_match = |(accepts_writes, is_ready, is_available): &(bool, bool, bool)| {
+                (*accepts_writes, *is_ready) == (expected, expected)
+                    && (*is_available == expected || !expected && !working.is_empty())
+            };
+            if poll_until(TIMEOUT, || async { Some(observe().await).filter(is_match) })
+                .await
+                .is_none()
+            {
+                self.fail(&format!(
+                    "node{number} should work: {expected}; (writes, ready, available) = {:?}",
+                    observe().await
+                ));
+            }
+        };
+        futures::future::join_all(working.iter().chain(failing).copied().map(check)).await;
+    }
+
+    /// Returns whether a node accepts a blueprint, which needs the database, Raft and file replication.
+    async fn accepts_write(&self, number: u8, timeout: Duration) -> bool {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let id = format!("status-check-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let blueprint = format!("{BLUEPRINT}description: {id}\n");
+        let (client, files) = (self.client(number), [("blueprint.yaml", blueprint)].into());
+        matches!(
+            tokio::time::timeout(timeout, upload(&client, &id, &files)).await,
+            Ok(Ok(_))
+        )
+    }
+}
