@@ -269,14 +269,19 @@ fn replace_failed_primary(view: &CoordinatorView<'_>, config: &ReplicationConfig
 
 /// Returns whether too few standbys receive WAL for a commit to be acknowledged, although they are running. A firewall
 /// that blocks only the database port has this effect.
+///
+/// A standby that is far behind does not count. It probably needs WAL that the primary has removed, and a failover would
+/// only delay its repair.
 fn are_commits_stalled(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> bool {
+    let wal_end = |id: NodeId| observation(view, id).map_or(0, |observed| observed.lsn.0);
     let is_stalled = |id: &&NodeId| {
         // A stall that began before the last change says nothing about the current primary.
         let stalled_ms = view
             .nodes
             .get(*id)
             .map_or(0, |node| node.stalled_ms.min(view.change_age_ms));
-        is_available_standby(view, **id) && stalled_ms >= view.scaled(COMMIT_STALL_TIMEOUT_MS)
+        let is_close = wal_end(config.primary).saturating_sub(wal_end(**id)) <= MAX_QUORUM_JOIN_LAG_BYTES;
+        is_available_standby(view, **id) && is_close && stalled_ms >= view.scaled(COMMIT_STALL_TIMEOUT_MS)
     };
     config.quorum_members.iter().filter(is_stalled).count() >= config.majority()
 }
