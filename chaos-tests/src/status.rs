@@ -105,6 +105,21 @@ impl TestCluster {
         futures::future::join_all(working.iter().chain(failing).copied().map(check)).await;
     }
 
+    /// Checks the cluster after the loss of one node: the others accept writes and say so, and they report the loss.
+    pub async fn assert_status_matches_loss_of(&self, lost: u8) {
+        let survivors: Vec<u8> = (1..=self.cluster.size()).filter(|number| *number != lost).collect();
+        self.assert_status_matches_writes(&survivors, &[]).await;
+        let reports_loss = |status: &Value| {
+            let mut nodes = status["nodes"].as_array().into_iter().flatten();
+            status["status"] == "degraded"
+                && nodes.any(|node| node["name"] == format!("node{lost}") && node["status"] == "unavailable")
+        };
+        for number in survivors {
+            let description = format!("node{number} to report the loss of node{lost}");
+            self.wait_for_status(number, &description, reports_loss).await;
+        }
+    }
+
     /// Returns whether a node accepts a blueprint, which needs the database, Raft and file replication.
     async fn accepts_write(&self, number: u8, timeout: Duration) -> bool {
         static NEXT: AtomicU32 = AtomicU32::new(0);

@@ -97,12 +97,17 @@ fn each_fault_fires_its_alert() {
         let (standby, other) = (primary % 3 + 1, (primary + 1) % 3 + 1);
         fill_disk(test, standby, 150 << 20);
         hosts.block(other, "input", "udp dport 8301");
+        hosts.block(other, "output", "tcp dport 22000");
+        test.conclave(primary, &["cluster", "drain", &format!("node{other}")])
+            .unwrap();
         test.conclave(primary, &["cluster", "failover", "pause"]).unwrap();
         assert_fire(
             test,
             &[
                 "ConclaveDegraded disk_low",
                 "ConclaveDegraded network_link",
+                "ConclaveDegraded file_port_blocked",
+                "ConclaveAtRisk node_drained",
                 "ConclaveAtRisk failover_paused",
             ],
         )

@@ -198,5 +198,6 @@ async fn aws_plugin_install_resumes_on_another_manager() {
     fixture.test.cluster.kill(owner);
     installing.await.unwrap();
     assert_eq!(fixture.aws.resources(), expected_resources("second-files"));
+    fixture.test.assert_status_matches_loss_of(owner).await;
     fixture.uninstall("second", owner % 3 + 1).await;
 }

@@ -113,6 +113,7 @@ async fn api_4x_reads_and_changes_the_cluster() {
 
     // A dead node is listed as offline, cannot become active, and can be removed.
     test.cluster.kill(3);
+    test.assert_status_matches_loss_of(3).await;
     let lost = wait_for("the node to be reported offline", TIMEOUT, || async {
         let node = send_ok(&client, "GET", &path("node3"), Value::Null).await;
         (node["online"] == false).then_some(node)

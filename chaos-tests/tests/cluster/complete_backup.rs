@@ -188,7 +188,7 @@ async fn a_new_machine_restores_everything_after_all_nodes_are_lost() {
     let primary = run(&test, 1, &["status"])["database"]["primary"].as_u64().unwrap() as u8;
     let other = primary % 3 + 1;
     test.cluster.kill(primary);
-    test.cluster.wait_serving(other, TIMEOUT).await.unwrap();
+    test.assert_status_matches_loss_of(primary).await;
     run(&test, other, &["secrets", "rotate-key"]);
     api(
         &test,

@@ -101,4 +101,5 @@ async fn py_consul_does_not_notice_the_loss_of_the_leader() {
     test.cluster.kill(leader);
     script.input.write_all(b"killed\n").await.unwrap();
     script.wait_for_success(&test).await;
+    test.assert_status_matches_loss_of(leader).await;
 }

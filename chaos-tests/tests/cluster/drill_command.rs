@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use conclave_chaos_tests::hosts::on_three_hosts;
 use conclave_chaos_tests::{TestCluster, call, database_only, wait_for};
+use conclave_runtime::process::{Process, Signal, find};
 use serde_json::{Value, json};
 
 use crate::status_contract::assert_matches_schema;
@@ -132,6 +133,13 @@ fn faults_end_after_the_drill_was_killed() {
                 test.wait_for_status(3, "the fault", is_down).await;
                 runner.kill().unwrap();
                 runner.wait().unwrap();
+                if fault == "freeze" {
+                    let manager = test.cluster.manager(2).unwrap().pid;
+                    let is_helper = |process: &Process| {
+                        process.parent() == Some(manager) && process.command_line_contains("drill-fault".as_ref())
+                    };
+                    find(is_helper).iter().for_each(|helper| helper.signal(Signal::SIGKILL));
+                }
                 assert_refused(test, &["--yes", "kill:node3"], "another drill is running");
                 test.wait_for_recovery(3).await;
                 test.assert_status_matches_writes(&[1, 2, 3], &[]).await;

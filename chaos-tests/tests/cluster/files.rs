@@ -233,6 +233,7 @@ async fn killed_node_leaves_no_lost_or_partial_files() {
             std::fs::read(&file).is_ok_and(|actual| actual == large)
         });
     }
+    test.assert_status_matches_loss_of(2).await;
     // More changes are made while the node is down, and it is killed again while it catches up.
     let second = pseudo_random_bytes(2, 48 << 20);
     std::fs::write(global_resources_dir(&test, 1).join("second"), &second).unwrap();

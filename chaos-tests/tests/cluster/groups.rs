@@ -99,6 +99,7 @@ async fn execution_group_limits_concurrency_and_survives_node_loss() {
     run(&["set-failure-group", id, "bad"], &["failure target group set to bad"]);
     test.cluster.kill(2);
     assert_eq!(wait_for_group(&client, id, 3).await, "failed");
+    test.assert_status_matches_loss_of(2).await;
     assert_eq!(
         statuses(&client, id).await,
         BTreeMap::from([("failed".into(), 1), ("terminated".into(), DEPLOYMENTS - 1)])

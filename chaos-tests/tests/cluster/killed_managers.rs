@@ -227,6 +227,7 @@ async fn run_round(
         if scenario.kills_per_round == 1 {
             // The other managers finish the executions.
             wait_for_success(test, alive, deployments, &executions).await;
+            test.assert_status_matches_loss_of(owner).await;
         }
         test.cluster.start(owner).await.unwrap();
         if let Err(error) = test.cluster.wait_healthy(alive, TIMEOUT).await {

@@ -72,4 +72,5 @@ async fn cached_page_is_never_stale_or_another_users() {
         wait_for("writes after the kill", timeout, write).await;
     }
     check_writes_are_visible(&writer, &reader, "after").await;
+    test.assert_status_matches_loss_of(leader).await;
 }

@@ -41,6 +41,7 @@ async fn peer_is_reported_as_alive_suspected_or_gone() {
 
     test.cluster.kill(3);
     wait_for_liveness(&test, "gone").await;
+    test.assert_status_matches_loss_of(3).await;
     test.cluster.start(3).await.unwrap();
     wait_for_liveness(&test, "alive").await;
 }

@@ -228,6 +228,7 @@ async fn check_failure_detection_under_load(load: Load) {
         killed.elapsed().as_millis(),
         !done.load(Ordering::Relaxed)
     );
+    test.assert_status_matches_loss_of(leader).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

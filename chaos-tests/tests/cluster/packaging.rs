@@ -262,6 +262,7 @@ async fn a_load_balancer_hides_the_loss_of_a_node() {
     }
     let lost = test.leader(1).await.unwrap();
     test.cluster.kill(lost);
+    test.assert_status_matches_loss_of(lost).await;
     let survivor = if lost == 1 { 2 } else { 1 };
     wait_for("the other nodes to accept a write", TIMEOUT, || async {
         write("after").await.ok()

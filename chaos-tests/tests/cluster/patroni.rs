@@ -283,6 +283,7 @@ async fn patroni_survives_loss_of_the_conclave_leader() {
         .run("SELECT timeline_id FROM pg_control_checkpoint()")
         .await;
     fixture.test.cluster.kill(bystander);
+    fixture.test.assert_status_matches_loss_of(bystander).await;
     let consul = fixture.test.consul(witness);
     let deadline = Instant::now() + Duration::from_secs(TTL_SECONDS + 5);
     let status = format!("/v1/kv/service/{SCOPE}/status");

@@ -179,7 +179,7 @@ async fn check_cancelled_commit_is_not_acknowledged(test: &TestCluster, access: 
     }
 }
 
-async fn check_failover_only_pauses_clients(hosts: &Hosts, access: &DatabaseAccess) {
+async fn check_failover_only_pauses_clients(test: &TestCluster, hosts: &Hosts, access: &DatabaseAccess) {
     let deposed = primary(access).await;
     let survivor = deposed % 3 + 1;
     let (via_deposed, via_survivor) = (
@@ -223,6 +223,7 @@ async fn check_failover_only_pauses_clients(hosts: &Hosts, access: &DatabaseAcce
         .await
         .expect("an isolated node must report that it has no quorum");
     assert_eq!(code, Some(SqlState::CANNOT_CONNECT_NOW));
+    test.assert_status_matches_writes(&[survivor], &[deposed]).await;
     eprintln!("the isolated node rejected a client after {} ms", elapsed.as_millis());
     let output = client(access, deposed, "psql", &["--no-psqlrc", "--command=SELECT 1"]);
     let message = String::from_utf8_lossy(&output.stderr);
@@ -291,7 +292,7 @@ fn clients_work_through_the_proxy_and_failover_only_pauses_them() {
         check_client_programs(&access);
         check_remote_logins_require_tls(&test, &access);
         check_cancelled_commit_is_not_acknowledged(&test, &access).await;
-        check_failover_only_pauses_clients(&hosts, &access).await;
+        check_failover_only_pauses_clients(&test, &hosts, &access).await;
         wait_all_healthy(&test).await;
         check_client_wait_times_out(&test, &access).await;
         wait_all_healthy(&test).await;

@@ -93,6 +93,7 @@ async fn each_occurrence_starts_once_despite_node_loss() {
             (lines() > before + 2).then_some(())
         })
         .await;
+        test.assert_status_matches_loss_of(lost).await;
         test.cluster.start(lost).await.unwrap();
         if let Err(error) = test.cluster.wait_healthy(1, TIMEOUT).await {
             test.fail(&error);

@@ -194,6 +194,7 @@ async fn snapshot_restores_all_resources() {
     assert_same(&listings(&test.client(survivor)).await, &expected);
     let user = users[usize::from(survivor) - 1];
     check_restored_resources_work(&test.client(survivor), user).await;
+    test.assert_status_matches_loss_of(killed).await;
 
     let login = test.cluster.admin().clone();
     let saved_dir = tempfile::tempdir().unwrap();

@@ -78,6 +78,7 @@ async fn only_operations_on_the_killed_node_are_rerun() {
             "terminated"
         );
         assert_eq!(read_starts().lines().count(), expected, "{}", read_starts());
+        test.assert_status_matches_loss_of(victim).await;
         test.cluster.start(victim).await.unwrap();
         test.cluster.wait_healthy(victim, TIMEOUT).await.unwrap();
         // The managers have committed their operations' files concurrently, and none is lost.

@@ -245,4 +245,5 @@ async fn deployment_update_is_applied_or_rolled_back() {
     let client = test.client(if owner == 1 { 2 } else { 1 });
     assert_ends_with(&client, &execution, "terminated").await;
     assert_eq!(deployment_state(&client).await, slow);
+    test.assert_status_matches_loss_of(owner).await;
 }

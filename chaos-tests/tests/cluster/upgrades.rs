@@ -209,7 +209,7 @@ async fn the_database_is_upgraded_through_a_standby_or_left_unchanged() {
             set_active(number);
         }
         test.cluster.kill(2);
-        test.cluster.wait_serving(1, TIMEOUT).await.unwrap();
+        test.assert_status_matches_loss_of(2).await;
         start(&test, 2).await;
         assert!(runs_postgres_version(&test, &version).await);
     })

@@ -42,6 +42,7 @@ async fn dead_standby_does_not_fill_the_disk_and_is_recloned() {
     let killed = (1..=3).rev().find(|node| *node != primary).unwrap();
     let survivor = (1..=3).find(|node| *node != killed).unwrap();
     test.cluster.kill(killed);
+    test.assert_status_matches_loss_of(killed).await;
     // A slot that has no consumer simulates a dead standby that uses slots.
     let sql = "CREATE TABLE t (n int); SELECT pg_create_physical_replication_slot('nobody', true)";
     test.database(survivor)

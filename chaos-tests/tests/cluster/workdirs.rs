@@ -82,6 +82,7 @@ async fn files_follow_a_deployment_and_a_replaced_owner_cannot_change_them() {
     let survivor = writer % 3 + 1;
     test.cluster.wait_serving(survivor, TIMEOUT).await.unwrap();
     stack.run(&test.client(survivor), "[ $(cat state) = last ]").await;
+    test.assert_status_matches_loss_of(writer).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

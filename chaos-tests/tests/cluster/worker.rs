@@ -179,6 +179,7 @@ async fn a_rolling_restart_and_a_drain_repeat_no_operation() {
     test.cluster.kill(node);
     long_running.assert_runs_once(&test, other).await;
     long_running.deployment.run(&test.client(other), check).await;
+    test.assert_status_matches_loss_of(node).await;
     test.conclave(other, &["cluster", "undrain", &name]).unwrap();
     restart(&test, node).await;
     long_running
@@ -318,6 +319,7 @@ async fn a_cut_off_worker_stops_its_operation_before_another_node_repeats_it() {
         operation.read("ticks").matches(&tick(second)).count() > 5
     })
     .await;
+    test.assert_status_matches_writes(&[second], &[first]).await;
     hosts.heal();
     wait_for_condition("the end of the first attempt", || is_suspended(0).is_none()).await;
     let ticks = operation.read("ticks");

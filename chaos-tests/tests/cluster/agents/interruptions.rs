@@ -66,6 +66,7 @@ pub(super) async fn check_owner_failure(testbed: &Testbed) {
         })
         .await;
     release_and_finish(testbed, &execution, 1).await;
+    testbed.test.assert_status_matches_loss_of(owner).await;
     testbed.restart_manager(owner).await;
 }
 

@@ -35,6 +35,7 @@ fn cluster_page_switches_over_and_survives_node_failures() {
         hosts.isolate(next);
         browser.wait_for_text(".notice", "Connected to node");
         browser.wait_for_text("#history tbody", "Failover");
+        test.assert_status_matches_writes(&[next % 3 + 1], &[next]).await;
         hosts.heal();
         browser.wait_for_text("h1", "Healthy");
         browser.wait_for_text("#charts", "Requests per second");

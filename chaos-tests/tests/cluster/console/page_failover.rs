@@ -80,6 +80,8 @@ async fn open_page_survives_the_loss_of_its_node() {
     browser.click("#nav > a[href$=cluster]");
     browser.wait_for_text("h1", "Another node failure will stop writes");
 
+    test.assert_status_matches_loss_of(1).await;
+
     // A new page lists the nodes that it cannot fail over to, and shows the age of its data when no node responds.
     browser.log_in(&test.cluster.node(2).rest, &admin.username, &admin.password);
     browser.wait_for_text("#ways", &format!("Cannot fail over to {}:", node.address));

@@ -207,6 +207,7 @@ async fn check_resume_after_manager_loss(test: &TestCluster) {
     let client = test.client(survivor);
     let execution = wait_for_end(&client, &id).await;
     let logged = messages(&client, &execution).await;
+    test.assert_status_matches_loss_of(owner).await;
     if execution["status"] != "terminated" {
         test.fail(&format!("{execution:#}: {logged:#?}"));
     }

@@ -23,6 +23,7 @@ mod network;
 mod node;
 mod runtime;
 mod scenario;
+mod single_faults;
 mod world;
 
 pub(crate) use runtime::SimRuntime;
@@ -50,7 +51,7 @@ mod tests {
     }
 
     /// Events that must occur in at least one run, to show that the simulation covers them.
-    const REQUIRED_EVENTS: [&str; 10] = [
+    const REQUIRED_EVENTS: [&str; 11] = [
         "leader elected",
         "started an election because the leader's process exited",
         "log truncated",
@@ -58,6 +59,7 @@ mod tests {
         "snapshot installed",
         "crash",
         "one-way cut",
+        "blocked port",
         "leadership handed over",
         "node replaced",
         "write of unknown outcome",

@@ -44,7 +44,8 @@ impl World {
     pub(super) async fn deliver(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), PeerError> {
         let (loss, max_delay_ms) = self.conditions(|conditions| (conditions.loss_permille, conditions.delay_ms_max));
         let delay_limit_ms = if chance(20) { max_delay_ms * 5 } else { max_delay_ms };
-        tokio::time::sleep(Duration::from_millis(random_below(delay_limit_ms + 1))).await;
+        let latency = self.conditions(|conditions| conditions.latency);
+        tokio::time::sleep(latency + Duration::from_millis(random_below(delay_limit_ms + 1))).await;
         while self.conditions(|conditions| conditions.held.contains(&from.node) || conditions.held.contains(&to)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -58,6 +59,14 @@ impl World {
         Ok(())
     }
 
+    /// Like [`Self::deliver`], for a message to the port on which a node listens.
+    async fn deliver_request(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), PeerError> {
+        if self.is_port_blocked(to) {
+            return std::future::pending().await;
+        }
+        self.deliver(from, to, kind).await
+    }
+
     /// Simulates a request and its response.
     async fn call<T, F, Fut>(&self, from: Origin, to: u64, kind: &'static str, work: F) -> Result<T, PeerError>
     where
@@ -65,7 +74,7 @@ impl World {
         F: Fn(Member) -> Fut,
         Fut: Future<Output = Result<T, PeerError>> + Send + 'static,
     {
-        self.deliver(from, to, kind).await?;
+        self.deliver_request(from, to, kind).await?;
         let Some((member, receiver)) = self.target(to) else {
             return Err("refused".into());
         };
@@ -161,7 +170,7 @@ impl RaftNetworkV2<Group> for SimLink {
         let log = self.network.log.clone();
         let (input, stuck) = until_stuck(input, move |previous| log.has_purged_after(previous));
         Box::pin(async move {
-            let opening = tokio::time::timeout(CALL_TIMEOUT, world.deliver(me, to, "open")).await;
+            let opening = tokio::time::timeout(CALL_TIMEOUT, world.deliver_request(me, to, "open")).await;
             opening.map_err(|_| unreachable("not opened"))?.map_err(unreachable)?;
             let (member, receiver) = world.target(to).ok_or_else(|| unreachable("refused"))?;
             let (requests, arriving) = mpsc::channel(64);
@@ -173,7 +182,9 @@ impl RaftNetworkV2<Group> for SimLink {
             tokio::spawn(async move {
                 while let Some(request) = input.next().await {
                     counter.fetch_add(1, Ordering::SeqCst);
-                    if sender_world.deliver(me, to, "stream").await.is_err() || !sender_world.is_current(receiver) {
+                    if sender_world.deliver_request(me, to, "stream").await.is_err()
+                        || !sender_world.is_current(receiver)
+                    {
                         return;
                     }
                     if requests.send(request).await.is_err() {
@@ -284,7 +295,7 @@ impl RaftNetworkV2<Group> for SimLink {
         let SimNetwork { world, me, .. } = self.network.clone();
         let to = self.target;
         let sending = async move {
-            world.deliver(me, to, "snapshot").await?;
+            world.deliver_request(me, to, "snapshot").await?;
             let (member, receiver) = world.target(to).ok_or("refused")?;
             let mut temp_file = member
                 .snapshots
@@ -297,7 +308,7 @@ impl RaftNetworkV2<Group> for SimLink {
                 if chunk.is_empty() {
                     break;
                 }
-                world.deliver(me, to, "piece").await?;
+                world.deliver_request(me, to, "piece").await?;
                 if !world.is_current(receiver) {
                     return Err("reset".to_owned());
                 }
@@ -356,13 +367,17 @@ impl Peers for SimNetwork {
             return;
         }
         while self.world.is_current(receiver) || self.world.is_cut(peer.id, self.me.node) {
+            if self.world.is_port_blocked(peer.id) {
+                // The connection's keepalive probes time out.
+                return tokio::time::sleep(RESPONSE_TIMEOUT).await;
+            }
             tokio::time::sleep(Duration::from_millis(7)).await;
         }
     }
 
     async fn has_exited(&self, peer: &Peer) -> bool {
         let exchange = async {
-            self.world.deliver(self.me, peer.id, "probe").await.ok()?;
+            self.world.deliver_request(self.me, peer.id, "probe").await.ok()?;
             // The peer's machine responds even if the process has exited, unless the return link is partitioned.
             if self.world.is_cut(peer.id, self.me.node) {
                 return None;

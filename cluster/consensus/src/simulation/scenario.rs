@@ -74,6 +74,11 @@ impl SharedHistory {
 }
 
 pub(super) fn run_seed(seed: u64, verbose: bool) -> Outcome {
+    run_scenario(seed, verbose, inject_random_faults)
+}
+
+/// Runs `scenario` on a new group of three nodes.
+pub(super) fn run_scenario(seed: u64, verbose: bool, scenario: impl AsyncFnOnce(&World)) -> Outcome {
     runtime::set_seed(seed);
     reset();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -84,7 +89,14 @@ pub(super) fn run_seed(seed: u64, verbose: bool) -> Outcome {
     runtime.block_on(async {
         // If virtual time advances while no task can make progress, the simulation itself has deadlocked.
         let world = World::new(verbose);
-        run(&world).await;
+        world.conditions(|conditions| conditions.delay_ms_max = 2);
+        match bootstrap(&world).await {
+            Ok(()) => scenario(&world).await,
+            Err(reason) => report_violation(format!("failed to bootstrap the group: {reason}")),
+        }
+        for (node, _) in world.members() {
+            node::crash(&world, node);
+        }
     });
     drop(runtime);
     let (counters, violations, trace) = results();
@@ -96,11 +108,7 @@ pub(super) fn run_seed(seed: u64, verbose: bool) -> Outcome {
     }
 }
 
-async fn run(world: &World) {
-    world.conditions(|conditions| conditions.delay_ms_max = 2);
-    if let Err(reason) = bootstrap(world).await {
-        return report_violation(format!("failed to bootstrap the group: {reason}"));
-    }
+async fn inject_random_faults(world: &World) {
     let recorder = SharedHistory::default();
     world.conditions(|conditions| {
         conditions.loss_permille = random_below(30);
@@ -121,12 +129,9 @@ async fn run(world: &World) {
     }
     converge(world, &recorder).await;
     check_history(&recorder);
-    for (node, _) in world.members() {
-        node::crash(world, node);
-    }
 }
 
-async fn propose(member: &Member, command: Command) -> Result<Response, String> {
+pub(super) async fn propose(member: &Member, command: Command) -> Result<Response, String> {
     member
         .consensus
         .propose(command)
@@ -291,7 +296,7 @@ fn restart_after(world: &World, node: u64, after: Duration) {
 
 async fn inject_fault(world: &World) {
     let (one, other) = (random_node(world), random_node(world));
-    match random_below(13) {
+    match random_below(14) {
         0..=2 => {
             node::crash(world, one);
             restart_after(world, one, random_millis(10, 3000));
@@ -328,7 +333,10 @@ async fn inject_fault(world: &World) {
         }
         8 | 9 => {
             world.log(|| "all links are restored".into());
-            world.conditions(|conditions| conditions.cut.clear());
+            world.conditions(|conditions| {
+                conditions.cut.clear();
+                conditions.blocked_ports.clear();
+            });
         }
         10 => {
             world.log(|| format!("node {one} is stopped for a while"));
@@ -346,6 +354,11 @@ async fn inject_fault(world: &World) {
             });
             let skew = i64::try_from(random_below(7_200_000)).unwrap_or(0) - 3_600_000;
             world.node(one, |slot| slot.skew_ms = skew);
+        }
+        12 => {
+            count("blocked port");
+            world.log(|| format!("the port of node {one} is blocked"));
+            world.conditions(|conditions| conditions.blocked_ports.insert(one));
         }
         _ => {
             if chance(700) {
@@ -398,6 +411,7 @@ async fn heal(world: &World) {
     world.log(|| "healing".into());
     world.conditions(|conditions| {
         conditions.cut.clear();
+        conditions.blocked_ports.clear();
         conditions.loss_permille = 0;
         conditions.duplicate_permille = 0;
         conditions.delay_ms_max = 2;

@@ -133,6 +133,10 @@ pub(super) struct NetworkConditions {
     pub(super) cut: BTreeSet<(u64, u64)>,
     /// Nodes whose incoming and outgoing messages are held back, as for a stopped process.
     pub(super) held: BTreeSet<u64>,
+    /// Nodes that receive no requests, as behind a firewall. The responses to their own requests still arrive.
+    pub(super) blocked_ports: BTreeSet<u64>,
+    /// Delay that every message has in addition to its random delay.
+    pub(super) latency: Duration,
     pub(super) loss_permille: u64,
     pub(super) duplicate_permille: u64,
     pub(super) delay_ms_max: u64,
@@ -231,6 +235,10 @@ impl World {
             incarnation: slot.incarnation,
         };
         Some((slot.member.clone()?, origin))
+    }
+
+    pub(super) fn is_port_blocked(&self, node: u64) -> bool {
+        self.lock().conditions.blocked_ports.contains(&node)
     }
 
     pub(super) fn is_cut(&self, from: u64, to: u64) -> bool {

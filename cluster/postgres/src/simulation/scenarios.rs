@@ -1,9 +1,11 @@
 //! Simulations of single faults that the cluster must heal while the fault lasts.
 
 use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::DatabaseCommand;
 
 use super::BOOTSTRAP_TIMEOUT_MS;
 use super::world::World;
+use crate::coordinator::{Action, CoordinatorView, NodeObservation, decide};
 
 const SEEDS: u64 = 100;
 /// Simulated time in which a fault must have been detected and healed.
@@ -33,6 +35,32 @@ impl World {
         }
     }
 
+    /// Returns whether the coordinator would fail over if no standby received WAL and all were `lag` bytes behind.
+    fn fails_over_with_stalled_standbys(&self, lag: u64) -> bool {
+        let observe = |id: NodeId| {
+            let (mut last, is_primary) = (self.peek(id).observation.clone(), id == self.primary());
+            last.streaming = false;
+            last.lsn.0 += if is_primary { lag } else { 0 };
+            let observation = NodeObservation {
+                last: Some(last),
+                unresponsive_ms: 0,
+                not_running: false,
+                down_ms: 0,
+                stalled_ms: if is_primary { 0 } else { HEALING_MS },
+            };
+            (id, observation)
+        };
+        let actions = decide(&CoordinatorView {
+            me: self.primary(),
+            database: self.raft.latest(),
+            voters: Some(&self.raft.voters),
+            nodes: &self.members().into_iter().map(observe).collect(),
+            change_age_ms: HEALING_MS,
+            policy: &self.policy,
+        });
+        matches!(actions[..], [Action::Propose(DatabaseCommand::Claim { .. })])
+    }
+
     fn assert_accepts_writes(&mut self, seed: u64) {
         assert!(
             self.accepts_writes(self.checks.acknowledged),
@@ -59,6 +87,15 @@ fn primary_with_a_blocked_port_is_replaced() {
         world.run_for(HEALING_MS);
         assert_ne!(world.primary(), blocked, "seed {seed}");
         world.assert_accepts_writes(seed);
+    });
+}
+
+/// Such standbys need WAL that the primary has removed. A failover would stop writes until one of them was cloned again.
+#[test]
+fn stalled_standbys_that_are_far_behind_cause_no_failover() {
+    for_each_cluster(|world, seed| {
+        assert!(world.fails_over_with_stalled_standbys(1 << 20), "seed {seed}");
+        assert!(!world.fails_over_with_stalled_standbys(600 << 20), "seed {seed}");
     });
 }
 

@@ -9,10 +9,16 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use conclave_runtime::Tasks;
 use conclave_runtime::process::{Process, Signal, detached_command};
+use nix::sys::signal::{SigEvent, SigevNotify};
+use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
+use nix::time::ClockId;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Delay before the fault, in which the manager responds to the request for it.
 pub(crate) const RESPONSE_DELAY: Duration = Duration::from_millis(200);
+
+/// How long after the end of a freeze the kernel resumes a manager whose helper has died.
+const RESUME_MARGIN: Duration = Duration::from_secs(2);
 
 /// A fault of a manager process.
 #[derive(Debug)]
@@ -38,6 +44,8 @@ impl ProcessFault {
             .arg(&self.config_file);
         if let Some(servers) = &self.kill {
             command.arg("--kill").args(servers.iter().map(ToString::to_string));
+        } else {
+            resume_this_process_after(RESPONSE_DELAY + self.duration + RESUME_MARGIN)?;
         }
         let mut helper = command
             .stdin(Stdio::null())
@@ -53,6 +61,28 @@ impl ProcessFault {
         });
         Ok(())
     }
+}
+
+/// Has the kernel send SIGCONT to this process after `delay`. The timer also runs while the process is stopped.
+fn resume_this_process_after(delay: Duration) -> Result<()> {
+    let arm = move || {
+        let event = SigEvent::new(SigevNotify::SigevSignal {
+            signal: Signal::SIGCONT,
+            si_value: 0,
+        });
+        let mut timer = Timer::new(ClockId::CLOCK_MONOTONIC, event)?;
+        timer.set(Expiration::OneShot(delay.into()), TimerSetTimeFlags::empty())?;
+        nix::Result::Ok(timer)
+    };
+    // A timer cannot move between threads, and dropping it cancels it.
+    let (report, armed) = std::sync::mpsc::channel();
+    std::thread::Builder::new().name("drill timer".into()).spawn(move || {
+        let timer = arm();
+        if report.send(timer.as_ref().map(drop).map_err(|error| *error)).is_ok() {
+            std::thread::sleep(delay + RESUME_MARGIN);
+        }
+    })?;
+    armed.recv()?.context("failed to set the timer that ends the freeze")
 }
 
 /// Injects the fault and undoes it. After a kill, this process becomes the new manager, unless systemd restarts it.

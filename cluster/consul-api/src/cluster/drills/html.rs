@@ -88,8 +88,9 @@ impl DrillReport {
                 }
                 @for (number, step) in (1..).zip(&self.steps) {
                     line.step x1=(x(step.start_seconds)) x2=(x(step.start_seconds)) y1=(PLOT_TOP - 18.0) y2=(bottom) {}
-                    text x=(x(step.start_seconds) + 4.0) y=(PLOT_TOP - 8.0) { "Step " (number) }
+                    text x=(x(step.start_seconds) + 4.0) y=(PLOT_TOP - 12.0) { (number) }
                 }
+                text x=(MARGIN - 8.0) y=(PLOT_TOP - 12.0) text-anchor="end" { "Step" }
                 path.latency d=(path) {}
                 text x=(MARGIN) y=(bottom + 18.0) { "0 s" }
                 text x=(WIDTH) y=(bottom + 18.0) text-anchor="end" { (format!("{duration:.0} s")) }

@@ -108,3 +108,67 @@ fn write_setting(name: &str, value: &impl Serialize) -> Command {
         value: serde_json::to_value(value).unwrap_or_default(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use conclave_cluster_state::{Proposal, RequestId};
+    use jiff::Timestamp;
+
+    use super::*;
+
+    /// Applies the commands of a leader that records events.
+    #[derive(Default)]
+    struct Log {
+        state: ClusterState,
+        index: u64,
+    }
+
+    impl Log {
+        fn apply(&mut self, command: Command) {
+            self.index += 1;
+            let request = RequestId(uuid::Uuid::from_u128(self.index.into()));
+            let proposal = Proposal::new(request, Timestamp::UNIX_EPOCH, command);
+            self.state.apply(self.index, proposal);
+        }
+
+        fn write_event(&mut self, id: u64, text: &str) {
+            let event = HistoryEvent::new(EventKind::NodeUp, Timestamp::UNIX_EPOCH, "node1", text.into());
+            self.apply(write_setting(&slot(id), &HistoryEvent { id, ..event }));
+        }
+
+        fn write_head(&mut self, last_id: u64) {
+            let recorded = Summary::default();
+            self.apply(write_setting("head", &Head { last_id, recorded }));
+        }
+
+        fn ids_after(&self, after: u64) -> Vec<u64> {
+            events_after(&self.state, after).map(|event| event.id).collect()
+        }
+    }
+
+    #[test]
+    fn event_of_a_leader_that_died_before_moving_the_head_is_never_visible() {
+        let mut log = Log::default();
+        log.write_event(1, "by the old leader");
+        assert!(log.ids_after(0).is_empty());
+        log.write_event(1, "by the new leader");
+        log.write_head(1);
+        let texts: Vec<_> = events_after(&log.state, 0).map(|event| event.text).collect();
+        assert_eq!(texts, ["by the new leader"]);
+    }
+
+    #[test]
+    fn full_ring_drops_the_oldest_events_and_keeps_the_order() {
+        let mut log = Log::default();
+        let last = CAPACITY + 5;
+        (1..=last).for_each(|id| log.write_event(id, ""));
+        log.write_head(last);
+        assert_eq!(log.ids_after(0), (6..=last).collect::<Vec<_>>());
+        assert_eq!(log.ids_after(last - 1), [last]);
+        assert!(log.ids_after(u64::MAX).is_empty());
+
+        // This overwrites the slot of event 6.
+        log.write_event(last + 1, "");
+        assert_eq!(log.ids_after(0), (7..=last).collect::<Vec<_>>());
+    }
+}
