@@ -93,7 +93,12 @@ impl TestCluster {
     /// # Panics
     /// If the node does not start.
     pub async fn one() -> Self {
-        Self::start(&program(), 1, FIRST_ADDRESS, &[], None, Map::new()).await
+        Self::one_with(Map::new()).await
+    }
+
+    /// Like [`Self::one`], with extra configuration.
+    pub async fn one_with(config: Map<String, Value>) -> Self {
+        Self::start(&program(), 1, FIRST_ADDRESS, &[], None, config).await
     }
 
     /// Starts this many nodes without RabbitMQ and InfluxDB, for faults that involve neither. This saves about five

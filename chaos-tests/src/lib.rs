@@ -4,6 +4,7 @@
 
 mod addresses;
 pub mod agent_host;
+mod api;
 mod cfy;
 pub mod clocks;
 mod cluster;
@@ -33,6 +34,7 @@ use conclave_localcluster::{Progress, RestClient};
 use serde_json::{Value, json};
 
 pub use addresses::AddressLock;
+pub use api::{Api, blueprint};
 pub use cfy::Cfy;
 pub use cluster::{TestCluster, database_only};
 pub use consul::ConsulClient;

@@ -47,6 +47,7 @@ mod snapshots;
 mod spread_operations;
 mod status;
 mod status_contract;
+mod tracing;
 mod updates;
 mod upgrades;
 mod wagons;

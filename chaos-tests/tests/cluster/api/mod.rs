@@ -1,5 +1,6 @@
 //! API behaviour, tested against managers that run inside the test process.
 
+mod compatibility;
 mod execution_commands;
 mod file_server;
 mod isolation;
@@ -11,6 +12,7 @@ mod progress;
 mod resources;
 mod tokens;
 mod tutorial;
+mod unusual_input;
 mod users;
 mod workdirs;
 mod workflows;

@@ -13,5 +13,6 @@ pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use monitoring::{DrillsSection, StatusApiSection, WebhookSection};
 pub use node::{
     Accounts, AgentsSection, BackupSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection,
-    NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusContract, Testing, Uploads, Workflows,
+    LogFormat, NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusContract, Testing, Uploads,
+    Workflows,
 };

@@ -11,7 +11,7 @@ pub const DEFAULT_FILE: &str = "/etc/conclave/node.yaml";
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("failed to read configuration {path}: {source}; use --config or CONCLAVE_CONFIG to choose another file")]
+    #[error("failed to read configuration {path} (use --config or CONCLAVE_CONFIG to choose another file)")]
     Read { path: PathBuf, source: std::io::Error },
     /// The file is not valid YAML, or a key or value is invalid.
     #[error("configuration {path}: {reason}")]

@@ -88,6 +88,9 @@ pub struct NodeConfig {
     /// Log filter, such as `info,conclave_postgres=debug`. `CONCLAVE_LOG` overrides it.
     #[serde(default = "default_log")]
     pub log: String,
+    /// The format of log lines: `text`, or `json` for one object per line.
+    #[serde(default)]
+    pub log_format: LogFormat,
 }
 
 impl NodeConfig {
@@ -106,6 +109,16 @@ impl NodeConfig {
     pub fn proxy_address(&self) -> IpAddr {
         self.database.proxy_address.unwrap_or_else(|| self.loopback())
     }
+}
+
+/// The format of log lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum LogFormat {
+    #[default]
+    Text,
+    Json,
 }
 
 /// The node's identity.

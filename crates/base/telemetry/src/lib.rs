@@ -1,6 +1,6 @@
 //! Logging setup for the process.
 //!
-//! Each event is one line on standard error: text for a terminal, and JSON otherwise. The levels are used as follows:
+//! Each event is one line on standard error, as text or as JSON. The levels are used as follows:
 //! *error* needs an operator, *warn* may need one, *info* is a notable state change, and *debug* is for
 //! troubleshooting.
 //!
@@ -27,8 +27,8 @@ pub enum TelemetryError {
     #[error("log filter {filter:?}: {reason}")]
     Filter { filter: String, reason: String },
     /// [`init`] was called twice.
-    #[error("logging has been set up already")]
-    AlreadySetUp,
+    #[error("failed to set up logging: {0}")]
+    Setup(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// The log targets of crates that had another name in releases 1 and 2.
@@ -69,7 +69,7 @@ pub fn init(filter: &str, format: Format) -> Result<(), TelemetryError> {
         Format::Text => builder.try_init(),
         Format::Json => builder.json().try_init(),
     };
-    outcome.map_err(|_| TelemetryError::AlreadySetUp)
+    outcome.map_err(TelemetryError::Setup)
 }
 
 #[cfg(test)]

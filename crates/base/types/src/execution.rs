@@ -1,9 +1,10 @@
 //! The states of an execution and the transitions between them (docs/reference/executions.md#states-of-an-execution).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The status of an execution, with the names that clients use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecutionStatus {
     /// Scheduled to start in the future.

@@ -1,9 +1,10 @@
 //! The states of a task in a stored graph (docs/reference/executions.md#tasks).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The state of an operation, with the names that clients use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
     /// Not ready, or not yet dispatched.

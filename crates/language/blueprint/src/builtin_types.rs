@@ -20,6 +20,11 @@ pub(crate) fn file_contents(name: &str) -> Option<&'static str> {
     }
 }
 
+/// Returns the built-in file that the file server has at this path, which is an import name or the path of a public URL.
+pub fn builtin_types_at(path: &str) -> Option<&'static str> {
+    file_contents(file_name_for_url(&format!("https://cloudify.co/{path}")).unwrap_or(path))
+}
+
 /// Returns whether the built-in types define this name.
 pub(crate) fn defines(name: &str) -> bool {
     let is_definition = |line: &str| {

@@ -33,6 +33,7 @@ mod value;
 mod version;
 mod version_spec;
 
+pub use builtin_types::builtin_types_at;
 pub use diagnostic::{Diagnostic, Diagnostics};
 pub use directory_resolver::DirectoryResolver;
 pub use error::BlueprintError;

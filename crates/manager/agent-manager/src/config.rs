@@ -96,7 +96,12 @@ impl AgentConfig {
             Some(Value::String(text)) => serde_json::from_str(text),
             Some(value) => serde_json::from_value(value.clone()),
         };
-        parsed.map_err(|_| config_error(key, "expected a non-negative integer within the supported range"))
+        parsed.map_err(|error| {
+            config_error(
+                key,
+                format!("expected a non-negative integer within the supported range ({error})"),
+            )
+        })
     }
 
     /// Validates a name that is used in paths, systemd units and scripts.

@@ -85,8 +85,13 @@ impl AgentManager {
             .secrets
             .decrypt(&associated_data(&agent.tenant, &agent.name), &agent.settings)
             .await?;
-        let settings = serde_json::from_str(&text).map_err(|_| {
-            AgentManagerError::NonRecoverable(format!("the settings of agent {} are damaged", agent.name))
+        // The parser's message could quote the password.
+        let settings = serde_json::from_str(&text).map_err(|error| {
+            AgentManagerError::NonRecoverable(format!(
+                "the settings of agent {} are damaged at column {}",
+                agent.name,
+                error.column()
+            ))
         })?;
         Ok(SetupResponse {
             settings,

@@ -71,8 +71,12 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) async fn run(config: DaemonConfig) -> Result<(), AgentError> {
     conclave_telemetry::init("info,lapin=off", conclave_telemetry::Format::Text).map_err(AgentError::invalid)?;
     let dir = std::fs::File::open(&config.agent_dir).map_err(AgentError::file("open", &config.agent_dir))?;
-    dir.try_lock()
-        .map_err(|_| AgentError::Invalid(format!("agent {} is already running", config.settings.name)))?;
+    dir.try_lock().map_err(|error| match error {
+        std::fs::TryLockError::WouldBlock => {
+            AgentError::Invalid(format!("agent {} is already running", config.settings.name))
+        }
+        std::fs::TryLockError::Error(error) => AgentError::file("lock", &config.agent_dir)(error),
+    })?;
     let mut terminate = signal(SignalKind::terminate()).map_err(AgentError::invalid)?;
     let file = config.process_file(daemon::WORKER);
     let process =

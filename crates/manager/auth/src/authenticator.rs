@@ -27,8 +27,8 @@ const TOKEN_USE_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent password verifications. Each one uses 19 MiB.
 const MAX_CONCURRENT_CHECKS: usize = 4;
 /// Number of failed logins for one user from one address that triggers a lockout. The lockout lasts `LOCKOUT_MINUTES`.
-const MAX_FAILED_LOGINS: i32 = 4;
-const LOCKOUT_MINUTES: i32 = 30;
+pub const MAX_FAILED_LOGINS: i32 = 4;
+pub const LOCKOUT_MINUTES: i32 = 30;
 const MAX_CACHE_ENTRIES: u64 = 1000;
 /// The hash of a random password, which is used when there is no real hash to verify against.
 static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash_password(&new_secret(32)));

@@ -14,7 +14,7 @@ mod permissions;
 mod principal;
 mod token;
 
-pub use authenticator::Authenticator;
+pub use authenticator::{Authenticator, LOCKOUT_MINUTES, MAX_FAILED_LOGINS};
 pub use error::AuthError;
 pub use ldap::{Ldap, LdapError, LdapSettings};
 pub use password::{hash_password, imported_password, new_secret, secret_hash};

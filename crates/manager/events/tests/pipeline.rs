@@ -45,8 +45,8 @@ impl Fixture {
             creator: 0,
             main_file_name: "blueprint.yaml".into(),
             description: None,
-            plan: json!({"nodes": []}),
-            labels: json!([]),
+            plan: Ok(json!({"nodes": []})),
+            labels: Vec::new(),
             upload_execution: id,
         };
         self.store.blueprint_create(&blueprint).await.unwrap();
@@ -72,9 +72,14 @@ impl Fixture {
     async fn stored_messages(&self, execution: ExecutionId) -> Vec<String> {
         let mut query = ListQuery::all(TenantScope::All).with("execution_id", &execution.to_string());
         query.size = Some(100_000);
-        let page = self.store.list(Resource::EVENTS, &query).await.unwrap();
+        let page = self.store.list::<Value>(Resource::EVENTS, &query).await.unwrap();
         let text = |item: &Value| item["message"].as_str().unwrap().to_owned();
-        page.items.iter().map(text).collect()
+        // The first event belongs to the upload of the fixture's blueprint.
+        page.items
+            .iter()
+            .map(text)
+            .filter(|text| !text.contains("upload_blueprint"))
+            .collect()
     }
 
     async fn wait_for_messages(&self, execution: ExecutionId, count: usize) -> Vec<String> {

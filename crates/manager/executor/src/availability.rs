@@ -1,6 +1,7 @@
 //! Evaluates the `availability_rules` of a blueprint's custom workflows. Built-in workflows are always available, as in
 //! release 1.
 
+use conclave_model::Workflow;
 use conclave_store::{Store, StoreError};
 use serde_json::Value;
 
@@ -14,10 +15,10 @@ pub async fn violated_availability_rule(
     store: &Store,
     tenant: &str,
     deployment: &str,
-    workflow: &Value,
+    workflow: &Workflow,
 ) -> Result<Option<String>, StoreError> {
-    let rules = &workflow["availability_rules"];
-    if !rules.is_object() || workflow["plugin"] == BUILTIN {
+    let rules = &workflow.availability_rules;
+    if !rules.is_object() || workflow.plugin.as_deref() == Some(BUILTIN) {
         return Ok(None);
     }
     let (active, types) = store.deployment_outline(tenant, deployment).await?;

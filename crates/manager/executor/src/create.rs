@@ -3,7 +3,7 @@
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{EvaluationContext, contains_calls};
-use conclave_store::{DeploymentRows, NewExecution, TenantUser};
+use conclave_store::{NewExecution, TenantUser};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
@@ -13,7 +13,7 @@ use crate::availability::violated_availability_rule;
 use crate::data::{DataError, DeploymentData, Evaluated};
 use crate::error::StartError;
 use crate::handle::Executor;
-use crate::parameters::{self, ResolvedParameter};
+use crate::parameters::{self, DeploymentSearch, ResolvedParameter};
 
 /// A request to run a workflow.
 #[derive(Debug, Clone)]
@@ -64,29 +64,24 @@ impl Executor {
 
     async fn parameters(&self, request: &StartExecutionRequest) -> Result<Map<String, Value>, StartError> {
         let (tenant, deployment, workflow) = (&request.tenant, &request.deployment, &request.workflow);
-        let mut rows = DeploymentRows {
-            deployment: self.store().deployment_get(tenant, deployment).await?,
-            nodes: Vec::new(),
-            instances: Vec::new(),
-        };
-        let workflows = rows.deployment["workflows"].as_object().cloned().unwrap_or_default();
-        if !workflows.contains_key(workflow) {
+        let current = self.store().deployment_get(tenant, deployment).await?;
+        let Some(definition) = current.workflow(workflow) else {
+            let known: Vec<_> = current.workflows.iter().map(|known| known.name.as_str()).collect();
             return Err(StartError::UnknownWorkflow {
                 workflow: workflow.clone(),
                 deployment: deployment.clone(),
-                known: workflows.keys().cloned().collect::<Vec<_>>().join(", "),
+                known: known.join(", "),
             });
-        }
+        };
         if !request.force
-            && let Some(rule) =
-                violated_availability_rule(self.store(), tenant, deployment, &workflows[workflow]).await?
+            && let Some(rule) = violated_availability_rule(self.store(), tenant, deployment, definition).await?
         {
             return Err(StartError::Unavailable {
                 workflow: workflow.clone(),
                 rule,
             });
         }
-        let declared = parameters::declared(workflow, &rows);
+        let declared = parameters::declared(definition);
         let (supplied, allow_custom) = (request.parameters.clone(), request.allow_custom_parameters);
         let raw = parameters::merge_with_defaults(workflow, &declared, supplied, allow_custom)?;
         let reader = TenantUser {
@@ -94,15 +89,20 @@ impl Executor {
             user: request.username.clone(),
         };
         let resolved = self.evaluate(reader, deployment, raw).await?;
+        let mut search = DeploymentSearch {
+            scaling_groups: current.scaling_groups.clone(),
+            ..DeploymentSearch::default()
+        };
         if parameters::needs_nodes(&declared, &resolved) {
-            rows = self.store().deployment_rows_get(tenant, deployment).await?;
+            let rows = self.store().deployment_rows_get(tenant, deployment).await?;
+            search.add_nodes(rows);
         }
         let data_types = if parameters::needs_data_types(&declared) {
             self.store().deployment_data_types(tenant, deployment).await?
         } else {
             Value::Null
         };
-        parameters::check(workflow, &rows, &PlanValue::from(&data_types), resolved)
+        parameters::check(definition, &search, &PlanValue::from(&data_types), resolved)
     }
 
     /// Evaluates the functions in the parameters with the visibility of `reader`. Most parameters contain no functions,

@@ -63,9 +63,12 @@ impl Run {
         let stored = self
             .retry(|| store.blueprint_plan_get(&claim.tenant, &claim.blueprint))
             .await?;
-        let topology = Topology::new(rows.nodes.clone(), rows.instances.clone());
+        let topology = Topology::new(
+            rows.nodes.iter().map(|node| json!(node)).collect(),
+            rows.instances.iter().map(|instance| json!(instance)).collect(),
+        );
         let scaling = program
-            .scaling(&topology, &rows.deployment["scaling_groups"])
+            .scaling(&topology, &rows.deployment.scaling_groups)
             .map_err(fatal)?;
         let planning = plan(rows, stored, to_nodes_param(&scaling), json!({}));
         planning.await.map_err(fatal)
@@ -87,8 +90,7 @@ impl Executor {
     ) -> Result<Uuid, UpdateError> {
         let (store, tenant) = (self.store(), deployment.tenant());
         let rows = store.deployment_rows_get(tenant, deployment.id()).await?;
-        let blueprint = rows.deployment["blueprint_id"].as_str().unwrap_or_default();
-        let stored = store.blueprint_plan_get(tenant, blueprint).await?;
+        let stored = store.blueprint_plan_get(tenant, &rows.deployment.blueprint_id).await?;
         let new = plan(rows, stored, nodes, context).await?;
         Ok(store.modification_create(deployment, creator, &new).await?)
     }
@@ -114,12 +116,9 @@ async fn plan(
 
 /// Returns the deployment's plan with the instance counts that are stored in the database.
 fn current_plan(rows: &DeploymentRows, stored: &Value) -> Result<Plan, UpdateError> {
-    let inputs = rows.deployment["inputs"].as_object().into_iter().flatten();
     let request = DeploymentRequest {
-        inputs: inputs
-            .map(|(name, value)| (name.as_str(), PlanValue::from(value)))
-            .collect(),
-        runtime_only: rows.deployment["runtime_only_evaluation"] == Value::Bool(true),
+        inputs: plan_map(&rows.deployment.inputs),
+        runtime_only: rows.deployment.runtime_only_evaluation,
         auto_correct: false,
         taken_ids: Vec::new(),
     };
@@ -129,20 +128,16 @@ fn current_plan(rows: &DeploymentRows, stored: &Value) -> Result<Plan, UpdateErr
     let by_id: HashMap<_, _> = rows
         .nodes
         .iter()
-        .filter_map(|row| Some((row["id"].as_str()?, row)))
+        .map(|row| (&*row.id, row.number_of_instances))
         .collect();
     for node in &mut plan.nodes {
-        let row = by_id.get(&*node.name);
-        let count = row.map_or(&Value::Null, |row| &row["number_of_instances"]);
+        let count = by_id.get(&*node.name).map(|count| PlanValue::Int((*count).into()));
         node.capabilities
             .scalable
             .properties
-            .insert("current_instances", PlanValue::from(count));
+            .insert("current_instances", count.unwrap_or_default());
     }
-    plan.scaling_groups = PlanValue::from(&rows.deployment["scaling_groups"])
-        .as_map()
-        .cloned()
-        .unwrap_or_default();
+    plan.scaling_groups = plan_map(&rows.deployment.scaling_groups);
     Ok(plan)
 }
 
@@ -153,14 +148,7 @@ fn modification(
     context: Value,
 ) -> Result<NewModification, UpdateError> {
     let plan = current_plan(rows, stored)?;
-    let instances: Vec<Instance> = rows
-        .instances
-        .iter()
-        .cloned()
-        .map(serde_json::from_value)
-        .collect::<Result<_, _>>()
-        .map_err(internal_error)?;
-    let requested = PlanValue::from(&nodes).as_map().cloned().unwrap_or_default();
+    let (instances, requested) = (plan_instances(rows)?, plan_map(&nodes));
     let changes = Changes::from_values(&requested)?;
     let situation = ModificationInput {
         nodes: &plan.nodes,
@@ -170,7 +158,7 @@ fn modification(
     };
     let modification = modify(&situation, &changes, &mut RandomSuffix)?;
     let mut lists = serde_json::to_value(&modification).map_err(internal_error)?;
-    lists["before_modification"] = rows.instances.clone().into();
+    lists["before_modification"] = json!(rows.instances);
     let planned = changes.0.iter().map(|(name, change)| {
         let count = i32::try_from(change.instances).unwrap_or(i32::MAX);
         (name.to_string(), count)
@@ -189,8 +177,8 @@ fn modification(
 pub(crate) fn added_instance_rows(rows: &DeploymentRows, modification: &Modification) -> Vec<NewInstance> {
     let mut highest: HashMap<&str, i64> = HashMap::new();
     for row in &rows.instances {
-        let node = highest.entry(row["node_id"].as_str().unwrap_or_default()).or_default();
-        *node = (*node).max(row["index"].as_i64().unwrap_or_default());
+        let node = highest.entry(&row.node_id).or_default();
+        *node = (*node).max(row.index.into());
     }
     let highest: Map = highest
         .into_iter()
@@ -219,4 +207,14 @@ fn changed_relationships(
             ))
         })
         .collect()
+}
+
+pub(crate) fn plan_map(value: &Value) -> Map {
+    PlanValue::from(value).as_map().cloned().unwrap_or_default()
+}
+
+/// Returns a deployment's node instances in the form that plans have.
+pub(crate) fn plan_instances(rows: &DeploymentRows) -> Result<Vec<Instance>, UpdateError> {
+    let instances = rows.instances.iter().map(|row| serde_json::from_value(json!(row)));
+    instances.collect::<Result<_, _>>().map_err(internal_error)
 }

@@ -1,10 +1,13 @@
 //! Resolves an execution's parameters: merges the supplied values over the declared defaults, converts the evaluated
 //! values to their declared types and validates them.
 
+use std::collections::HashSet;
+
 use conclave_blueprint::deployment::{EntitySearch, check_value};
 use conclave_blueprint::functions::redact_secrets;
 use conclave_blueprint::schema::{DataTypes, complete, is_primitive};
 use conclave_blueprint::{BlueprintError, Map as PlanMap, Value as PlanValue};
+use conclave_model::Workflow;
 use conclave_store::DeploymentRows;
 use serde_json::{Map, Value};
 
@@ -15,9 +18,8 @@ use crate::error::StartError;
 pub(crate) const BUILTIN: &str = "default_workflows";
 
 /// Returns the schemas of a workflow's declared parameters, by name.
-pub(crate) fn declared(workflow: &str, rows: &DeploymentRows) -> Map<String, Value> {
-    let declared = rows.deployment["workflows"][workflow]["parameters"].as_object();
-    declared.cloned().unwrap_or_default()
+pub(crate) fn declared(workflow: &Workflow) -> Map<String, Value> {
+    workflow.parameters.as_object().cloned().unwrap_or_default()
 }
 
 /// Merges the supplied parameters over the defaults without evaluating them. Unknown names are rejected unless
@@ -77,13 +79,13 @@ pub(crate) struct ResolvedParameter {
 /// Validates the parameters and returns the values to store, complete and in their declared types. A value that
 /// contains a secret is stored with its functions unevaluated, and each operation evaluates it again.
 pub(crate) fn check(
-    workflow: &str,
-    rows: &DeploymentRows,
+    definition: &Workflow,
+    search: &DeploymentSearch,
     data_types: &PlanValue,
     mut resolved: Vec<(String, ResolvedParameter)>,
 ) -> Result<Map<String, Value>, StartError> {
-    let declared = declared(workflow, rows);
-    let is_builtin = rows.deployment["workflows"][workflow]["plugin"] == BUILTIN;
+    let (workflow, declared) = (definition.name.as_str(), declared(definition));
+    let is_builtin = definition.plugin.as_deref() == Some(BUILTIN);
     let types = DataTypes::new(data_types.as_map().unwrap_or(&PlanMap::new()));
     let (mut stored, mut errors) = (Map::new(), Vec::new());
     let required = |schema: &Value| schema.get("required") != Some(&Value::Bool(false));
@@ -99,7 +101,7 @@ pub(crate) fn check(
     for (name, ResolvedParameter { raw, evaluated }) in resolved.drain(..) {
         let Evaluated { value, secrets, .. } = evaluated;
         let value = match declared.get(&name) {
-            Some(schema) => match convert_and_validate(&name, schema, &value, rows, &types) {
+            Some(schema) => match convert_and_validate(&name, schema, &value, search, &types) {
                 Ok(value) => value,
                 Err(reason) => {
                     errors.push(redact_secrets(&reason, &secrets));
@@ -131,7 +133,7 @@ fn convert_and_validate(
     name: &str,
     schema: &Value,
     value: &Value,
-    rows: &DeploymentRows,
+    search: &DeploymentSearch,
     types: &DataTypes,
 ) -> Result<Value, String> {
     let Some(value) = to_declared_type(value, schema) else {
@@ -142,12 +144,12 @@ fn convert_and_validate(
     }
     let plan_value = PlanValue::from(&value);
     let constraints = PlanValue::from(schema);
-    let search = DeploymentSearch(rows);
+
     check_value(
         name,
         constraints.as_map().unwrap_or(&PlanMap::new()),
         &plan_value,
-        Some(&search),
+        Some(search),
     )
     .map_err(|validation_error| {
         format!(
@@ -233,28 +235,43 @@ fn convert_single(value: &Value, type_name: Option<&str>) -> Option<Value> {
 }
 
 /// Looks up parameter values that name an entity in the deployment.
-struct DeploymentSearch<'r>(&'r DeploymentRows);
+#[derive(Default)]
+pub(crate) struct DeploymentSearch {
+    pub(crate) scaling_groups: Value,
+    /// The names in the nodes and their instances, each with the parameter type that refers to it.
+    pub(crate) names: HashSet<(&'static str, String)>,
+}
 
-impl DeploymentSearch<'_> {
+impl DeploymentSearch {
+    pub(crate) fn add_nodes(&mut self, rows: DeploymentRows) {
+        for node in rows.nodes {
+            let operations = node.operations.as_object().into_iter().flat_map(Map::keys);
+            self.names
+                .extend(operations.map(|name| ("operation_name", name.clone())));
+            let types = node.type_hierarchy.into_iter().chain([node.type_name]);
+            self.names.extend(types.map(|name| ("node_type", name)));
+            self.names.insert(("node_id", node.id.0));
+        }
+        self.names.extend(
+            rows.instances
+                .into_iter()
+                .map(|instance| ("node_instance", instance.id.0)),
+        );
+    }
+
     fn has(&self, type_name: &str, name: &str) -> bool {
-        let Self(rows) = self;
-        let any_node = |test: &dyn Fn(&Value) -> bool| rows.nodes.iter().any(test);
         match type_name {
-            "node_id" => any_node(&|node| node["id"] == name),
-            "node_type" => any_node(&|node| {
-                let hierarchy = node["type_hierarchy"].as_array();
-                node["type"] == name || hierarchy.is_some_and(|types| types.iter().any(|known| known == name))
-            }),
-            "operation_name" => any_node(&|node| node["operations"].get(name).is_some()),
-            "node_instance" => rows.instances.iter().any(|instance| instance["id"] == name),
-            "scaling_group" => rows.deployment["scaling_groups"].get(name).is_some(),
+            "node_id" | "node_type" | "operation_name" | "node_instance" => {
+                self.names.contains(&(type_name, name.to_owned()))
+            }
+            "scaling_group" => self.scaling_groups.get(name).is_some(),
             // Blueprints, deployments, secrets and similar resources are looked up by the workflow that needs them.
             _ => true,
         }
     }
 }
 
-impl EntitySearch for DeploymentSearch<'_> {
+impl EntitySearch for DeploymentSearch {
     fn has_deployment(&self) -> bool {
         true
     }
@@ -315,13 +332,18 @@ mod tests {
             "plot": {"type": "garden.Plot", "required": false},
         });
         let data_types = json!({"garden.Plot": {"properties": {"width": {"type": "integer"}, "sunny": {"type": "boolean", "default": true}}}});
-        let rows = DeploymentRows {
-            nodes: vec![json!({"id": "bed", "type": "t", "type_hierarchy": ["t"], "operations": {"i.dig": {}}})],
-            instances: vec![],
-            deployment: json!({"workflows": {"scale": {"parameters": parameters}}}),
+        let names = [("node_id", "bed"), ("node_type", "t"), ("operation_name", "i.dig")];
+        let search = DeploymentSearch {
+            names: names.map(|(kind, name)| (kind, name.into())).into(),
+            ..DeploymentSearch::default()
         };
+        let workflow = Workflow {
+            parameters,
+            ..Workflow::default()
+        }
+        .named("scale".into());
         let supplied = supplied.as_object().unwrap().clone();
-        let declared = declared("scale", &rows);
+        let declared = declared(&workflow);
         let outcome = merge_with_defaults("scale", &declared, supplied, false).and_then(|resolved| {
             let plain = |(name, value): (String, Value)| {
                 let evaluated = Evaluated {
@@ -332,8 +354,8 @@ mod tests {
                 (name, ResolvedParameter { raw: value, evaluated })
             };
             check(
-                "scale",
-                &rows,
+                &workflow,
+                &search,
                 &PlanValue::from(&data_types),
                 resolved.into_iter().map(plain).collect(),
             )

@@ -12,6 +12,7 @@ use conclave_workflow::{
 };
 use serde_json::Value;
 use tokio::sync::{Notify, OnceCell, mpsc};
+use tracing::Instrument;
 use uuid::Uuid;
 
 use crate::data::DeploymentData;
@@ -490,8 +491,9 @@ impl Run {
         };
         let sender = self.results.0.clone();
         let stop = self.operations.signal();
+        let span = tracing::Span::current();
         self.tasks.spawn("operation", async move {
-            let ended = attempt.run(stop).await;
+            let ended = attempt.run(stop).instrument(span).await;
             if ended.outcome == Outcome::Cancelled {
                 return;
             }

@@ -1,11 +1,11 @@
 //! Starts scheduled executions. Every manager polls all schedules. If two managers start the same occurrence
 //! concurrently, the database accepts only one.
 
+use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, Strictness, parse};
 use conclave_runtime::Shutdown;
 use conclave_schedules::{DueAction, DueSchedule, Timetable, decide};
 use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, TenantUser, Transient};
 use jiff::Timestamp;
-use serde_json::Value;
 
 use crate::create::StartExecutionRequest;
 use crate::error::StartError;
@@ -15,8 +15,8 @@ use crate::supervisor::POLL_INTERVAL;
 
 /// Builds the request for one occurrence. The execution is queued if another execution of the deployment is active.
 fn request(owner: &TenantUser, creator: i32, deployment: &str, terms: &ScheduleSpec) -> StartExecutionRequest {
-    let flag = |name: &str| terms.arguments[name] == Value::Bool(true);
-    let wait_after_fail = terms.arguments["wait_after_fail"].as_i64();
+    // An imported schedule may have arguments of any form.
+    let arguments: ExecutionArguments = parse("", terms.arguments.clone(), Strictness::Lenient).unwrap_or_default();
     StartExecutionRequest {
         tenant: owner.tenant.clone(),
         deployment: deployment.to_owned(),
@@ -24,14 +24,12 @@ fn request(owner: &TenantUser, creator: i32, deployment: &str, terms: &ScheduleS
         parameters: terms.parameters.as_object().cloned().unwrap_or_default(),
         creator,
         username: owner.user.clone(),
-        is_dry_run: flag("is_dry_run"),
-        allow_custom_parameters: flag("allow_custom_parameters"),
-        force: flag("force"),
+        is_dry_run: arguments.is_dry_run.unwrap_or_default(),
+        allow_custom_parameters: arguments.allow_custom_parameters.unwrap_or_default(),
+        force: arguments.force.unwrap_or_default(),
         queue: true,
         scheduled_for: None,
-        wait_after_fail: wait_after_fail
-            .and_then(|seconds| i32::try_from(seconds).ok())
-            .unwrap_or(600),
+        wait_after_fail: arguments.wait_after_fail.unwrap_or(DEFAULT_WAIT_AFTER_FAIL),
     }
 }
 

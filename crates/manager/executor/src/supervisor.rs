@@ -9,6 +9,7 @@ use conclave_store::{StoreError, StoreNotification};
 use conclave_worker::WorkerTask;
 use futures::StreamExt;
 use tokio::sync::Notify;
+use tracing::Instrument;
 
 use crate::admission::Admission;
 use crate::handle::{Executor, ExecutorOptions, Inner};
@@ -124,10 +125,11 @@ impl Executor {
             let changed = Arc::new(Notify::new());
             self.lock_running().insert(id, Arc::clone(&changed));
             let (executor, stop) = (self.clone(), tasks.shutdown());
+            // A span of this level is enabled under every filter that logs anything.
+            let span = tracing::error_span!("execution", tenant = claim.tenant, deployment = claim.deployment, execution = %id);
             tasks.spawn("execution", async move {
-                Run::new(executor.clone(), claim, token, changed, stop)
-                    .run(free.owner.is_some())
-                    .await;
+                let run = Run::new(executor.clone(), claim, token, changed, stop).run(free.owner.is_some());
+                run.instrument(span).await;
                 executor.lock_running().remove(&id);
                 // The execution may have been resumed while this run was ending.
                 executor.inner.wake.notify_one();

@@ -55,8 +55,8 @@ async fn store(server: &TestDatabase) -> Store {
         creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: None,
-        plan: json!({"nodes": []}),
-        labels: json!([]),
+        plan: Ok(json!({"nodes": []})),
+        labels: Vec::new(),
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();
@@ -108,7 +108,7 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
         groups: json!({}),
         scaling_groups: json!({}),
         site: None,
-        labels: json!([{"key": "csys-obj-parent", "value": "env"}]),
+        labels: serde_json::from_value(json!([{"key": "csys-obj-parent", "value": "env"}])).unwrap(),
         resource_tags: json!({"by": {"get_sys": ["deployment", "owner"]}}),
         runtime_only_evaluation: false,
         create_execution: ExecutionId(Uuid::now_v7()),

@@ -13,10 +13,9 @@ use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use serde::Deserialize;
 
 use crate::conditional::{ConditionalOutcome, FileVersion, evaluate_conditions, http_time};
-use crate::directory;
 use crate::error::FileServerError;
 use crate::resource_path::ResourcePath;
-use crate::{FileServer, encoded_path};
+use crate::{FileServer, directory, encoded_path};
 
 /// Maximum number of symbolic links to follow when resolving a path.
 const LINKS_MAX: usize = 8;
@@ -37,6 +36,9 @@ pub(crate) async fn download(
     headers: HeaderMap,
 ) -> Result<Response, FileServerError> {
     let (target, filter) = server.authorize_read(encoded_path(&uri), &headers, client.ip()).await?;
+    if let Some(types) = conclave_blueprint::builtin_types_at(&target.path.to_string()) {
+        return Ok(([(header::CONTENT_TYPE, "text/yaml")], types).into_response());
+    }
     server.sync_with_operations(&target).await;
     let missing = || FileServerError::NotFound(target.path.to_string());
     // Agents request a deployment's directory before it contains any files.

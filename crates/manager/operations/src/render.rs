@@ -77,7 +77,10 @@ async fn run_renderer(external: &ExternalAccess, request: &Request) -> io::Resul
     while input.write_all(&next).await.is_ok()
         && let Some(message) = messages.next().await
     {
-        match serde_json::from_str(&message.map_err(|_| io::Error::other("the result is larger than 256 MB"))?)? {
+        match serde_json::from_str(
+            &message
+                .map_err(|error| io::Error::other(format!("failed to read a result of at most 256 MB: {error}")))?,
+        )? {
             Message::Done(result) => return Ok(result),
             Message::Query(query) => {
                 let response = external.run_query(&request.call, &query).await;

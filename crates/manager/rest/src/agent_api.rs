@@ -11,13 +11,14 @@ use axum::{Json, Router};
 use conclave_agent_manager::AgentManagerError;
 use conclave_agent_protocol::{Heartbeat, HeartbeatResponse, PROGRAM, TaskRequest};
 use conclave_auth::secret_hash;
+use conclave_services::{Error, Result};
 use conclave_store::{AgentRow, RemoteTask, StoreError};
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
 use crate::body_budget::{Charge, Payer};
-use crate::error::ApiError;
-use crate::list::query_pairs;
+use crate::error::Rejection;
+use crate::input::{header_str, query_pairs};
 use crate::state::RestState;
 
 /// Maximum size of a task request. The result of an operation can be up to 32 MiB.
@@ -26,7 +27,7 @@ const HEARTBEAT_BYTES_MAX: usize = 2048;
 
 /// Returns the routes under `/agent`.
 pub fn agent_router(state: RestState) -> Router {
-    Router::new()
+    let routes = Router::new()
         .route("/agent/program/{machine}", get(agent_binary))
         .route("/agent/script", get(install_script))
         .route("/agent/wagon/{id}", get(wagon))
@@ -36,22 +37,24 @@ pub fn agent_router(state: RestState) -> Router {
             post(heartbeat).layer(DefaultBodyLimit::max(HEARTBEAT_BYTES_MAX)),
         )
         .route("/agent/task", post(task))
-        .with_state(state)
+        .with_state(state);
+    crate::traced(routes)
 }
 
 /// Serves the agent binary, which needs no authentication. A binary in the resource tree takes precedence over this
 /// node's own.
-async fn agent_binary(State(state): State<RestState>, Path(arch): Path<String>) -> Result<Response, ApiError> {
+async fn agent_binary(State(state): State<RestState>, Path(arch): Path<String>) -> Result<Response, Rejection> {
     let path = format!("cloudify_agent/{PROGRAM}-{arch}");
     if let Some(found) = state.files.entry(&path) {
         return Ok(Body::from_stream(state.files.open(&found.path).await?.read_all()).into_response());
     }
     if arch != std::env::consts::ARCH {
-        return Err(ApiError::not_found(format!(
+        return Err(Error::not_found(format!(
             "there is no agent program for this architecture: add one to the resource files as {path}"
-        )));
+        ))
+        .into());
     }
-    let read_error = |error: std::io::Error| ApiError::internal(format!("the agent's program: {error}"));
+    let read_error = |error: std::io::Error| Error::internal(format!("the agent's program: {error}"));
     let file = tokio::fs::File::open(state.agent_manager.program())
         .await
         .map_err(read_error)?;
@@ -63,7 +66,7 @@ async fn agent_binary(State(state): State<RestState>, Path(arch): Path<String>) 
         .into_response())
 }
 
-async fn install_script(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<String, ApiError> {
+async fn install_script(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<String, Rejection> {
     let (_, token) = query_pairs(query.as_deref())
         .into_iter()
         .find(|(name, _)| name == "token")
@@ -73,21 +76,14 @@ async fn install_script(State(state): State<RestState>, RawQuery(query): RawQuer
         .install_script(&state.agent_manager.setup_by_token(&token).await?.settings))
 }
 
-pub(crate) fn header_str<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
-    headers
-        .get(name)
-        .and_then(|value| value.to_str().ok())
-        .unwrap_or_default()
-}
-
-async fn setup(State(state): State<RestState>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+async fn setup(State(state): State<RestState>, headers: HeaderMap) -> Result<Json<Value>, Rejection> {
     Ok(Json(
         json!({"setup": state.agent_manager.setup_by_token(header_str(&headers, "authentication-token")).await?}),
     ))
 }
 
 /// Serves the wagon of a plugin that operations in the agent's tenant may use.
-async fn wagon(State(state): State<RestState>, Path(id): Path<String>, headers: HeaderMap) -> Result<Body, ApiError> {
+async fn wagon(State(state): State<RestState>, Path(id): Path<String>, headers: HeaderMap) -> Result<Body, Rejection> {
     let (queue, password) = header_str(&headers, "authentication-token")
         .split_once(':')
         .unwrap_or_default();
@@ -109,7 +105,7 @@ async fn wagon(State(state): State<RestState>, Path(id): Path<String>, headers: 
 async fn heartbeat(
     State(state): State<RestState>,
     Json(beat): Json<Heartbeat>,
-) -> Result<Json<HeartbeatResponse>, ApiError> {
+) -> Result<Json<HeartbeatResponse>, Rejection> {
     Ok(Json(state.agent_manager.heartbeat(&beat).await?))
 }
 
@@ -121,7 +117,7 @@ pub(crate) struct TaskCaller {
 }
 
 impl TaskCaller {
-    pub(crate) async fn from_headers(state: &RestState, headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
+    pub(crate) async fn from_headers(state: &RestState, headers: &HeaderMap) -> Result<Option<Self>> {
         let token = header_str(headers, "execution-token").to_owned();
         let Some(task) = state.store.remote_task_find(&secret_hash(&token)).await? else {
             return Ok(None);
@@ -135,16 +131,16 @@ impl TaskCaller {
 }
 
 impl FromRequestParts<RestState> for TaskCaller {
-    type Rejection = ApiError;
+    type Rejection = Rejection;
 
-    async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, Rejection> {
         Ok(Self::from_headers(state, &parts.headers)
             .await?
             .ok_or(AgentManagerError::InvalidCredentials)?)
     }
 }
 
-async fn task(State(state): State<RestState>, caller: TaskCaller, body: Body) -> Result<Bytes, ApiError> {
+async fn task(State(state): State<RestState>, caller: TaskCaller, body: Body) -> Result<Bytes, Rejection> {
     let (request, _charge) = read_task_request(&state, Payer::Tenant(caller.agent.tenant.clone()), body).await?;
     Ok(state
         .executor
@@ -157,9 +153,9 @@ pub(crate) async fn read_task_request(
     state: &RestState,
     payer: Payer,
     body: Body,
-) -> Result<(TaskRequest, Charge<'_>), ApiError> {
+) -> Result<(TaskRequest, Charge<'_>)> {
     let (bytes, charge) = state.bodies.read(payer, body, TASK_BYTES_MAX).await?;
     let request = serde_json::from_slice(&bytes)
-        .map_err(|error| ApiError::bad_request(format!("the request is invalid: {error}")))?;
+        .map_err(|error| Error::bad_request(format!("the request is invalid: {error}")))?;
     Ok((request, charge))
 }

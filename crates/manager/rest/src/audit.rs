@@ -7,12 +7,13 @@ use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
+use conclave_model::AuditSubject;
+use conclave_services::Session;
 use conclave_store::{AuditRecord, Store};
 use percent_encoding::percent_decode_str;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::caller::Caller;
-use crate::route_table::Access;
+use crate::route_table::{Access, Route};
 
 /// Permissions of routes that executions call constantly. These calls are recorded elsewhere and are not audited.
 const UNAUDITED_PERMISSIONS: [&str; 3] = ["event_create", "functions_evaluate", "operations"];
@@ -27,10 +28,11 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct PendingAuditRecord(AuditRecord);
 
 impl PendingAuditRecord {
-    /// Builds the record for a request to the route with this path. Returns `None` for requests that are not audited,
+    /// Builds the record for a request. Returns `None` for requests that are not audited,
     /// such as reads.
-    pub(crate) fn for_request(parts: &Parts, path: &str, access: Access, caller: &Caller) -> Option<Self> {
-        let permission = match access {
+    pub(crate) fn for_request(parts: &Parts, route: &Route, caller: &Session) -> Option<Self> {
+        let path = route.path;
+        let permission = match route.access {
             Access::Permission(name) | Access::Handler(name, _) => name,
             Access::Open | Access::Login => "",
         };
@@ -43,13 +45,12 @@ impl PendingAuditRecord {
         if is_read || execution.is_some() && permission == "node_instance_update" {
             return None;
         }
-        let mut identifier = json!({});
-        if let Some(id) = last_path_parameter(path, parts.uri.path()) {
-            identifier["id"] = id.into();
-        }
-        if let Some(tenant) = caller.optional_tenant() {
-            identifier["tenant_name"] = tenant.into();
-        }
+        // PostgreSQL cannot store NUL, and a rejected request is recorded too.
+        let id = last_path_parameter(path, parts.uri.path()).map(|id| id.replace('\0', "<NUL>"));
+        let identifier = AuditSubject {
+            id,
+            tenant_name: caller.tenant.clone(),
+        };
         Some(Self(AuditRecord {
             creator: caller.principal.user.username.clone(),
             execution,
@@ -68,12 +69,12 @@ impl PendingAuditRecord {
         self.0.status = response.status().as_u16();
         let (parts, mut body) = response.into_parts();
         // Only the response identifies a newly created resource. A body with a known size is already in memory.
-        if self.0.identifier.get("id").is_none() && parts.status.is_success() && body.size_hint().exact().is_some() {
+        if self.0.identifier.id.is_none() && parts.status.is_success() && body.size_hint().exact().is_some() {
             match to_bytes(body, usize::MAX).await {
                 Ok(bytes) => {
                     let created: Value = serde_json::from_slice(&bytes).unwrap_or_default();
                     if let Some(name) = ID_FIELDS.iter().find_map(|field| created[field].as_str()) {
-                        self.0.identifier["id"] = name.into();
+                        self.0.identifier.id = Some(name.into());
                     }
                     body = Body::from(bytes);
                 }

@@ -7,11 +7,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::StatusCode;
 use bytes::Bytes;
+use conclave_services::{Error, Result};
 use futures::StreamExt;
-
-use crate::error::ApiError;
 
 /// The memory that one parsed JSON value takes, with the copies that handlers make.
 const BYTES_PER_VALUE: usize = 160;
@@ -48,8 +46,8 @@ impl Default for BodyBudget {
     }
 }
 
-fn too_large(message: String) -> ApiError {
-    ApiError::from_rejection(StatusCode::PAYLOAD_TOO_LARGE, message)
+fn too_large(message: String) -> Error {
+    Error::bad_request(message).with_status(413)
 }
 
 impl BodyBudget {
@@ -59,7 +57,7 @@ impl BodyBudget {
     }
 
     /// Reads a body of at most `limit` bytes. Keep the charge for as long as the parsed body.
-    pub(crate) async fn read(&self, payer: Payer, body: Body, limit: usize) -> Result<(Bytes, Charge<'_>), ApiError> {
+    pub(crate) async fn read(&self, payer: Payer, body: Body, limit: usize) -> Result<(Bytes, Charge<'_>)> {
         let reading = async {
             let mut charge = Charge {
                 budget: self,
@@ -68,8 +66,8 @@ impl BodyBudget {
             };
             let (mut chunks, mut content, mut cost) = (body.into_data_stream(), Vec::new(), 0);
             while let Some(chunk) = chunks.next().await {
-                let chunk = chunk
-                    .map_err(|error| ApiError::bad_request(format!("failed to read the request body: {error}")))?;
+                let chunk =
+                    chunk.map_err(|error| Error::bad_request(format!("failed to read the request body: {error}")))?;
                 if content.len() + chunk.len() > limit {
                     return Err(too_large(format!("the request body is larger than {limit} bytes")));
                 }
@@ -82,7 +80,7 @@ impl BodyBudget {
             }
             Ok((content.into(), charge))
         };
-        let timed_out = |_| ApiError::bad_request("timed out reading the request body");
+        let timed_out = |_| Error::bad_request("timed out reading the request body");
         tokio::time::timeout(READ_TIMEOUT, reading).await.map_err(timed_out)?
     }
 
@@ -92,7 +90,7 @@ impl BodyBudget {
 }
 
 impl Charge<'_> {
-    fn raise_to(&mut self, bytes: usize) -> Result<(), ApiError> {
+    fn raise_to(&mut self, bytes: usize) -> Result<()> {
         let (total, additional) = (self.budget.total, bytes - self.bytes);
         if bytes > total / 2 {
             return Err(too_large(format!(
@@ -103,7 +101,7 @@ impl Charge<'_> {
         let mut charged = self.budget.lock();
         let payer_bytes = charged.get(&self.payer).copied().unwrap_or_default() + additional;
         if payer_bytes > total / 2 || charged.values().sum::<usize>() + additional > total {
-            return Err(ApiError::unavailable(
+            return Err(Error::unavailable(
                 "this manager is busy with other large requests and has changed nothing; try again, or use another node",
             ));
         }
@@ -127,8 +125,6 @@ impl Drop for Charge<'_> {
 
 #[cfg(test)]
 mod tests {
-    use axum::response::IntoResponse;
-
     use super::*;
 
     #[tokio::test]
@@ -136,7 +132,7 @@ mod tests {
         let budget = BodyBudget::new(8 << 20);
         let read = async |user, text: String| {
             let read = budget.read(Payer::User(user), text.into(), 2 << 20).await;
-            read.map_err(|error| error.into_response().status().as_u16())
+            read.map_err(|error| error.status)
         };
         let large = || "a".repeat(1 << 20);
         assert_eq!(read(1, "a".repeat(3 << 20)).await.err(), Some(413));

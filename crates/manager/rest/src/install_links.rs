@@ -9,9 +9,9 @@ use std::sync::LazyLock;
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::response::Response;
 use conclave_auth::Principal;
+use conclave_services::{Error, Result};
 use regex::bytes::Regex;
 
-use crate::error::ApiError;
 use crate::state::RestState;
 
 /// Captures the agent's queue and the secret part of its token.
@@ -21,11 +21,7 @@ static TOKEN: LazyLock<Regex> =
 /// Maximum number of agents to look up per response. The tokens of any further agents are redacted.
 const LOOKUPS_MAX: usize = 1000;
 
-pub(crate) async fn redact_tokens(
-    state: &RestState,
-    principal: &Principal,
-    response: Response,
-) -> Result<Response, ApiError> {
+pub(crate) async fn redact_tokens(state: &RestState, principal: &Principal, response: Response) -> Result<Response> {
     // A body of unknown size is a file download.
     if principal.is_sys_admin() || response.body().size_hint().exact().is_none() {
         return Ok(response);
@@ -33,7 +29,7 @@ pub(crate) async fn redact_tokens(
     let (parts, body) = response.into_parts();
     let body = to_bytes(body, usize::MAX)
         .await
-        .map_err(|error| ApiError::internal(error.to_string()))?;
+        .map_err(|error| Error::internal(error.to_string()))?;
     let queue_and_secret = |token: regex::bytes::Captures<'_>| {
         Some((String::from_utf8_lossy(&token[1]).into_owned(), token.get(2)?.range()))
     };

@@ -1,4 +1,4 @@
-//! Response formats of the legacy API versions 1 and 2 (docs/reference/rest-api.md#versions).
+//! Response formats of the legacy API versions before 3.1 (docs/reference/rest-api.md#versions).
 
 use axum::Json;
 use axum::body::to_bytes;
@@ -6,9 +6,10 @@ use axum::extract::{Request, State};
 use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_services::{Error, Result};
 use serde_json::{Value, json};
 
-use crate::error::ApiError;
+use crate::error::Rejection;
 
 /// The lists of version 1, which have no envelope and no pagination.
 const V1_LISTS: [&str; 6] = [
@@ -34,7 +35,7 @@ const UNVERSIONED: [&str; 9] = [
 ];
 
 /// Redirects unversioned requests to version 1.
-pub(crate) async fn redirect_unversioned(method: Method, uri: Uri) -> Result<Redirect, ApiError> {
+pub(crate) async fn redirect_unversioned(method: Method, uri: Uri) -> Result<Redirect, Rejection> {
     let matches_prefix = |prefix: &&str| {
         uri.path()
             .strip_prefix(prefix)
@@ -44,7 +45,7 @@ pub(crate) async fn redirect_unversioned(method: Method, uri: Uri) -> Result<Red
         Some(address) if V1_LISTS.iter().chain(&UNVERSIONED).any(matches_prefix) => {
             Ok(Redirect::temporary(&format!("/api/v1{address}")))
         }
-        _ => Err(crate::unsupported::unknown_path(&method, &uri)),
+        _ => Err(crate::unsupported::unknown_path(&method, &uri).into()),
     }
 }
 
@@ -52,11 +53,11 @@ pub(crate) async fn convert_response(
     State(version): State<u8>,
     mut request: Request,
     next: Next,
-) -> Result<Response, ApiError> {
+) -> Result<Response, Rejection> {
     let convert: fn(Value) -> Value = match request.uri().path() {
         _ if request.method() != Method::GET => return Ok(next.run(request).await),
         "/status" => legacy_status,
-        "/events" => legacy_events,
+        "/events" if version <= 2 => legacy_events,
         path if version == 1 && V1_LISTS.contains(&path) => {
             let unpaginated_uri = format!(
                 "{path}?{}&_get_all_results=true",
@@ -64,7 +65,7 @@ pub(crate) async fn convert_response(
             );
             *request.uri_mut() = unpaginated_uri
                 .parse()
-                .map_err(|_| ApiError::bad_request("the query is too long"))?;
+                .map_err(|error| Error::bad_request(format!("invalid query: {error}")))?;
             |mut list| list["items"].take()
         }
         _ => return Ok(next.run(request).await),
@@ -75,11 +76,11 @@ pub(crate) async fn convert_response(
     }
     let body = to_bytes(response.into_body(), usize::MAX)
         .await
-        .map_err(|error| ApiError::internal(error.to_string()))?;
+        .map_err(|error| Error::internal(error.to_string()))?;
     let converted = conclave_runtime::compute(move || {
         serde_json::from_slice(&body).map(|value| Json(convert(value)).into_response())
     });
-    converted.await?.map_err(|error| ApiError::internal(error.to_string()))
+    Ok(converted.await??)
 }
 
 /// Converts a status response, which only has status 200 if all services are healthy.

@@ -1,18 +1,19 @@
 //! Cloudify's REST API, v3.1 (docs/reference/rest-api.md).
 //!
-//! This is a thin layer: it parses and authenticates requests, then calls the services, the database, the executor and
-//! the file store. The route table declares the permission that each route requires.
+//! This is a thin layer: it authenticates a request, checks the permission that the route table declares, parses the
+//! request into types of the model, and calls the service layer.
+
+#[macro_use]
+mod route_table;
 
 mod admission;
 mod agent_api;
 mod audit;
+mod authentication;
 mod bigint;
-mod body;
 mod body_budget;
-mod caller;
 mod error;
-mod expiry;
-mod fetch;
+mod input;
 mod install_links;
 mod legacy;
 mod list;
@@ -20,59 +21,54 @@ mod list_cache;
 mod list_filter;
 mod maintenance;
 mod openapi;
-mod request_schema;
+mod reply;
 mod retry;
-mod route_table;
 mod routes;
 mod state;
+mod trace;
 mod unsupported;
-mod visibility;
+mod upload;
 mod worker_api;
-mod zip_download;
+
+use std::sync::LazyLock;
+
+use axum::Router;
+use axum::middleware::{from_fn, from_fn_with_state, map_response};
 
 pub use admission::Admission;
 pub use agent_api::agent_router;
 pub use body_budget::BodyBudget;
 pub use list_cache::ListCache;
+pub use openapi::openapi;
 pub use route_table::{Access, Route};
 pub use routes::metrics::influxdb_router;
-pub use state::{
-    BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView, RestParts, RestState,
-};
+pub use state::{RestParts, RestState};
+pub use trace::traced;
 pub use worker_api::worker_router;
-
-use axum::Router;
-use axum::middleware::{from_fn, from_fn_with_state, map_response};
 
 /// Returns all routes under `/api/v3.1`, in no particular order.
 #[must_use]
-pub fn routes() -> Vec<Route> {
-    routes::api().into_table()
+pub fn routes() -> &'static [Route] {
+    static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(routes::api);
+    &ROUTES
 }
 
 /// Builds the router for all API versions.
 pub fn router(state: RestState) -> Router {
-    Router::new()
-        .nest("/api/v3.1", routes::api().into_router())
-        .nest("/api/v3", routes::api().into_router())
-        .nest("/api/v2.1", routes::api().into_router())
-        .nest(
-            "/api/v2",
-            routes::api()
-                .into_router()
-                .layer(from_fn_with_state(2, legacy::convert_response)),
-        )
-        .nest(
-            "/api/v1",
-            routes::api()
-                .into_router()
-                .layer(from_fn_with_state(1, legacy::convert_response)),
-        )
-        .merge(routes::unversioned().into_router())
+    static UNVERSIONED: LazyLock<Vec<Route>> = LazyLock::new(routes::unversioned);
+    let api = route_table::into_router(routes());
+    let mut router = route_table::into_router(&UNVERSIONED).nest("/api/v3.1", api.clone());
+    for (prefix, version) in [("/api/v3", 3), ("/api/v2.1", 3), ("/api/v2", 2), ("/api/v1", 1)] {
+        router = router.nest(
+            prefix,
+            api.clone().layer(from_fn_with_state(version, legacy::convert_response)),
+        );
+    }
+    let router = router
         .fallback(legacy::redirect_unversioned)
         .method_not_allowed_fallback(unsupported::wrong_method)
         .layer(map_response(error::convert_to_json))
         .layer(map_response(bigint::expand_big_integers))
-        .layer(from_fn(retry::retry_reads))
-        .with_state(state)
+        .layer(from_fn(retry::retry_reads));
+    traced(router.with_state(state))
 }

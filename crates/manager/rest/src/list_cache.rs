@@ -10,12 +10,12 @@ use std::time::Duration;
 use axum::body::{Bytes, to_bytes};
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
+use conclave_services::{Error, Session};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use tokio::sync::OnceCell;
 
-use crate::caller::Caller;
-use crate::error::ApiError;
+use crate::error::Rejection;
 
 /// Some fields change with time alone, such as whether an agent is unresponsive.
 const TTL: Duration = Duration::from_secs(1);
@@ -23,7 +23,21 @@ const MAX_PAGES: u64 = 32;
 const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// Recently requested list pages, by URI and caller.
-pub struct ListCache(ResponseCache<(Uri, Caller)>);
+pub struct ListCache(ResponseCache<Key>);
+
+#[derive(Clone, PartialEq, Eq)]
+struct Key {
+    uri: Uri,
+    principal: conclave_auth::Principal,
+    tenant: Option<String>,
+    revision: i64,
+}
+
+impl Hash for Key {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        (&self.uri, self.principal.user.id, self.revision).hash(state);
+    }
+}
 
 impl Default for ListCache {
     fn default() -> Self {
@@ -33,8 +47,14 @@ impl Default for ListCache {
 
 impl ListCache {
     /// Returns the page for this caller's permissions and revision. Awaits `query` only on a cache miss.
-    pub(crate) async fn get(&self, uri: Uri, caller: Caller, query: impl Future<Output = Response>) -> Response {
-        self.0.get((uri, caller), query).await
+    pub(crate) async fn get(&self, uri: Uri, session: &Session, query: impl Future<Output = Response>) -> Response {
+        let key = Key {
+            uri,
+            principal: session.principal.clone(),
+            tenant: session.tenant.clone(),
+            revision: session.revision,
+        };
+        self.0.get(key, query).await
     }
 }
 
@@ -62,7 +82,7 @@ async fn buffer(response: Response) -> Response<Bytes> {
     let (parts, body) = response.into_parts();
     match to_bytes(body, usize::MAX).await {
         Ok(bytes) => Response::from_parts(parts, bytes),
-        Err(error) => ApiError::internal(error.to_string())
+        Err(error) => Rejection(Error::internal(error.to_string()))
             .into_response()
             .map(|_| Bytes::new()),
     }

@@ -1,11 +1,9 @@
 //! List filters that refer to stored resources: saved filters, deployment groups and dependencies.
 
-use conclave_services::rules::{self, SearchTarget};
+use conclave_model::{Dependency, Deployment, DeploymentGroup};
+use conclave_services::rules::SearchTarget;
+use conclave_services::{Result, rules};
 use conclave_store::{ListQuery, Resource, Store};
-use serde_json::Value;
-
-use crate::error::ApiError;
-use crate::list::ListParams;
 
 /// A list filter that refers to a stored resource by ID.
 pub(crate) enum StoredFilter {
@@ -30,43 +28,27 @@ impl StoredFilter {
         }
     }
 
-    pub(crate) async fn apply(&self, store: &Store, query: &mut ListQuery) -> Result<(), ApiError> {
+    pub(crate) async fn apply(&self, store: &Store, query: &mut ListQuery) -> Result<()> {
         let mut restrict_to = |field: &str, values: Vec<String>| query.equal.push((field.to_owned(), values));
         match self {
             Self::Filter(subject, id) => subject.apply_filter(store, id, query).await?,
             Self::Group(id) => {
-                let group = store
-                    .resource_get(Resource::DEPLOYMENT_GROUPS, &query.scope, id)
-                    .await?;
-                let members = group["deployment_ids"].as_array().into_iter().flatten();
-                restrict_to("id", members.filter_map(owned_string).collect());
-                restrict_to("tenant_name", owned_string(&group["tenant_name"]).into_iter().collect());
+                let group: DeploymentGroup = store.get(&query.scope, id).await?;
+                restrict_to("id", group.deployment_ids.into_iter().map(|id| id.0).collect());
+                restrict_to("tenant_name", vec![group.owner.tenant_name.0]);
             }
             Self::DependenciesOf(id) => {
-                store.resource_get(Resource::DEPLOYMENTS, &query.scope, id).await?;
+                store.get::<Deployment>(&query.scope, id).await?;
                 let dependencies = ListQuery::all(query.scope.clone()).with("source_deployment_id", id);
-                let dependencies = store.list(Resource::DEPENDENCIES, &dependencies).await?.items;
-                let targets = dependencies
-                    .iter()
-                    .filter_map(|dependency| owned_string(&dependency["target_deployment_id"]));
-                restrict_to("id", targets.collect());
+                let dependencies = store.find::<Dependency>(&dependencies).await?.into_iter();
+                restrict_to(
+                    "id",
+                    dependencies
+                        .filter_map(|dependency| Some(dependency.target_deployment_id?.0))
+                        .collect(),
+                );
             }
         }
         Ok(())
-    }
-}
-
-fn owned_string(value: &Value) -> Option<String> {
-    value.as_str().map(str::to_owned)
-}
-
-impl ListParams {
-    /// Returns the list query with the stored filters applied.
-    pub(crate) async fn filtered_query(&self, store: &Store) -> Result<ListQuery, ApiError> {
-        let mut query = self.query.clone();
-        for filter in &self.filters {
-            filter.apply(store, &mut query).await?;
-        }
-        Ok(query)
     }
 }

@@ -2,11 +2,11 @@
 //! restore.
 
 use axum::extract::MatchedPath;
+use axum::http::Method;
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
 use conclave_auth::Principal;
-
-use crate::error::ApiError;
+use conclave_model::ErrorCode;
+use conclave_services::{Error, Result};
 
 /// First path segments of the routes that are always served.
 const ALWAYS_ALLOWED: [&str; 16] = [
@@ -45,7 +45,7 @@ const BYPASS_HEADER: &str = "x-bypass-maintenance";
 
 /// Rejects a request that is not allowed in maintenance mode. `is_active` is false while the manager is still entering
 /// that mode.
-pub(crate) fn check(parts: &Parts, principal: &Principal, is_active: bool) -> Result<(), ApiError> {
+pub(crate) fn check(parts: &Parts, principal: &Principal, is_active: bool) -> Result<()> {
     let path = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
     let has_bypass = parts
         .headers
@@ -58,30 +58,26 @@ pub(crate) fn check(parts: &Parts, principal: &Principal, is_active: bool) -> Re
     }
     let (code, message) = if is_active {
         (
-            "maintenance_mode_active",
+            ErrorCode::InMaintenance,
             "the manager is in maintenance mode: run `cfy maintenance-mode deactivate` to leave it",
         )
     } else {
         (
-            "entering_maintenance_mode",
+            ErrorCode::EnteringMaintenance,
             "the manager is entering maintenance mode: workflows cannot be started",
         )
     };
-    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, code, message))
+    Err(Error::new(code, message))
 }
 
 /// Rejects requests that involve data that a snapshot restore replaces.
-pub(crate) fn check_during_restore(parts: &Parts) -> Result<(), ApiError> {
+pub(crate) fn check_during_restore(parts: &Parts) -> Result<()> {
     let path = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
     if is_served_while_restoring(&parts.method, path) {
         return Ok(());
     }
     let message = "a snapshot is being restored: `cfy snapshots status` shows when it has finished";
-    Err(ApiError::new(
-        StatusCode::SERVICE_UNAVAILABLE,
-        "in_snapshot_restore_error",
-        message,
-    ))
+    Err(Error::new(ErrorCode::InSnapshotRestore, message))
 }
 
 fn is_served_while_restoring(method: &Method, path: &str) -> bool {

@@ -51,7 +51,7 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
-    use crate::error::ApiError;
+    use crate::error::Rejection;
 
     #[tokio::test]
     async fn reads_are_retried_after_a_failover_and_writes_are_not() {
@@ -59,9 +59,9 @@ mod tests {
         let counter = Arc::clone(&calls);
         let handler = async move || match counter.fetch_add(1, Ordering::Relaxed) % 3 {
             2 => Ok("here"),
-            _ => Err(ApiError::from(StoreError::Unavailable("gone".into()))),
+            _ => Err(Rejection::from(StoreError::Unavailable("gone".into()))),
         };
-        let busy = async || ApiError::unavailable("not the database");
+        let busy = async || Rejection(conclave_services::Error::unavailable("not the database"));
         let app = Router::new()
             .route("/", get(handler.clone()).post(handler))
             .route("/busy", get(busy))

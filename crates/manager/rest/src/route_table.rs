@@ -5,23 +5,49 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::handler::Handler;
-use axum::http::Method;
-use axum::http::request::Parts;
+use axum::extract::{DefaultBodyLimit, RawPathParams, Request, State};
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
-use conclave_store::Resource;
+use conclave_model::{ErrorCode, parse_bool};
+use conclave_services::{Result, Session};
 use futures::future::BoxFuture;
 
 use crate::audit::PendingAuditRecord;
+use crate::authentication::authenticate;
 use crate::body_budget::Payer;
-use crate::caller::Caller;
-use crate::error::ApiError;
+use crate::error::Rejection;
+use crate::input::{Incoming, Input, query_pairs};
 use crate::install_links;
-use crate::list::query_flag;
-use crate::request_schema::{BodyKind, JsonKind, RequestSchema};
+use crate::openapi::OperationDescription;
+use crate::reply::Reply;
 use crate::state::RestState;
+
+/// Declares routes. The doc comment of each one is its description in the OpenAPI document.
+///
+/// ```text
+/// /// Creates a site.
+/// PUT "/sites/{name}", "site_create" => Session::site_create(name: Path, request: Body).created();
+/// ```
+///
+/// The handler receives the session or, on an open route, the state. Then come any fixed arguments in square brackets,
+/// and then one argument from each source (see `input`). The methods at the end are those of [`Route`].
+macro_rules! routes {
+    ($($(#[doc = $doc:literal])+ $method:ident $path:literal, $access:expr =>
+        $($handler:ident)::+ $(<$model:ty>)? $([$($fixed:expr),+])? ($($argument:ident: $source:ident),*)
+        $(.$option:ident($($value:expr),*))*;
+    )*) => {
+        vec![$($crate::Route::new(
+            axum::http::Method::$method,
+            $path,
+            $access.into(),
+            concat!($($doc),+),
+            |context, ($($crate::input::$source($argument),)*)| async move {
+                $($handler)::+ $(::<$model>)? (&context, $($($fixed,)+)? $($argument),*).await
+            },
+        )$(.$option($($value),*))*),*]
+    };
+}
 
 /// The access requirement of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,204 +69,188 @@ impl From<&'static str> for Access {
     }
 }
 
+/// Default limit for the size of a request body.
+const BODY_BYTES_MAX: usize = 2 << 20;
+
+type Handler = Box<dyn Fn(Incoming) -> BoxFuture<'static, Result<Response>> + Send + Sync>;
+
 /// An entry in the route table.
-#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     /// The HTTP method. GET also covers HEAD.
     pub method: Method,
     /// The path after the version prefix, with parameters in braces.
     pub path: &'static str,
     pub access: Access,
-    pub(crate) schema: RequestSchema,
+    pub(crate) description: &'static str,
+    /// The status of a successful response that has a body.
+    pub(crate) status: StatusCode,
+    /// Other statuses that are not errors.
+    pub(crate) other_statuses: &'static [u16],
+    /// The errors that the route can have in addition to those of all routes.
+    pub(crate) errors: &'static [ErrorCode],
+    pub(crate) body_limit: usize,
+    pub(crate) describe: fn(&mut OperationDescription<'_>),
+    is_expensive: bool,
+    is_file: bool,
+    is_list: bool,
+    precondition: fn(&Session) -> Result<()>,
+    handle: Handler,
 }
 
-/// A type-erased route handler.
-type BoxedHandler = Box<dyn Fn(Request, RestState) -> BoxFuture<'static, Response> + Send + Sync>;
-
-type Precondition = fn(&RestState, &Caller) -> Result<(), ApiError>;
-
-/// Default limit for the size of a request body.
-const BODY_BYTES_MAX: usize = 2 << 20;
-
-struct RouteEntry {
-    route: Route,
-    filter: MethodFilter,
-    handle: BoxedHandler,
-    bytes_max: Option<usize>,
-    /// Runs before the body is read.
-    precondition: Option<Precondition>,
-}
-
-/// Builder for routes and their handlers. Methods that describe a request apply to the most recently added route.
-#[derive(Default)]
-pub(crate) struct Routes(Vec<RouteEntry>);
-
-macro_rules! methods {
-    ($($name:ident $method:ident),*) => {
-        $(pub(crate) fn $name<T: 'static>(
-            self,
-            path: &'static str,
-            access: impl Into<Access>,
-            handler: impl Handler<T, RestState>,
-        ) -> Self {
-            self.add(MethodFilter::$method, Method::$method, path, access.into(), handler)
-        })*
-    };
-}
-
-impl Routes {
-    methods!(get GET, put PUT, post POST, patch PATCH, delete DELETE);
-
-    fn add<T: 'static>(
-        mut self,
-        filter: MethodFilter,
+impl Route {
+    pub(crate) fn new<C: Input + Sync, I: Input, R: Reply, F: Future<Output = Result<R>> + Send + 'static>(
         method: Method,
         path: &'static str,
         access: Access,
-        handler: impl Handler<T, RestState>,
+        description: &'static str,
+        handler: fn(C, I) -> F,
     ) -> Self {
-        let schema = RequestSchema::default();
-        self.0.push(RouteEntry {
-            route: Route {
-                method,
-                path,
-                access,
-                schema,
+        let handle = move |mut request: Incoming| -> BoxFuture<'static, _> {
+            Box::pin(async move {
+                let (context, input) = (C::extract(&mut request).await?, I::extract(&mut request).await?);
+                request.reject_remainder().await?;
+                let include = request.query.into_iter().rfind(|(name, _)| name == "_include");
+                handler(context, input)
+                    .await?
+                    .respond(include.as_ref().map(|(_, fields)| fields.as_str()))
+            })
+        };
+        Self {
+            method,
+            path,
+            access,
+            description: description.trim(),
+            status: StatusCode::OK,
+            other_statuses: &[],
+            errors: &[],
+            body_limit: BODY_BYTES_MAX,
+            describe: |operation| {
+                I::describe(operation);
+                R::describe(operation);
             },
-            filter,
-            handle: Box::new(move |request, state| Box::pin(handler.clone().call(request, state))),
-            bytes_max: None,
-            precondition: None,
-        });
-        self
-    }
-
-    fn update_schema(mut self, change: impl FnOnce(&mut RequestSchema)) -> Self {
-        if let Some(entry) = self.0.last_mut() {
-            change(&mut entry.route.schema);
+            is_expensive: false,
+            is_file: I::IS_FILE,
+            is_list: I::IS_LIST,
+            precondition: |_| Ok(()),
+            handle: Box::new(handle),
         }
-        self
     }
 
-    /// Declares body fields of this kind.
-    pub(crate) fn fields(self, kind: JsonKind, names: &[&'static str]) -> Self {
-        self.update_schema(|schema| schema.fields.extend(names.iter().map(|name| (*name, kind))))
+    /// Responds with 201 instead of 200.
+    pub(crate) fn created(self) -> Self {
+        Self {
+            status: StatusCode::CREATED,
+            ..self
+        }
     }
 
-    /// Declares that the body is something other than a JSON object with only the declared fields.
-    pub(crate) fn body_kind(self, kind: BodyKind) -> Self {
-        self.update_schema(|schema| schema.body_kind = kind)
+    pub(crate) fn or_status(self, other_statuses: &'static [u16]) -> Self {
+        Self { other_statuses, ..self }
     }
 
-    /// Declares the query parameters of a write route.
-    pub(crate) fn query(self, names: &'static [&'static str]) -> Self {
-        self.update_schema(|schema| schema.query = names)
+    pub(crate) fn errors(self, errors: &'static [ErrorCode]) -> Self {
+        Self { errors, ..self }
     }
 
-    /// Declares that the query string filters objects of this resource, as in a list.
-    pub(crate) fn lists(self, resource: Resource) -> Self {
-        self.update_schema(|schema| schema.list = Some(resource))
+    pub(crate) fn body_limit(self, body_limit: usize) -> Self {
+        Self { body_limit, ..self }
     }
 
-    /// Like `lists`, but the response contains items nested inside the objects.
-    pub(crate) fn lists_nested(self, resource: Resource) -> Self {
-        self.lists(resource)
-            .update_schema(|schema| schema.lists_nested_items = true)
+    /// Limits how many such requests a user can run concurrently, because their cost grows with the size of a
+    /// blueprint or an archive.
+    pub(crate) fn expensive(self) -> Self {
+        Self {
+            is_expensive: true,
+            ..self
+        }
     }
 
-    /// Sets the body size limit of all routes added so far.
-    pub(crate) fn body_limit(mut self, bytes: usize) -> Self {
-        self.0.iter_mut().for_each(|entry| entry.bytes_max = Some(bytes));
-        self
+    /// Keeps the responses of a list out of the cache.
+    pub(crate) fn uncached(self) -> Self {
+        Self { is_list: false, ..self }
     }
 
-    /// Adds a check to all routes added so far. It runs after the permission check and before the body is read.
-    pub(crate) fn with_precondition(mut self, precondition: Precondition) -> Self {
-        self.0
-            .iter_mut()
-            .for_each(|entry| entry.precondition = Some(precondition));
-        self
+    /// Adds a check that runs after the permission check and before the body is read.
+    pub(crate) fn precondition(self, precondition: fn(&Session) -> Result<()>) -> Self {
+        Self { precondition, ..self }
     }
 
-    pub(crate) fn merge(mut self, other: Self) -> Self {
-        self.0.extend(other.0);
-        self
+    async fn call(&self, request: Incoming) -> Response {
+        let mut response = (self.handle)(request).await.map_err(Rejection).into_response();
+        if response.status() == StatusCode::OK {
+            *response.status_mut() = self.status;
+        }
+        response
     }
+}
 
-    pub(crate) fn into_router(self) -> Router<RestState> {
-        self.0.into_iter().map(Arc::new).fold(Router::new(), |router, entry| {
-            let (path, filter, bytes_max) = (entry.route.path, entry.filter, entry.bytes_max);
-            let guarded = on(filter, move |State(state), request| serve(entry, state, request));
-            match bytes_max {
-                Some(bytes) => router.route(path, guarded.route_layer(DefaultBodyLimit::max(bytes))),
-                None => router.route(path, guarded),
-            }
-        })
-    }
-
-    pub(crate) fn into_table(self) -> Vec<Route> {
-        self.0.into_iter().map(|entry| entry.route).collect()
-    }
+pub(crate) fn into_router(routes: &'static [Route]) -> Router<RestState> {
+    routes.iter().fold(Router::new(), |router, route| {
+        let filter = MethodFilter::try_from(route.method.clone()).unwrap_or(MethodFilter::GET);
+        let handler = move |State(state), path, request| serve(route, state, path, request);
+        router.route(
+            route.path,
+            on(filter, handler).route_layer(DefaultBodyLimit::max(route.body_limit)),
+        )
+    })
 }
 
 /// The common entry point for all requests.
-async fn serve(entry: Arc<RouteEntry>, state: RestState, request: Request) -> Result<Response, ApiError> {
-    let RouteEntry { route, handle, .. } = &*entry;
-    let access = route.access;
-    // Write requests are always authenticated here, even if the handler checks the permission.
-    let handler_authorizes = matches!(access, Access::Handler(..)) && request.method().is_safe();
-    if access == Access::Open || handler_authorizes {
-        return Ok(handle(request, state).await);
-    }
+async fn serve(
+    route: &'static Route,
+    state: RestState,
+    path: RawPathParams,
+    request: Request,
+) -> Result<Response, Rejection> {
     let (parts, body) = request.into_parts();
-    let caller = Caller::authenticate(&parts, &state, access).await?;
-    let principal = caller.principal.clone();
-    let response = serve_caller(&entry, Arc::clone(&state), caller, parts, body).await?;
-    install_links::redact_tokens(&state, &principal, response).await
+    let mut request = Incoming {
+        state: Arc::clone(&state),
+        route,
+        path: path.iter().map(|(name, value)| (name.into(), value.into())).collect(),
+        query: query_pairs(parts.uri.query()),
+        parts,
+        body,
+        session: None,
+    };
+    // Write requests are always authenticated here, even if the handler checks the permission.
+    let handler_authenticates = matches!(route.access, Access::Handler(..)) && route.method.is_safe();
+    if route.access == Access::Open || handler_authenticates {
+        return Ok(route.call(request).await);
+    }
+    let session = authenticate(&request.parts, &state, route.access).await?;
+    request.session = Some(session.clone());
+    // Evaluated functions depend on more than the database and can contain secrets, so those responses are not cached.
+    let is_evaluated =
+        |(name, value): &(String, String)| name == "_evaluate_functions" && parse_bool(value) == Some(true);
+    let response = if route.is_list && request.parts.method == Method::GET && !request.query.iter().any(is_evaluated) {
+        state
+            .list_cache
+            .get(request.parts.uri.clone(), &session, route.call(request))
+            .await
+    } else {
+        serve_uncached(&state, &session, request).await?
+    };
+    Ok(install_links::redact_tokens(&state, &session.principal, response).await?)
 }
 
-async fn serve_caller(
-    entry: &RouteEntry,
-    state: RestState,
-    caller: Caller,
-    mut parts: Parts,
-    body: Body,
-) -> Result<Response, ApiError> {
-    let RouteEntry { route, handle, .. } = entry;
-    let (path, access) = (route.path, route.access);
-    route.schema.check_query(&parts.method, parts.uri.query())?;
-    // Evaluated functions depend on more than the database and can contain secrets, so those responses are not cached.
-    if route.schema.list.is_some()
-        && parts.method == Method::GET
-        && !query_flag(parts.uri.query(), "_evaluate_functions")
-    {
-        let uri = parts.uri.clone();
-        parts.extensions.insert(caller.clone());
-        let read = handle(Request::from_parts(parts, body), Arc::clone(&state));
-        return Ok(state.list_cache.get(uri, caller, read).await);
-    }
-    let permit = state
-        .admission
-        .acquire(caller.principal.user.id, &parts.method, path)
-        .await?;
-    let audit_record = PendingAuditRecord::for_request(&parts, path, access, &caller);
+async fn serve_uncached(state: &RestState, session: &Session, mut request: Incoming) -> Result<Response> {
+    let (route, user) = (request.route, session.principal.user.id);
+    let permit = match route.is_expensive {
+        true => Some(state.admission.acquire(user, route.path).await?),
+        false => None,
+    };
+    let audit_record = PendingAuditRecord::for_request(&request.parts, route, session);
     let respond = async {
-        entry
-            .precondition
-            .map_or(Ok(()), |precondition| precondition(&state, &caller))?;
-        let (body, _charge) = if route.schema.body_kind == BodyKind::File || body.is_end_stream() {
-            (body, None)
-        } else {
-            let (payer, limit) = (
-                Payer::User(caller.principal.user.id),
-                entry.bytes_max.unwrap_or(BODY_BYTES_MAX),
-            );
-            let (bytes, charge) = state.bodies.read(payer, body, limit).await?;
-            (bytes.into(), Some(charge))
-        };
-        parts.extensions.insert(caller);
-        let request = route.schema.check_body(Request::from_parts(parts, body)).await?;
-        Ok::<_, ApiError>(handle(request, Arc::clone(&state)).await)
+        (route.precondition)(session)?;
+        let mut _charge = None;
+        if !route.is_file && !request.body.is_end_stream() {
+            let (bytes, charge) = state
+                .bodies
+                .read(Payer::User(user), request.body, route.body_limit)
+                .await?;
+            (request.body, _charge) = (Body::from(bytes), Some(charge));
+        }
+        Ok::<_, Rejection>(route.call(request).await)
     };
     let response = respond.await.into_response();
     drop(permit);

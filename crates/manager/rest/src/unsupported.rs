@@ -1,9 +1,11 @@
 //! Cloudify routes that Conclave does not support, with the alternative for each
 //! (docs/decisions/0058-routes-that-are-not-served.md).
 
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::{Method, Uri};
+use conclave_model::ErrorCode;
+use conclave_services::Error;
 
-use crate::error::ApiError;
+use crate::error::Rejection;
 
 /// Unsupported routes and their explanations. `*` matches one path segment.
 const UNSUPPORTED_ROUTES: [(&[&str], &str); 9] = [
@@ -69,7 +71,7 @@ const UNSUPPORTED_ROUTES: [(&[&str], &str); 9] = [
     (&["POST contacts"], "Conclave needs no registration"),
 ];
 
-fn unsupported_route_error(method: &Method, uri: &Uri) -> Option<ApiError> {
+fn unsupported_route_error(method: &Method, uri: &Uri) -> Option<Error> {
     let requested = format!("{method} {}", uri.path().strip_prefix("/api/")?.split_once('/')?.1);
     let is_match = |route: &&str| {
         let (parts, actual) = (route.split('/'), requested.split('/'));
@@ -82,16 +84,15 @@ fn unsupported_route_error(method: &Method, uri: &Uri) -> Option<ApiError> {
     Some(not_allowed(format!("{requested} is not supported: {alternative}")))
 }
 
-fn not_allowed(message: String) -> ApiError {
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed_error", message)
+fn not_allowed(message: String) -> Error {
+    Error::new(ErrorCode::MethodNotAllowed, message)
 }
 
-pub(crate) fn unknown_path(method: &Method, uri: &Uri) -> ApiError {
-    unsupported_route_error(method, uri)
-        .unwrap_or_else(|| ApiError::not_found(format!("there is no {} here", uri.path())))
+pub(crate) fn unknown_path(method: &Method, uri: &Uri) -> Error {
+    unsupported_route_error(method, uri).unwrap_or_else(|| Error::not_found(format!("there is no {} here", uri.path())))
 }
 
-pub(crate) async fn wrong_method(method: Method, uri: Uri) -> ApiError {
-    unsupported_route_error(&method, &uri)
-        .unwrap_or_else(|| not_allowed(format!("{} does not support this method", uri.path())))
+pub(crate) async fn wrong_method(method: Method, uri: Uri) -> Rejection {
+    let error = unsupported_route_error(&method, &uri);
+    Rejection(error.unwrap_or_else(|| not_allowed(format!("{} does not support this method", uri.path()))))
 }

@@ -11,19 +11,22 @@ use axum::routing::post;
 use axum::{Json, Router};
 use conclave_agent_protocol::{LeaseRequest, LeaseResponse, WORKER_HEADER};
 use conclave_auth::{AuthError, secret_hash};
+use conclave_services::Result;
 
-use crate::agent_api::{header_str, read_task_request};
+use crate::agent_api::read_task_request;
 use crate::body_budget::Payer;
-use crate::error::ApiError;
+use crate::error::Rejection;
+use crate::input::header_str;
 use crate::state::RestState;
 
 /// Returns the routes below `/worker`.
 pub fn worker_router(state: RestState) -> Router {
-    Router::new()
+    let routes = Router::new()
         .route("/worker/leases", post(renew_leases))
         .route("/worker/task", post(task))
         .route_layer(from_fn_with_state(state.clone(), authenticate))
-        .with_state(state)
+        .with_state(state);
+    crate::traced(routes)
 }
 
 /// Checks the worker's secret. A task's token is not enough, because the operation's own code knows it.
@@ -31,7 +34,7 @@ async fn authenticate(State(state): State<RestState>, request: Request, next: Ne
     // Comparing hashes reveals nothing about the secret through timing.
     let presented = secret_hash(header_str(request.headers(), WORKER_HEADER));
     if presented != secret_hash(state.executor.worker().secret()) {
-        return ApiError::from(AuthError::Unauthorized("the management worker's secret is not valid")).into_response();
+        return Rejection::from(AuthError::Unauthorized("the management worker's secret is not valid")).into_response();
     }
     let mut response = next.run(request).await;
     response
@@ -43,7 +46,7 @@ async fn authenticate(State(state): State<RestState>, request: Request, next: Ne
 async fn renew_leases(
     State(state): State<RestState>,
     Json(request): Json<LeaseRequest>,
-) -> Result<Json<LeaseResponse>, ApiError> {
+) -> Result<Json<LeaseResponse>, Rejection> {
     let hashes: Vec<String> = request.tokens.iter().map(|token| secret_hash(token)).collect();
     let renewed: HashSet<String> = state.store.leases_renew(&hashes).await?.into_iter().collect();
     let tokens = request.tokens.into_iter().zip(hashes);
@@ -56,7 +59,7 @@ async fn renew_leases(
     }))
 }
 
-async fn task(State(state): State<RestState>, headers: HeaderMap, body: Body) -> Result<Bytes, ApiError> {
+async fn task(State(state): State<RestState>, headers: HeaderMap, body: Body) -> Result<Bytes, Rejection> {
     let token = header_str(&headers, "execution-token");
     let task = state.store.remote_task_find(&secret_hash(token)).await?;
     let task = task.ok_or(AuthError::Unauthorized("the task has ended"))?;

@@ -47,7 +47,7 @@ fn line(route: &Route) -> String {
 }
 
 fn table() -> String {
-    let mut routes = conclave_rest::routes();
+    let mut routes: Vec<_> = conclave_rest::routes().iter().collect();
     let method_order = |route: &Route| METHODS.iter().position(|method| route.method == *method);
     routes.sort_by_key(|route| (route.path, method_order(route)));
     let mut table =

@@ -198,7 +198,13 @@ impl Provider {
             return Err(format!("{url} responded with status {}", response.status));
         }
         // The response is secret, so no part of it may appear in an error.
-        serde_json::from_slice(&response.body).map_err(|_| format!("{url} did not respond with JSON"))
+        serde_json::from_slice(&response.body).map_err(|error| {
+            format!(
+                "{url} did not respond with JSON: line {}, column {} is invalid",
+                error.line(),
+                error.column()
+            )
+        })
     }
 }
 

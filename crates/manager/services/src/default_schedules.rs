@@ -2,41 +2,41 @@
 
 use conclave_blueprint::Value as PlanValue;
 use conclave_executor::{UpdateDeploymentRequest, UpdatePlan};
+use conclave_model::{Deployment, ErrorCode, Schedule};
 use conclave_runtime::clock;
-use conclave_store::{ListQuery, Resource, TenantScope};
+use conclave_store::{ListQuery, TenantScope};
 use serde_json::{Value, json};
 
-use crate::ResourceService;
-use crate::error::ResourceServiceError;
-use crate::schedule::parse_default_schedules;
+use crate::schedule_spec::parse_default_schedules;
+use crate::{Error, Result, Services};
 
-async fn declared_schedules(
-    service: &ResourceService,
-    tenant: &str,
-    blueprint: &Value,
-) -> Result<Value, ResourceServiceError> {
-    let plan = service.plan(tenant, blueprint.as_str().unwrap_or_default()).await?;
+async fn declared_schedules(service: &Services, tenant: &str, blueprint: &str) -> Result<Value> {
+    let plan = service.plan(tenant, blueprint).await?;
     Ok(PlanValue::from(plan.deployment_settings).to_json()["default_schedules"].take())
 }
 
 /// Returns the rows of the schedules to create and the IDs of the schedules to delete. A schedule that both blueprints
 /// declare identically is left as it is, including any changes made by users.
 pub(crate) async fn changes(
-    service: &ResourceService,
+    service: &Services,
     request: &UpdateDeploymentRequest,
-    deployment: &Value,
+    deployment: &Deployment,
     update_plan: &UpdatePlan,
-) -> Result<(Vec<Value>, Vec<String>), ResourceServiceError> {
+) -> Result<(Vec<Value>, Vec<String>)> {
     let (tenant, blueprint, plan) = (
         &request.reader.tenant,
-        &request.parameters["blueprint_id"],
+        request
+            .parameters
+            .blueprint_id
+            .as_ref()
+            .unwrap_or(&deployment.blueprint_id),
         update_plan.plan(),
     );
-    if *blueprint == deployment["blueprint_id"] {
+    if *blueprint == deployment.blueprint_id {
         return Ok(Default::default());
     }
     let (old, new) = (
-        declared_schedules(service, tenant, &deployment["blueprint_id"]).await?,
+        declared_schedules(service, tenant, &deployment.blueprint_id).await?,
         declared_schedules(service, tenant, blueprint).await?,
     );
     let mut created = parse_default_schedules(&plan["deployment_settings"], &plan["workflows"], clock::now())?;
@@ -44,18 +44,15 @@ pub(crate) async fn changes(
     let query = ListQuery::all(TenantScope::All)
         .with("tenant_name", tenant)
         .with("deployment_id", &request.deployment);
-    let existing = service.store.list(Resource::SCHEDULES, &query).await?.items;
-    let existing = existing.iter().filter_map(|schedule| schedule["id"].as_str());
+    let existing = service.store.find::<Schedule>(&query).await?;
+    let existing = existing.iter().map(|schedule| &*schedule.id);
     let deleted: Vec<String> = existing.filter(|id| old[id] != new[id]).map(str::to_owned).collect();
     if let Some(id) = deleted.iter().find(|id| old[id].is_null()) {
         let message = format!(
             "blueprint {blueprint} declares a schedule `{id}`, but the deployment already has a schedule with that \
              name: delete it first"
         );
-        return Err(ResourceServiceError::Blueprint {
-            message,
-            diagnostics: None,
-        });
+        return Err(Error::new(ErrorCode::InvalidBlueprint, message));
     }
     let rows = created.into_iter().map(|(id, spec)| json!({
         "id": id, "workflow": spec.workflow, "parameters": spec.parameters, "execution_arguments": spec.arguments,

@@ -1,94 +1,124 @@
-//! The error type of the service layer.
+//! The error of the service layer, and the code that each error of the layers below gets
+//! (docs/reference/rest-api.md#errors).
 
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 
+use conclave_agent_manager::AgentManagerError;
 use conclave_archive::ArchiveError;
-use conclave_blueprint::BlueprintError;
-use conclave_executor::DataError;
-use conclave_filesync::FileSyncError;
+use conclave_auth::AuthError;
+use conclave_blueprint::{BlueprintError, ErrorClass};
+use conclave_executor::{DataError, RecordError, StartError, UpdateError};
+use conclave_filesync::{FileSyncError, ReceiveError};
+use conclave_model::{ErrorCode, InvalidInput, JsonObject};
 use conclave_plugins::UploadError;
 use conclave_runtime::TaskFailed;
 use conclave_schedules::RuleError;
+use conclave_secrets::SecretError;
+use conclave_snapshots::SnapshotError;
 use conclave_store::StoreError;
-use serde_json::Value;
 
-use crate::labels::PARENT_KEY;
+use crate::ClusterError;
 
-/// The reason why a resource was not created. Nothing was stored, unless the database reports an unknown outcome.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The reason why a request failed. Nothing was changed, unless the message says that the outcome is unknown.
 #[derive(Debug, thiserror::Error)]
-pub enum ResourceServiceError {
-    /// Part of the request is malformed. The message names that part.
-    #[error("{0}")]
-    Malformed(String),
-    /// A filter rule is malformed.
-    #[error("The filter rule {rule} is not in the right format: {reason}")]
-    Rule {
-        /// The rule as the request specified it.
-        rule: Value,
-        reason: String,
-    },
-    /// A blueprint is invalid.
-    #[error("{message}")]
-    Blueprint {
-        message: String,
-        /// The validation errors with their locations and source lines, if available.
-        diagnostics: Option<Value>,
-    },
-    /// A stored blueprint cannot be parsed with other versions of its plugins.
-    #[error("blueprint {blueprint} cannot be read with other versions of its plugins: {diagnostics}")]
-    PluginVersions {
-        /// The blueprint ID.
-        blueprint: String,
-        /// The parser's error messages.
-        diagnostics: String,
-    },
-    /// A plugin upload cannot be read.
-    #[error(transparent)]
-    Plugin(#[from] UploadError),
-    /// A deployment needs a plugin that has not been uploaded.
-    #[error(
-        "the blueprint needs {} of the plugin {package}, which tenant {tenant} does not have: upload it with `cfy \
-         plugins upload`, or use --skip-plugins-validation",
-        version.as_deref().unwrap_or("any version")
-    )]
-    MissingPlugin {
-        /// The plugin's package name.
-        package: String,
-        /// The version that the blueprint requires, if any.
-        version: Option<String>,
-        /// The tenant whose plugins were searched.
-        tenant: String,
-    },
-    /// A label names a parent deployment that the creator cannot see.
-    #[error("there is a parent named using label `{PARENT_KEY}` that does not exist: {0}")]
-    MissingParent(String),
-    /// A deployment cannot be planned from the blueprint with these inputs.
-    #[error("{0}")]
-    Plan(BlueprintError),
-    /// An intrinsic function cannot be evaluated.
-    #[error(transparent)]
-    Data(#[from] DataError),
-    /// The database rejected the change or is unreachable.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// File replication failed.
-    #[error(transparent)]
-    Files(#[from] FileSyncError),
-    /// This node's disk is full.
-    #[error("{0}")]
-    DiskFull(String),
-    /// An unexpected internal error.
-    #[error("{0}")]
-    Internal(String),
+#[error("{message}")]
+pub struct Error {
+    pub code: ErrorCode,
+    /// The HTTP status, which is usually that of the code.
+    pub status: u16,
+    pub message: String,
+    /// Additional fields for the response body.
+    pub details: Box<JsonObject>,
+    /// What only the manager's log may contain.
+    pub cause: Option<String>,
+    /// Whether the only cause is that the database became unavailable.
+    pub is_database_unavailable: bool,
 }
 
-impl ResourceServiceError {
-    pub(crate) fn malformed(reason: impl Into<String>) -> Self {
-        Self::Malformed(reason.into())
+impl Error {
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            status: code.status(),
+            message: message.into(),
+            details: Box::default(),
+            cause: None,
+            is_database_unavailable: false,
+        }
     }
 
-    pub(crate) fn internal(reason: impl Into<String>) -> Self {
-        Self::Internal(reason.into())
+    pub fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::BadParameters, message)
+    }
+
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::NotFound, message)
+    }
+
+    pub fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Forbidden, message)
+    }
+
+    pub fn illegal_action(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::IllegalAction, message)
+    }
+
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Conflict, message)
+    }
+
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Unavailable, message)
+    }
+
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Internal, message)
+    }
+
+    #[must_use]
+    pub fn with_status(self, status: u16) -> Self {
+        Self { status, ..self }
+    }
+
+    /// Adds a field to the response body.
+    #[must_use]
+    pub fn with_field(mut self, name: &str, value: impl Into<serde_json::Value>) -> Self {
+        self.details.insert(name.into(), value.into());
+        self
+    }
+
+    /// Gives a conflict a more specific code. Other errors are unchanged.
+    pub(crate) fn conflict_as(self, code: ErrorCode) -> Self {
+        match self.code {
+            ErrorCode::Conflict => Self::new(code, self.message),
+            _ => self,
+        }
+    }
+
+    /// Returns whether a retry may succeed.
+    pub fn is_transient(&self) -> bool {
+        self.status == 503
+    }
+}
+
+impl From<InvalidInput> for Error {
+    fn from(error: InvalidInput) -> Self {
+        Self::bad_request(error.0)
+    }
+}
+
+/// Converts a failure to encode or decode the manager's own data. Users' JSON fails with [`InvalidInput`] instead.
+impl From<serde_json::Error> for Error {
+    fn from(error: serde_json::Error) -> Self {
+        Self::internal(format!("failed to convert JSON: {error}"))
+    }
+}
+
+impl From<tokio::task::JoinError> for Error {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::internal(error.to_string())
     }
 }
 
@@ -96,42 +126,239 @@ fn is_disk_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
-impl From<std::io::Error> for ResourceServiceError {
+impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Self {
-        // The full error is only logged, because it may contain a path on this node.
-        tracing::warn!(%error, "failed to store an upload");
-        let message = format!("failed to store the upload on this node: {}", error.kind());
-        if is_disk_full(&error) {
-            Self::DiskFull(message)
+        let code = if is_disk_full(&error) {
+            ErrorCode::Unavailable
         } else {
-            Self::Internal(message)
+            ErrorCode::Internal
+        };
+        Self {
+            // It may contain a path on this node.
+            cause: Some(error.to_string()),
+            ..Self::new(
+                code,
+                format!("failed to store the upload on this node: {}", error.kind()),
+            )
         }
     }
 }
 
-impl From<ArchiveError> for ResourceServiceError {
+impl From<ArchiveError> for Error {
     fn from(error: ArchiveError) -> Self {
         match &error {
-            ArchiveError::System { source, .. } if is_disk_full(source) => Self::DiskFull(error.to_string()),
-            _ => Self::Malformed(error.to_string()),
+            ArchiveError::System { source, .. } if is_disk_full(source) => Self::unavailable(error.to_string()),
+            _ => Self::bad_request(error.to_string()),
         }
     }
 }
 
-impl From<BlueprintError> for ResourceServiceError {
-    fn from(error: BlueprintError) -> Self {
-        Self::Plan(error)
+impl From<UploadError> for Error {
+    fn from(error: UploadError) -> Self {
+        match error {
+            UploadError::Io { .. } | UploadError::Archive(ArchiveError::System { .. }) => {
+                Self::unavailable(error.to_string())
+            }
+            _ => Self::new(ErrorCode::InvalidPlugin, error.to_string()),
+        }
     }
 }
 
-impl From<RuleError> for ResourceServiceError {
-    fn from(error: RuleError) -> Self {
-        Self::Malformed(error.to_string())
-    }
-}
-
-impl From<TaskFailed> for ResourceServiceError {
+impl From<TaskFailed> for Error {
     fn from(error: TaskFailed) -> Self {
-        Self::Internal(error.to_string())
+        Self::internal(error.to_string())
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Self {
+        let message = error.to_string();
+        match error {
+            StoreError::NotFound(_) => Self::not_found(message),
+            StoreError::Conflict(text) => Self::conflict(text),
+            StoreError::InUse(text) => Self::new(ErrorCode::DependentExists, text),
+            StoreError::Imported(text) => Self::new(ErrorCode::BlueprintInUse, text),
+            StoreError::Illegal(text) => Self::illegal_action(text),
+            StoreError::BadQuery(text) => Self::bad_request(text),
+            StoreError::Unavailable(_) => Self {
+                is_database_unavailable: true,
+                ..Self::unavailable(message)
+            },
+            StoreError::UnknownOutcome => Self::unavailable(message),
+            StoreError::Fenced(_) => Self::conflict(message),
+            // The database's error text only goes to the manager log.
+            StoreError::Internal(_) => Self {
+                cause: Some(message),
+                ..Self::internal("the database rejected the manager's query; see the manager's log for details")
+            },
+        }
+    }
+}
+
+impl From<AuthError> for Error {
+    fn from(error: AuthError) -> Self {
+        let message = error.to_string();
+        match error {
+            AuthError::Unauthorized(_) => Self::new(ErrorCode::Unauthorized, message),
+            AuthError::Forbidden(_) => Self::new(ErrorCode::Forbidden, message),
+            AuthError::LdapUnavailable => Self::unavailable(message),
+            AuthError::Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<AgentManagerError> for Error {
+    fn from(error: AgentManagerError) -> Self {
+        let message = error.to_string();
+        match error {
+            AgentManagerError::NonRecoverable(_) => Self::bad_request(message),
+            AgentManagerError::InvalidCredentials => Self::new(ErrorCode::Unauthorized, message),
+            AgentManagerError::Unreachable(_) | AgentManagerError::Failed(_) | AgentManagerError::Service(_) => {
+                Self::unavailable(message)
+            }
+            AgentManagerError::Store(error) => error.into(),
+            AgentManagerError::Secret(error) => error.into(),
+        }
+    }
+}
+
+impl From<SecretError> for Error {
+    fn from(error: SecretError) -> Self {
+        let message = error.to_string();
+        match error {
+            SecretError::Store(error) => error.into(),
+            SecretError::Unavailable(_) => Self::unavailable(message),
+            SecretError::Provider { .. } => Self::new(ErrorCode::FailedDependency, message),
+            SecretError::Unreadable(_) | SecretError::Encryption(_) => Self::internal(message),
+        }
+    }
+}
+
+impl From<SnapshotError> for Error {
+    fn from(error: SnapshotError) -> Self {
+        let rejected = |message: String| Self::new(ErrorCode::SnapshotAction, message);
+        match error {
+            SnapshotError::Store(StoreError::Illegal(message)) => rejected(message),
+            SnapshotError::Store(error) => error.into(),
+            SnapshotError::Files(error) => error.into(),
+            SnapshotError::Secret(error) => error.into(),
+            SnapshotError::System { .. } => Self::internal(error.to_string()),
+            SnapshotError::Archive(_) | SnapshotError::ConcurrentDeletion(_) | SnapshotError::Cancelled => {
+                rejected(error.to_string())
+            }
+        }
+    }
+}
+
+impl From<ClusterError> for Error {
+    fn from(error: ClusterError) -> Self {
+        let message = error.to_string();
+        match error {
+            ClusterError::UnknownNode(_) => Self::not_found(message),
+            ClusterError::Rejected(_) => Self::illegal_action(message),
+            ClusterError::Unavailable(_) => Self::unavailable(message),
+        }
+    }
+}
+
+impl From<RuleError> for Error {
+    fn from(error: RuleError) -> Self {
+        Self::bad_request(error.to_string())
+    }
+}
+
+impl From<StartError> for Error {
+    fn from(error: StartError) -> Self {
+        let message = error.to_string();
+        let bad_request = |code| Self::new(code, message.clone());
+        match error {
+            StartError::UnknownWorkflow { .. } => bad_request(ErrorCode::NonexistentWorkflow),
+            StartError::Unavailable { .. } => bad_request(ErrorCode::UnavailableWorkflow),
+            StartError::Parameters(_) => bad_request(ErrorCode::IllegalExecutionParameters),
+            StartError::Running(_) => bad_request(ErrorCode::ExistingRunningExecution),
+            StartError::Illegal(_) => bad_request(ErrorCode::IllegalAction),
+            StartError::NotResumable(text) => Self::conflict(text),
+            StartError::Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<UpdateError> for Error {
+    fn from(error: UpdateError) -> Self {
+        let message = error.to_string();
+        match error {
+            UpdateError::Unsupported(_) => Self::new(ErrorCode::UnsupportedChange, message),
+            UpdateError::Validation(fault) => fault.into(),
+            UpdateError::Internal(_) => Self::internal(message),
+            UpdateError::Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<DataError> for Error {
+    fn from(error: DataError) -> Self {
+        match error {
+            DataError::Value(fault) if fault.class == ErrorClass::NotFound => Self::not_found(fault.to_string()),
+            DataError::Value(fault) => Self::new(ErrorCode::FunctionsEvaluation, fault.to_string()),
+            DataError::Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<RecordError> for Error {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Status(text) => Self::new(ErrorCode::InvalidStatusUpdate, text),
+            RecordError::UnknownOperation(_) => Self::not_found(error.to_string()),
+            RecordError::Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<FileSyncError> for Error {
+    fn from(error: FileSyncError) -> Self {
+        let message = error.to_string();
+        match error {
+            FileSyncError::NotFound(_) => Self::not_found(message),
+            FileSyncError::Rejected(..) | FileSyncError::Path { .. } => Self::bad_request(message),
+            FileSyncError::Conflict(_) => Self::conflict(message),
+            FileSyncError::TooFewCopies { .. }
+            | FileSyncError::Consensus(_)
+            | FileSyncError::ContentMissing(_)
+            | FileSyncError::ChangedDuringRead(_)
+            | FileSyncError::DiskFull { .. }
+            | FileSyncError::RootMismatch { .. }
+            | FileSyncError::Interrupted => Self::unavailable(message),
+            _ => Self::internal(message),
+        }
+    }
+}
+
+impl From<ReceiveError> for Error {
+    fn from(error: ReceiveError) -> Self {
+        match error {
+            ReceiveError::Disk(error) => error.into(),
+            client_error => Self::bad_request(client_error.to_string()),
+        }
+    }
+}
+
+/// Converts an error from planning a new deployment or from evaluating a function.
+impl From<BlueprintError> for Error {
+    fn from(fault: BlueprintError) -> Self {
+        let code = match fault.class {
+            ErrorClass::MissingRequiredInput => ErrorCode::MissingInput,
+            ErrorClass::UnknownInput => ErrorCode::UnknownInput,
+            ErrorClass::InputEvaluation | ErrorClass::Parsing | ErrorClass::Logic => ErrorCode::InputEvaluation,
+            ErrorClass::Constraint => ErrorCode::Constraint,
+            ErrorClass::UnknownSecret | ErrorClass::UnsupportedGetSecret => ErrorCode::UnknownSecret,
+            ErrorClass::IllegalConnectedToConnectionType
+            | ErrorClass::UnsupportedRelationship
+            | ErrorClass::IllegalAllToOneState
+            | ErrorClass::UnsupportedAllToOneInGroup
+            | ErrorClass::Limit => ErrorCode::DeploymentCreation,
+            _ => ErrorCode::FunctionsEvaluation,
+        };
+        Self::new(code, fault.message)
     }
 }

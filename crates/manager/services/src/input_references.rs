@@ -3,19 +3,16 @@
 
 use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_executor::{DeploymentData, InputReference, Section};
+use conclave_model::{DeclaredCapabilities, ScalingGroup};
 use conclave_store::{FilterRule, ListQuery, NestedItem, Operator, Resource, TenantUser};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::ResourceService;
-use crate::error::ResourceServiceError;
-use crate::rules::{self, SearchCriteria};
+use crate::rules::SearchCriteria;
+use crate::{Result, Services, rules};
 
 /// Rejects an input value if it does not refer to an existing resource that meets the input's constraints.
-pub(crate) async fn check(
-    service: &ResourceService,
-    reader: &TenantUser,
-    references: &[InputReference],
-) -> Result<(), ResourceServiceError> {
+pub(crate) async fn check(service: &Services, reader: &TenantUser, references: &[InputReference]) -> Result<()> {
     for references in references {
         if !resource_exists(service, reader, references).await? {
             let mut message = format!(
@@ -34,11 +31,7 @@ pub(crate) async fn check(
     Ok(())
 }
 
-async fn resource_exists(
-    service: &ResourceService,
-    reader: &TenantUser,
-    reference: &InputReference,
-) -> Result<bool, ResourceServiceError> {
+async fn resource_exists(service: &Services, reader: &TenantUser, reference: &InputReference) -> Result<bool> {
     let (target, field) = match reference.kind.as_str() {
         "blueprint_id" => (&rules::BLUEPRINTS, "id"),
         "deployment_id" => (&rules::DEPLOYMENTS, "id"),
@@ -48,8 +41,9 @@ async fn resource_exists(
         "node_instance" => (&rules::NODE_INSTANCES, "id"),
         "operation_name" => (&rules::OPERATION_NAMES, "operation_name"),
         "scaling_group" => {
-            let groups = find_nested_items(service, reader, &NestedItem::ScalingGroups, &reference.constraints).await?;
-            return Ok(groups.iter().any(|group| group["name"] == reference.value));
+            let groups: Vec<ScalingGroup> =
+                find_nested_items(service, reader, &NestedItem::ScalingGroups, &reference.constraints).await?;
+            return Ok(groups.iter().any(|group| reference.value == group.name));
         }
         _ => return capability_value_exists(service, reader, reference).await,
     };
@@ -80,12 +74,12 @@ async fn resource_exists(
 
 /// Returns the nested items (capabilities or scaling groups) of the deployment that the constraints select, filtered by
 /// the name constraints.
-async fn find_nested_items(
-    service: &ResourceService,
+async fn find_nested_items<T: DeserializeOwned>(
+    service: &Services,
     reader: &TenantUser,
     kind: &NestedItem,
     constraints: &Map<String, Value>,
-) -> Result<Vec<Value>, ResourceServiceError> {
+) -> Result<Vec<T>> {
     let mut criteria = rules::CAPABILITIES.parse_constraints(constraints)?;
     let names = criteria.take_name_rules();
     let query = ListQuery {
@@ -106,32 +100,26 @@ async fn find_nested_items(
 
 /// Returns whether the value is that of a matching capability. Here `name_pattern` applies to the capability's name and
 /// `valid_values` to its value.
-async fn capability_value_exists(
-    service: &ResourceService,
-    reader: &TenantUser,
-    reference: &InputReference,
-) -> Result<bool, ResourceServiceError> {
+async fn capability_value_exists(service: &Services, reader: &TenantUser, reference: &InputReference) -> Result<bool> {
     let mut constraints = reference.constraints.clone();
     if let Some(Value::Array(valid)) = constraints.shift_remove("valid_values")
         && !valid.contains(&reference.value)
     {
         return Ok(false);
     }
-    let Some(found) = find_nested_items(service, reader, &NestedItem::Capabilities, &constraints)
-        .await?
-        .pop()
+    let Some(found) =
+        find_nested_items::<DeclaredCapabilities>(service, reader, &NestedItem::Capabilities, &constraints)
+            .await?
+            .pop()
     else {
         return Ok(false);
     };
-    let deployment = found["deployment_id"].as_str().unwrap_or_default();
-    let data = DeploymentData::load(&service.store, &service.secrets, reader.clone(), deployment).await?;
+
+    let data = DeploymentData::load(&service.store, &service.secrets, reader.clone(), &found.deployment_id).await?;
     let values = data.section(Section::Capabilities).await?;
-    let allowed = found["capabilities"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_object);
-    Ok(allowed
+    Ok(found
+        .capabilities
+        .iter()
         .flat_map(Map::keys)
         .any(|name| values.get(name) == Some(&reference.value)))
 }

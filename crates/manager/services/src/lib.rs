@@ -1,71 +1,87 @@
-//! The service layer: parses, validates and stores blueprints, plugins and deployments, with their labels, schedules
-//! and filters.
+//! The service layer: everything that the API does, independent of HTTP.
 //!
-//! This crate knows nothing about HTTP or roles, so the caller must check permissions first. A rejected request leaves
-//! no files or rows behind.
+//! Most operations are methods of [`Session`], named object first, verb last (`site_create`). They take requests and
+//! return responses of the model. The route has checked the main permission; a method checks those that depend on the
+//! request's content. A rejected request leaves no files or rows behind.
 
-mod blueprint;
+mod agents;
+mod blueprint_upload;
+mod blueprints;
+mod cluster;
+mod cluster_v4;
 mod default_schedules;
-mod deployment;
+mod dependencies;
+mod deployment_factory;
+mod deployment_groups;
+mod deployment_updates;
+mod deployments;
 mod diagnostics;
 mod error;
-mod fields;
-mod ids;
+mod evaluation;
+mod events;
+mod executions;
+mod expiry;
+mod filters;
+mod graphs;
+mod health;
 mod input_references;
-pub mod labels;
-mod plugin;
+mod labels;
+mod log_bundles;
+mod logins;
+mod node_instances;
+mod permissions;
+mod plugin_upload;
+mod plugins;
+mod plugins_updates;
 mod resolver;
 pub mod rules;
-pub mod schedule;
+mod schedule_spec;
+mod schedules;
+mod secrets;
+mod secrets_providers;
+mod secrets_share;
+mod session;
+mod settings;
+mod sites;
+mod snapshots;
 mod staging;
-mod update;
+mod summary;
+mod tenants;
+mod users;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use conclave_filesync::FileSync;
 use conclave_runtime::TempWorkDir;
-use conclave_secrets::Secrets;
-use conclave_store::{Store, TenantUser};
 
-pub use blueprint::BlueprintUpload;
-pub use deployment::{CreateDeploymentRequest, DeploymentFactory, display_name};
-pub use error::ResourceServiceError;
-pub use fields::{Fields, parse_json_bool, reject_unknown};
-pub use ids::{check_id, check_id_starts_with_letter};
-pub use plugin::{PluginUpload, StoredPlugins};
+pub use cluster::{BrokerView, ClusterError, ClusterView, Invitation, NodeView, version};
+pub use error::{Error, Result};
+pub use labels::ALLOWED_RESERVED_KEYS;
+pub use schedules::with_next_occurrences;
+pub use session::Session;
 
-/// Validates and creates blueprints, plugins and deployments. Cheap to clone.
-#[derive(Clone)]
-pub struct ResourceService {
-    store: Store,
-    files: FileSync,
-    secrets: Secrets,
-    work_dir: PathBuf,
+/// The components of this node that the services use.
+pub struct Services {
+    pub store: conclave_store::Store,
+    /// The replicated resource files.
+    pub files: conclave_filesync::FileSync,
+    pub secrets: conclave_secrets::Secrets,
+    pub executor: conclave_executor::Executor,
+    pub agent_manager: Arc<conclave_agent_manager::AgentManager>,
+    pub snapshots: conclave_snapshots::Snapshots,
+    pub ldap: conclave_auth::Ldap,
+    /// Sink for the logs that operations post.
+    pub logs: conclave_events::EventSink,
+    pub cluster: Arc<dyn ClusterView>,
+    /// This node's defaults for the workflow settings.
+    pub workflows: conclave_config::Workflows,
+    /// Directory in which uploads are unpacked before they are stored.
+    pub work_dir: PathBuf,
 }
 
-/// The user who creates a resource. The resource belongs to this user and tenant, and may refer to anything that the
-/// user can see.
-#[derive(Debug, Clone)]
-pub struct Creator {
-    /// The user name and tenant.
-    pub reader: TenantUser,
-    /// The user's row ID in the database.
-    pub id: i32,
-}
-
-impl ResourceService {
-    /// Creates the service. Archives are unpacked under `work_dir`.
-    pub fn new(store: Store, files: FileSync, secrets: Secrets, work_dir: PathBuf) -> Self {
-        Self {
-            store,
-            files,
-            secrets,
-            work_dir,
-        }
-    }
-
+impl Services {
     /// Creates a temporary directory that is removed when the returned handle is dropped.
-    fn create_work_dir(&self) -> Result<TempWorkDir, ResourceServiceError> {
+    pub fn create_work_dir(&self) -> Result<TempWorkDir> {
         Ok(TempWorkDir::new(&self.work_dir)?)
     }
 }

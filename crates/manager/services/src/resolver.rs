@@ -12,6 +12,8 @@ use conclave_filesync::FileSync;
 use conclave_store::{PluginRow, StoredBlueprint};
 use tokio::runtime::Handle;
 
+use crate::Result;
+
 /// Prefix that marks a location as a path in the resource tree.
 const STORED_PREFIX: &str = "stored:";
 /// Number of path components in a blueprint's root, `blueprints/<tenant>/<id>`. A relative import cannot escape this

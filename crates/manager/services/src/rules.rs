@@ -1,11 +1,11 @@
 //! Parses filter rules and search constraints (docs/labels-and-filters.md#filters).
 
+use conclave_model::{ErrorCode, Filter, Search, Strictness};
 use conclave_store::{FilterRule, LabelOperator, ListQuery, Operator, Resource, Store};
 use serde_json::{Map, Value, json};
 
-use crate::error::ResourceServiceError;
-use crate::fields::Fields;
 use crate::labels::{Labels, parse_key, parse_value};
+use crate::{Error, Result};
 
 /// The operators of attribute rules: name, operator, and whether it requires values.
 const OPERATORS: [(&str, Operator, bool); 7] = [
@@ -154,37 +154,28 @@ impl SearchTarget {
     }
 
     /// Returns the resource that stores this type's filters.
-    ///
-    /// # Errors
-    /// [`ResourceServiceError::Malformed`] if the type does not support filters.
-    pub fn filters(&self) -> Result<Resource, ResourceServiceError> {
+    pub fn filters(&self) -> Result<Resource> {
         self.filters
-            .ok_or_else(|| ResourceServiceError::malformed("this resource type does not support filters"))
+            .ok_or_else(|| Error::bad_request("this resource type does not support filters"))
     }
 
     /// Adds the rules of a stored filter to `query`. The filter must be visible in the query's scope.
-    ///
-    /// # Errors
-    /// [`ResourceServiceError::Store`] if there is no such filter.
-    pub async fn apply_filter(
-        &self,
-        store: &Store,
-        id: &str,
-        query: &mut ListQuery,
-    ) -> Result<(), ResourceServiceError> {
-        let stored = store.resource_get(self.filters()?, &query.scope, id).await?;
-        query.rules.extend(self.parse_rules(&stored["value"])?);
+    pub async fn apply_filter(&self, store: &Store, id: &str, query: &mut ListQuery) -> Result<()> {
+        let stored: Filter = store.resource_get(self.filters()?, &query.scope, id).await?;
+        query.rules.extend(self.parse_rules(&stored.value)?);
         Ok(())
     }
 
     /// Parses the body of a search request.
-    ///
-    /// # Errors
-    /// [`ResourceServiceError::Rule`] for an invalid rule; [`ResourceServiceError::Malformed`] for an invalid
-    /// constraint.
-    pub fn parse_search(&self, body: &Fields) -> Result<SearchCriteria, ResourceServiceError> {
-        match (body.get("filter_rules"), body.object("constraints")?) {
-            (Some(_), Some(_)) => Err(ResourceServiceError::malformed(
+    pub fn parse_search(&self, search: &Search) -> Result<SearchCriteria> {
+        match (
+            &search.filter_rules,
+            search
+                .constraints
+                .as_ref()
+                .filter(|constraints| !constraints.is_empty()),
+        ) {
+            (Some(_), Some(_)) => Err(Error::bad_request(
                 "filter_rules and constraints are mutually exclusive",
             )),
             (Some(rules), None) => Ok(SearchCriteria {
@@ -198,15 +189,12 @@ impl SearchTarget {
 
     /// Checks that a search with constraints specifies exactly one parent, for the types where the search would
     /// otherwise be too slow.
-    ///
-    /// # Errors
-    /// [`ResourceServiceError::Malformed`] if it specifies no parent or more than one.
-    pub fn check_parent(&self, body: &Fields, equal: &[(String, Vec<String>)]) -> Result<(), ResourceServiceError> {
+    pub fn check_parent(&self, search: &Search, equal: &[(String, Vec<String>)]) -> Result<()> {
         let parents = equal
             .iter()
             .filter(|(field, _)| self.parent_fields.contains(&field.as_str()));
-        if self.requires_parent && body.get("constraints").is_some() && parents.count() != 1 {
-            return Err(ResourceServiceError::malformed(format!(
+        if self.requires_parent && search.constraints.is_some() && parents.count() != 1 {
+            return Err(Error::bad_request(format!(
                 "one of {} is required",
                 self.parent_fields.join(" and ")
             )));
@@ -214,18 +202,11 @@ impl SearchTarget {
         Ok(())
     }
 
-    /// Parses a list of rules.
-    ///
-    /// # Errors
-    /// [`ResourceServiceError::Rule`] for an invalid rule; [`ResourceServiceError::Malformed`] if the value is not a
-    /// list.
-    pub fn parse_rules(&self, rules: &Value) -> Result<Vec<FilterRule>, ResourceServiceError> {
-        let rules = rules.as_array();
-        let rules = rules.ok_or_else(|| ResourceServiceError::malformed("filter_rules: a list is expected"))?;
+    pub(crate) fn parse_rules(&self, rules: &[Value]) -> Result<Vec<FilterRule>> {
         rules.iter().map(|rule| self.parse_rule(rule)).collect()
     }
 
-    fn parse_rule(&self, rule: &Value) -> Result<FilterRule, ResourceServiceError> {
+    fn parse_rule(&self, rule: &Value) -> Result<FilterRule> {
         let invalid = |reason: &str| invalid_rule(rule, reason);
         let text = |name: &str| {
             rule[name]
@@ -273,10 +254,7 @@ impl SearchTarget {
     }
 
     /// Parses the constraints of a search or an input.
-    pub(crate) fn parse_constraints(
-        &self,
-        constraints: &Map<String, Value>,
-    ) -> Result<SearchCriteria, ResourceServiceError> {
+    pub(crate) fn parse_constraints(&self, constraints: &Map<String, Value>) -> Result<SearchCriteria> {
         let mut criteria = SearchCriteria::default();
         let field = |operator, values| FilterRule::Field {
             field: self.name_field.to_owned(),
@@ -284,7 +262,7 @@ impl SearchTarget {
             values,
         };
         for (constraint, value) in constraints {
-            let invalid = |reason: &str| ResourceServiceError::malformed(format!("constraint {constraint}: {reason}"));
+            let invalid = |reason: &str| Error::bad_request(format!("constraint {constraint}: {reason}"));
             let list = || string_list(value).ok_or_else(|| invalid("a list of strings is expected"));
             let text = || value.as_str().ok_or_else(|| invalid("a string is expected"));
             match constraint.as_str() {
@@ -344,8 +322,11 @@ fn pattern_rules(value: &Value, field: &str) -> Result<Vec<FilterRule>, &'static
 }
 
 /// Converts `{key: value}` or `{key: [value, …]}` to a rule that matches any of the values.
-fn label_rule(label: &Value) -> Result<Option<FilterRule>, ResourceServiceError> {
-    let (keys, values): (Vec<_>, Vec<_>) = Labels::from_request(&json!([label]))?.into_pairs().unzip();
+fn label_rule(label: &Value) -> Result<Option<FilterRule>> {
+    let (keys, values): (Vec<_>, Vec<_>) =
+        Labels::from_request(&[conclave_model::parse("labels", label.clone(), Strictness::Strict)?])?
+            .into_pairs()
+            .unzip();
     Ok(keys.into_iter().next().map(|key| FilterRule::Label {
         key,
         operator: LabelOperator::AnyOf,
@@ -353,11 +334,13 @@ fn label_rule(label: &Value) -> Result<Option<FilterRule>, ResourceServiceError>
     }))
 }
 
-fn invalid_rule(rule: &Value, reason: &str) -> ResourceServiceError {
-    ResourceServiceError::Rule {
-        rule: rule.clone(),
-        reason: reason.to_owned(),
-    }
+fn invalid_rule(rule: &Value, reason: &str) -> Error {
+    Error::new(
+        ErrorCode::InvalidFilterRule,
+        format!("The filter rule {rule} is not in the right format: {reason}"),
+    )
+    .with_field("err_filter_rule", rule.clone())
+    .with_field("err_reason", reason)
 }
 
 /// Looks up an operator by name, and checks that it has values if and only if it requires them.
@@ -379,7 +362,7 @@ fn string_list(value: &Value) -> Option<Vec<String>> {
 }
 
 /// Converts rules to the request format, in which they are also stored and returned by the API.
-pub fn to_json(rules: &[FilterRule]) -> Value {
+pub(crate) fn to_json(rules: &[FilterRule]) -> Value {
     fn name<T: Copy + PartialEq>(operators: &[(&'static str, T, bool)], operator: T) -> &'static str {
         let found = operators.iter().find(|(_, candidate, _)| *candidate == operator);
         found.map(|(name, ..)| *name).unwrap_or_default()
@@ -402,10 +385,8 @@ mod tests {
     use super::*;
 
     fn read(target: &SearchTarget, body: Value) -> Result<SearchCriteria, String> {
-        let Value::Object(fields) = body else { unreachable!() };
-        target
-            .parse_search(&Fields::from(fields))
-            .map_err(|error| format!("{error:?}"))
+        let search = conclave_model::parse("", body, conclave_model::Strictness::Strict).map_err(|error| error.0)?;
+        target.parse_search(&search).map_err(|error| format!("{error:?}"))
     }
 
     #[test]
@@ -467,7 +448,10 @@ mod tests {
             (rule("schedules", "any_of", "attribute", json!(["x"])), "is_not_empty"),
         ] {
             let error = read(&DEPLOYMENTS, body).unwrap_err();
-            assert!(error.contains(expected) && error.starts_with("Rule"), "{error}");
+            assert!(
+                error.contains(expected) && error.contains("InvalidFilterRule"),
+                "{error}"
+            );
         }
     }
 }

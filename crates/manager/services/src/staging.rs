@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use conclave_filesync::{Expected, FileSync, FileSyncError, SavedTree};
 use conclave_store::StoreError;
 
-use crate::ResourceService;
-use crate::error::ResourceServiceError;
+use crate::{Error, Result, Services};
 
 /// The files that an upload has written to the resource tree, pending the database commit.
 pub(crate) struct StagedFiles {
@@ -18,7 +17,7 @@ pub(crate) struct StagedFiles {
     version: u64,
 }
 
-pub(crate) fn already_exists_error(tenant: &str, id: &str) -> ResourceServiceError {
+pub(crate) fn already_exists_error(tenant: &str, id: &str) -> Error {
     StoreError::Conflict(format!("blueprint with id={id} already exists on tenant `{tenant}`")).into()
 }
 
@@ -27,12 +26,12 @@ impl StagedFiles {
     /// Files left by an interrupted upload are replaced. Of two concurrent uploads one is rejected, so their files
     /// never mix.
     pub(crate) async fn stage(
-        service: &ResourceService,
+        service: &Services,
         tenant: &str,
         id: &str,
         unpacked_dir: PathBuf,
         archive_dir: PathBuf,
-    ) -> Result<Self, ResourceServiceError> {
+    ) -> Result<Self> {
         let trees = [
             (format!("blueprints/{tenant}/{id}"), unpacked_dir),
             (format!("uploaded-blueprints/{tenant}/{id}"), archive_dir),
@@ -63,7 +62,7 @@ impl StagedFiles {
 
     /// Finalizes the files after the database has accepted this upload. If another upload overwrote them in the
     /// meantime, this writes them again.
-    pub(crate) async fn commit(self, files: &FileSync) -> Result<(), ResourceServiceError> {
+    pub(crate) async fn commit(self, files: &FileSync) -> Result<()> {
         let is_ours =
             |(tree, _): &(String, PathBuf)| files.entry(tree).is_some_and(|entry| entry.version == self.version);
         if !self.trees.iter().all(is_ours) {

@@ -6,22 +6,21 @@
 //! tenant, and only by users who can see it. The parts of a deployment, such as its nodes and executions, are visible
 //! to users who can see the deployment, except that other tenants never see its execution history.
 
-use serde_json::Value;
+use conclave_model::VisibilityLevel;
+use serde::de::DeserializeOwned;
 
 use crate::connection::Transaction;
 use crate::list::{ListQuery, conditions};
 use crate::{Resource, Store, StoreError, TenantUser};
 
 /// The visibility of a resource, ordered from narrowest to widest.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Visibility(VisibilityLevel);
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum VisibilityLevel {
-    Private,
-    #[default]
-    Tenant,
-    Global,
+impl Default for Visibility {
+    fn default() -> Self {
+        Self::TENANT
+    }
 }
 
 impl Visibility {
@@ -51,6 +50,10 @@ impl Visibility {
             VisibilityLevel::Tenant => "tenant",
             VisibilityLevel::Global => "global",
         }
+    }
+
+    pub fn level(self) -> VisibilityLevel {
+        self.0
     }
 
     pub(crate) fn from_stored(text: &str) -> Self {
@@ -201,9 +204,13 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the object does not exist or is not visible.
-    pub async fn resource_get(&self, resource: Resource, scope: &TenantScope, id: &str) -> Result<Value, StoreError> {
-        let found = self.find_visible_row(resource, scope, id, "object").await?;
-        Ok(found.get(0))
+    pub async fn resource_get<T: DeserializeOwned>(
+        &self,
+        resource: Resource,
+        scope: &TenantScope,
+        id: &str,
+    ) -> Result<T, StoreError> {
+        crate::connection::decode(&self.find_visible_row(resource, scope, id, "object").await?)
     }
 
     /// Checks that the user may change an object, directly or indirectly, and returns a handle for it.
@@ -250,9 +257,8 @@ impl Store {
             conditions.order_own_tenants_first()
         );
         let client = self.client().await?;
-        let row = client.query_opt(&sql, &conditions.parameters()).await;
-        row.map_err(StoreError::from_read)?
-            .ok_or_else(|| StoreError::not_found(resource.name(), id))
+        let row = client.read_opt(&sql, &conditions.parameters()).await?;
+        row.ok_or_else(|| StoreError::not_found(resource.name(), id))
     }
 
     /// Returns, for each object ID, whether the object is visible in `scope`. If `tenant` or `id` is set, only matching
@@ -281,12 +287,8 @@ impl Store {
             key = resource.key()
         );
         let client = self.client().await?;
-        let rows = client.query(&sql, &[&tenant, &id, &tenants, &user]).await;
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .iter()
-            .map(|row| (row.get(0), row.get(1)))
-            .collect())
+        let rows = client.read(&sql, &[&tenant, &id, &tenants, &user]).await?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
     /// Widens the visibility of an object. Users who can already see the object never lose access.
@@ -297,9 +299,9 @@ impl Store {
     /// with the same ID.
     pub async fn visibility_set(&self, target: &WritableResource, to: Visibility) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         widen_visibility(&transaction, target, to).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }
 
@@ -312,8 +314,8 @@ pub(crate) async fn widen_visibility(
     let (resource, table) = (target.resource, target.resource.table());
     let row_condition = format!("tenant_name = $1 AND {}::text = $2", resource.key());
     let find = format!("SELECT visibility FROM {table} WHERE {row_condition} FOR UPDATE");
-    let row = transaction.query_opt(&find, &[&target.tenant, &target.id]).await;
-    let row = row.map_err(StoreError::from_read)?.ok_or_else(|| target.not_found())?;
+    let row = transaction.read_opt(&find, &[&target.tenant, &target.id]).await?;
+    let row = row.ok_or_else(|| target.not_found())?;
     let from = Visibility::from_stored(row.get(0));
     if to < from {
         return Err(StoreError::Illegal(format!(
@@ -326,8 +328,8 @@ pub(crate) async fn widen_visibility(
                 WHERE d.tenant_name = $1 AND d.id = $2
             UNION ALL SELECT 'site', s.name, s.visibility FROM deployments d
                 JOIN sites s ON s.tenant_name = d.site_tenant AND s.name = d.site_name WHERE d.tenant_name = $1 AND d.id = $2";
-        let rows = transaction.query(needed, &[&target.tenant, &target.id]).await;
-        for row in rows.map_err(StoreError::from_read)? {
+        let rows = transaction.read(needed, &[&target.tenant, &target.id]).await?;
+        for row in rows {
             check_visibility_not_wider(
                 &target.id,
                 to,
@@ -338,10 +340,10 @@ pub(crate) async fn widen_visibility(
     }
     reserve_id(transaction, resource, &target.tenant, &target.id, to).await?;
     let change = format!("UPDATE {table} SET visibility = $3 WHERE {row_condition}");
-    let changed = transaction
-        .execute(&change, &[&target.tenant, &target.id, &to.as_str()])
-        .await;
-    changed.map(drop).map_err(StoreError::from_write)
+    transaction
+        .write(&change, &[&target.tenant, &target.id, &to.as_str()])
+        .await
+        .map(drop)
 }
 
 /// Checks that a deployment is not more visible than its blueprint or site. `kind` and `name` identify the blueprint or
@@ -379,9 +381,9 @@ pub(crate) async fn reserve_id(
         "SELECT FROM tenants t JOIN {table} x ON x.tenant_name = t.name
         WHERE t.name <> $1 AND x.{key}::text = $2 AND ($3 OR x.visibility = 'global') LIMIT 1"
     );
-    let taken = transaction.query_opt(&others, &[&tenant, &id, &is_global]).await;
+    let taken = transaction.read_opt(&others, &[&tenant, &id, &is_global]).await?;
     let name = resource.name();
-    match taken.map_err(StoreError::from_read)? {
+    match taken {
         None => Ok(()),
         Some(_) if is_global => Err(StoreError::Conflict(format!(
             "`{name}` with ID `{id}` cannot be global: another tenant has one with that ID"

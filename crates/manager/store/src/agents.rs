@@ -54,24 +54,14 @@ pub struct AgentChange<'a> {
 }
 
 const SELECT: &str =
-    "SELECT tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method, heartbeat,
-    host_key, life, extract(epoch FROM now() - last_seen)::float8 FROM agents WHERE state <> 'deleted'";
+    "SELECT tenant_name AS tenant, name, node_instance_id AS host, queue, password_hash, settings, state, install_method, heartbeat,
+    host_key, life AS incarnation, extract(epoch FROM now() - last_seen)::float8 AS since_last_seen FROM agents WHERE state <> 'deleted'";
 
 fn agent_from_row(row: &Row) -> AgentRow {
-    let since_last_seen: Option<f64> = row.get(11);
-    AgentRow {
-        tenant: row.get(0),
-        name: row.get(1),
-        host: row.get(2),
-        queue: row.get(3),
-        password_hash: row.get(4),
-        settings: row.get(5),
-        state: row.get(6),
-        install_method: row.get(7),
-        heartbeat: row.get(8),
-        host_key: row.get(9),
-        incarnation: row.get(10),
-        since_last_seen: since_last_seen.map(|seconds| Duration::from_secs_f64(seconds.max(0.0))),
+    let since_last_seen: Option<f64> = row.get("since_last_seen");
+    from_row! { row => AgentRow,
+        tenant, name, host, queue, password_hash, settings, state, install_method, heartbeat, host_key, incarnation,
+        since_last_seen: since_last_seen.map(|seconds| Duration::from_secs_f64(seconds.max(0.0)))
     }
 }
 
@@ -84,8 +74,8 @@ impl Store {
         let sql = format!(
             "{SELECT} AND tenant_name = $1 AND (node_instance_id = $2 OR name = $2) ORDER BY node_instance_id <> $2 LIMIT 1"
         );
-        let row = self.client().await?.query_opt(&sql, &[&tenant, &host_or_name]).await;
-        Ok(row.map_err(StoreError::from_read)?.as_ref().map(agent_from_row))
+        let row = self.client().await?.read_opt(&sql, &[&tenant, &host_or_name]).await?;
+        Ok(row.as_ref().map(agent_from_row))
     }
 
     /// Returns the agent with this queue.
@@ -96,9 +86,9 @@ impl Store {
         let row = self
             .client()
             .await?
-            .query_opt(&format!("{SELECT} AND queue = $1"), &[&queue])
-            .await;
-        Ok(row.map_err(StoreError::from_read)?.as_ref().map(agent_from_row))
+            .read_opt(&format!("{SELECT} AND queue = $1"), &[&queue])
+            .await?;
+        Ok(row.as_ref().map(agent_from_row))
     }
 
     /// Stores an agent that has not been seen yet, replacing the host's previous agent.
@@ -111,8 +101,8 @@ impl Store {
             ON CONFLICT (tenant_name, node_instance_id) DO UPDATE SET name = $2, queue = $4, password_hash = $5, settings = $6, state = $7,
                 install_method = $8, heartbeat = $9, host_key = $10, life = NULL, last_seen = NULL, updated_at = now()";
         let client = self.client().await?;
-        let stored = client
-            .execute(
+        client
+            .write(
                 sql,
                 &[
                     &new.tenant,
@@ -127,8 +117,8 @@ impl Store {
                     &new.host_key,
                 ],
             )
-            .await;
-        stored.map(drop).map_err(StoreError::from_write)
+            .await
+            .map(drop)
     }
 
     /// Updates the agent with this queue, unless it is deleted.
@@ -151,8 +141,8 @@ impl Store {
             is_seen,
         } = change;
         let client = self.client().await?;
-        let changed = client
-            .execute(
+        client
+            .write(
                 sql,
                 &[
                     &queue,
@@ -165,8 +155,8 @@ impl Store {
                     &is_seen,
                 ],
             )
-            .await;
-        changed.map(drop).map_err(StoreError::from_write)
+            .await
+            .map(drop)
     }
 
     /// Returns the broker accounts: the queue, password hash and deployment ID of each agent.
@@ -177,12 +167,7 @@ impl Store {
         let sql = "SELECT a.queue, a.password_hash, d.id FROM agents a
             JOIN node_instances i ON i.tenant_name = a.tenant_name AND i.id = a.node_instance_id
             JOIN deployments d ON d.row_id = i.deployment_row_id WHERE a.state <> 'deleted'";
-        let rows = self
-            .client()
-            .await?
-            .query(sql, &[])
-            .await
-            .map_err(StoreError::from_read)?;
+        let rows = self.client().await?.read(sql, &[]).await?;
         Ok(rows.iter().map(|row| [row.get(0), row.get(1), row.get(2)]).collect())
     }
 }

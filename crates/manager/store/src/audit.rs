@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
+use conclave_model::AuditSubject;
 use conclave_types::ExecutionId;
-use serde_json::Value;
+use tokio_postgres::types::Json;
 
 use crate::list::classify_query_error;
 use crate::{Store, StoreError};
@@ -21,7 +22,7 @@ pub struct AuditRecord {
     /// Resource type, such as `deployments`.
     pub kind: String,
     /// The resource's `id` and `tenant_name`, if known.
-    pub identifier: Value,
+    pub identifier: AuditSubject,
     /// HTTP method and path.
     pub request: String,
     /// HTTP status code of the response.
@@ -73,9 +74,8 @@ impl Store {
         let delivered: Vec<i64> = cursor.delivered.iter().map(|(_, id)| *id).collect();
         let client = self.client().await?;
         let rows = client
-            .query(sql, &[&cursor.since, &delivered, &cursor.creator, &cursor.execution])
-            .await;
-        let rows = rows.map_err(StoreError::from_read)?;
+            .read(sql, &[&cursor.since, &delivered, &cursor.creator, &cursor.execution])
+            .await?;
         cursor.delivered.extend(
             rows.iter()
                 .map(|row| (row.get::<_, SystemTime>(0), row.get::<_, i64>(1))),
@@ -96,21 +96,21 @@ impl Store {
         let sql = "INSERT INTO audit_log (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
         let (execution, status) = (record.execution.map(|id| id.0), i32::from(record.status));
-        let added = client
-            .execute(
+        client
+            .write(
                 sql,
                 &[
                     &record.creator,
                     &execution,
                     &record.operation,
                     &record.kind,
-                    &record.identifier,
+                    &Json(&record.identifier),
                     &record.request,
                     &status,
                     &record.source,
                 ],
             )
-            .await;
-        added.map(drop).map_err(StoreError::from_write)
+            .await
+            .map(drop)
     }
 }

@@ -1,11 +1,15 @@
 //! Blueprints.
 
-use conclave_types::ExecutionId;
+use conclave_model::Label;
+use conclave_runtime::clock;
+use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
-use tokio_postgres::types::FromSqlOwned;
+use tokio_postgres::types::{FromSqlOwned, Json};
+use uuid::Uuid;
 
 use crate::access::{reserve_id, row_visible_condition, widen_visibility};
-use crate::events::insert_system_execution;
+use crate::connection::Transaction;
+use crate::events::{insert_events, insert_system_execution};
 use crate::{JsonText, Resource, Store, StoreError, TenantUser, Visibility, WritableResource};
 
 /// A blueprint to insert. Its files are already stored and its plan is parsed.
@@ -21,10 +25,10 @@ pub struct NewBlueprint {
     pub main_file_name: String,
     /// Description from the blueprint.
     pub description: Option<String>,
-    /// The parsed plan.
-    pub plan: Value,
+    /// The parsed blueprint, or the reason why it is invalid.
+    pub plan: Result<Value, String>,
     /// Labels in API format.
-    pub labels: Value,
+    pub labels: Vec<Label>,
     /// The execution that clients use to track the upload.
     pub upload_execution: ExecutionId,
 }
@@ -42,7 +46,7 @@ pub struct StoredBlueprint {
 #[derive(Debug, Clone, Default)]
 pub struct BlueprintChange {
     /// Labels in API format.
-    pub labels: Option<Value>,
+    pub labels: Option<Vec<Label>>,
     pub description: Option<String>,
     /// Row ID of the new owner.
     pub creator: Option<i32>,
@@ -50,7 +54,37 @@ pub struct BlueprintChange {
     pub visibility: Option<Visibility>,
 }
 
+/// Stores the finished execution of an upload or a validation, with the event that clients wait for.
+async fn insert_upload_execution(transaction: &Transaction<'_>, new: &NewBlueprint) -> Result<(), StoreError> {
+    let (id, workflow) = (new.upload_execution, "upload_blueprint");
+    insert_system_execution(transaction, id, &new.tenant, None, Some(&new.id), workflow, new.creator).await?;
+    let (event_type, outcome) = match &new.plan {
+        Ok(_) => ("workflow_succeeded".into(), "succeeded".to_owned()),
+        Err(error) => {
+            let sql = "UPDATE executions SET status = 'failed', error = $2 WHERE id = $1";
+            transaction.write(sql, &[&id.0, error]).await?;
+            ("workflow_failed".into(), format!("failed: {error}"))
+        }
+    };
+    let event = EventRecord {
+        message: format!("'{workflow}' workflow execution {outcome}"),
+        ..EventRecord::new(Uuid::now_v7(), id, EventKind::Event { event_type }, clock::now())
+    };
+    insert_events(transaction, &[event]).await.map(drop)
+}
+
 impl Store {
+    /// Stores the execution of a validation, but not the blueprint.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn blueprint_validation_record(&self, validated: &NewBlueprint) -> Result<(), StoreError> {
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await?;
+        insert_upload_execution(&transaction, validated).await?;
+        transaction.commit().await
+    }
+
     /// Returns the blueprints that the user's blueprints may import, which are those visible to the user.
     ///
     /// # Errors
@@ -58,21 +92,17 @@ impl Store {
     pub async fn blueprints_importable(&self, reader: &TenantUser) -> Result<Vec<StoredBlueprint>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT tenant_name, id, main_file_name FROM blueprints b
+            "SELECT tenant_name AS tenant, id, main_file_name FROM blueprints b
             WHERE state = 'uploaded' AND main_file_name IS NOT NULL AND {}",
             row_visible_condition("b", "$1", "$2")
         );
-        let rows = client.query(&sql, &[&reader.tenant, &reader.user]).await;
-        let blueprint = |row: tokio_postgres::Row| StoredBlueprint {
-            tenant: row.get(0),
-            id: row.get(1),
-            main_file_name: row.get(2),
+        let rows = client.read(&sql, &[&reader.tenant, &reader.user]).await?;
+        let blueprint = |row: tokio_postgres::Row| {
+            from_row! { row => StoredBlueprint,
+                tenant, id, main_file_name
+            }
         };
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .into_iter()
-            .map(blueprint)
-            .collect())
+        Ok(rows.into_iter().map(blueprint).collect())
     }
 
     /// Returns the blueprint that `importer` imports under `namespace`, or `None` if the namespace does not refer to a
@@ -91,15 +121,15 @@ impl Store {
         let sql = "WITH imported AS (
                 SELECT value AS id FROM blueprints b, jsonb_each_text(b.plan -> 'namespaces_mapping')
                 WHERE b.tenant_name = $1 AND b.id = $2 AND starts_with($3 || '--', key || '--') ORDER BY length(key) DESC LIMIT 1)
-            SELECT b.tenant_name, b.id, coalesce(b.main_file_name, '') FROM blueprints b JOIN imported USING (id)
+            SELECT b.tenant_name AS tenant, b.id, coalesce(b.main_file_name, '') AS main_file_name FROM blueprints b JOIN imported USING (id)
             WHERE b.tenant_name = $1 OR b.visibility = 'global' ORDER BY b.tenant_name <> $1 LIMIT 1";
         let found = client
-            .query_opt(sql, &[&importer.tenant, &importer.id, &namespace])
-            .await;
-        Ok(found.map_err(StoreError::from_read)?.map(|row| StoredBlueprint {
-            tenant: row.get(0),
-            id: row.get(1),
-            main_file_name: row.get(2),
+            .read_opt(sql, &[&importer.tenant, &importer.id, &namespace])
+            .await?;
+        Ok(found.map(|row| {
+            from_row! { row => StoredBlueprint,
+                tenant, id, main_file_name
+            }
         }))
     }
 
@@ -109,13 +139,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn blueprint_exists(&self, tenant: &str, id: &str) -> Result<bool, StoreError> {
         let client = self.client().await?;
-        let sql =
-            "SELECT EXISTS (SELECT FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global'))";
-        Ok(client
-            .query_one(sql, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?
-            .get(0))
+        let sql = "SELECT EXISTS (SELECT FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global') AND state <> 'invalid')";
+        Ok(client.read_one(sql, &[&tenant, &id]).await?.get(0))
     }
 
     /// Atomically stores a blueprint in state `uploaded` and the finished execution that represents its upload.
@@ -124,21 +149,15 @@ impl Store {
     /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn blueprint_create(&self, new: &NewBlueprint) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         reserve_id(&transaction, Resource::BLUEPRINTS, &new.tenant, &new.id, new.visibility).await?;
-        insert_system_execution(
-            &transaction,
-            new.upload_execution,
-            &new.tenant,
-            None,
-            Some(&new.id),
-            "upload_blueprint",
-            new.creator,
-        )
-        .await?;
+        let replace = "DELETE FROM blueprints WHERE tenant_name = $1 AND id = $2 AND state = 'invalid'";
+        transaction.write(replace, &[&new.tenant, &new.id]).await?;
+        insert_upload_execution(&transaction, new).await?;
         let sql =
             "INSERT INTO blueprints (tenant_name, id, visibility, created_by, main_file_name, description, plan, state,
-                labels, upload_execution_id) VALUES ($1, $2, $3, $4, $5, $6, $7, 'uploaded', $8, $9)";
+                labels, upload_execution_id, error)
+            VALUES ($1, $2, $3, $4, $5, $6, $7, CASE WHEN $10::text IS NULL THEN 'uploaded' ELSE 'invalid' END, $8, $9, $10)";
         let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
             StoreError::Conflict(_) => StoreError::Conflict(format!(
                 "blueprint with id={} already exists on tenant `{}`",
@@ -156,14 +175,15 @@ impl Store {
                     &new.creator,
                     &new.main_file_name,
                     &new.description,
-                    &new.plan,
-                    &new.labels,
+                    &new.plan.as_ref().ok(),
+                    &Json(&new.labels),
                     &new.upload_execution.0,
+                    &new.plan.as_ref().err(),
                 ],
             )
             .await
             .map_err(describe_conflict)?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns the stored plan of a blueprint.
@@ -186,10 +206,7 @@ impl Store {
         let client = self.client().await?;
         let sql = "SELECT plan FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global')
             ORDER BY tenant_name <> $1 LIMIT 1";
-        let row = client
-            .query_opt(sql, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&tenant, &id]).await?;
         let stored_plan: Option<T> = row.and_then(|row| row.get(0));
         stored_plan.ok_or_else(|| StoreError::not_found("Blueprint", id))
     }
@@ -205,7 +222,7 @@ impl Store {
         change: &BlueprintChange,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         if let Some(visibility) = change.visibility {
             widen_visibility(&transaction, target, visibility).await?;
         }
@@ -218,11 +235,20 @@ impl Store {
             ..
         } = change;
         let changed = transaction
-            .execute(sql, &[&target.tenant(), &target.id(), labels, description, creator])
-            .await;
-        match changed.map_err(StoreError::from_write)? {
+            .write(
+                sql,
+                &[
+                    &target.tenant(),
+                    &target.id(),
+                    &labels.as_ref().map(Json),
+                    description,
+                    creator,
+                ],
+            )
+            .await?;
+        match changed {
             0 => Err(target.not_found()),
-            _ => transaction.commit().await.map_err(StoreError::from_write),
+            _ => transaction.commit().await,
         }
     }
 
@@ -234,12 +260,9 @@ impl Store {
     pub async fn blueprint_delete(&self, target: &WritableResource, force: bool) -> Result<(), StoreError> {
         let (tenant, id) = (target.tenant(), target.id());
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let find = "SELECT row_id FROM blueprints WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
-        let row = transaction
-            .query_opt(find, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = transaction.read_opt(find, &[&tenant, &id]).await?;
         let row_id: i64 = row
             .map(|row| row.get(0))
             .ok_or_else(|| StoreError::not_found("Blueprint", id))?;
@@ -247,26 +270,23 @@ impl Store {
         // it.
         let names = "SELECT string_agg(id, ',' ORDER BY created_at) FROM deployments WHERE blueprint_row_id = $1
             OR row_id IN (SELECT deployment_row_id FROM deployment_updates WHERE former_blueprint_row_id = $1)";
-        let row = transaction.query_one(names, &[&row_id]).await;
-        if let Some(deployments) = row.map_err(StoreError::from_read)?.get::<_, Option<String>>(0) {
+        let row = transaction.read_one(names, &[&row_id]).await?;
+        if let Some(deployments) = row.get::<_, Option<String>>(0) {
             return Err(StoreError::InUse(format!(
                 "Can't delete blueprint {id} - There exist deployments for this blueprint; Deployments ids: {deployments}"
             )));
         }
         let names = "SELECT string_agg(b.id, ', ' ORDER BY b.created_at) FROM blueprints b JOIN blueprints own ON own.row_id = $1
             WHERE b.plan -> 'imported_blueprints' ? own.id AND (b.tenant_name = own.tenant_name OR own.visibility = 'global')";
-        let row = transaction.query_one(names, &[&row_id]).await;
-        let importing: Option<String> = row.map_err(StoreError::from_read)?.get(0);
+        let row = transaction.read_one(names, &[&row_id]).await?;
+        let importing: Option<String> = row.get(0);
         if let Some(importing) = importing.filter(|_| !force) {
             return Err(StoreError::Imported(format!(
                 "Blueprint {id} is currently in use: {importing} imports it. You can \"force\" blueprint removal."
             )));
         }
         let delete = "DELETE FROM blueprints WHERE row_id = $1";
-        transaction
-            .execute(delete, &[&row_id])
-            .await
-            .map_err(StoreError::from_write)?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.write(delete, &[&row_id]).await?;
+        transaction.commit().await
     }
 }

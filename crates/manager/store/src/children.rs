@@ -17,10 +17,8 @@ impl Store {
         let sql = "SELECT e.created_by, ARRAY(SELECT c.id FROM deployments c WHERE c.tenant_name = d.tenant_name AND c.row_id <> d.row_id
                 AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', d.id)) ORDER BY c.id)
             FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id WHERE e.id = $1 AND e.owner_epoch = $2";
-        let row = client.query_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await;
-        let row = row
-            .map_err(StoreError::from_read)?
-            .ok_or(StoreError::Fenced(claim.id))?;
+        let row = client.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
+        let row = row.ok_or(StoreError::Fenced(claim.id))?;
         Ok((row.get(0), row.get(1)))
     }
 
@@ -31,10 +29,7 @@ impl Store {
     pub async fn deployment_descendants(&self, tenant: &str, id: &str) -> Result<Vec<String>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT id FROM deployments_below($1, $2) ORDER BY depth DESC, id";
-        let rows = client
-            .query(sql, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let rows = client.read(sql, &[&tenant, &id]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
@@ -47,8 +42,7 @@ impl Store {
         let sql = "SELECT count(*) FILTER (WHERE s.is_environment), count(*) FILTER (WHERE NOT s.is_environment)
             FROM deployment_parents c JOIN deployment_states s ON s.row_id = c.row_id
             WHERE c.tenant_name = $1 AND c.parents ? $2 AND c.id <> $2";
-        let row = client.query_one(sql, &[&tenant, &id]).await;
-        let row = row.map_err(StoreError::from_read)?;
+        let row = client.read_one(sql, &[&tenant, &id]).await?;
         Ok((row.get(0), row.get(1)))
     }
 }
@@ -61,8 +55,8 @@ pub(crate) async fn reject_parent_cycle(
     deployments: &[String],
 ) -> Result<(), StoreError> {
     let sql = "SELECT id FROM deployments_above($1, $2) WHERE id = ANY($3) ORDER BY id LIMIT 1";
-    let cycle = transaction.query_opt(sql, &[&tenant, &labels, &deployments]).await;
-    match cycle.map_err(StoreError::from_read)? {
+    let cycle = transaction.read_opt(sql, &[&tenant, &labels, &deployments]).await?;
+    match cycle {
         None => Ok(()),
         Some(row) => Err(StoreError::Conflict(format!(
             "the label csys-obj-parent results in cyclic deployment-labels dependencies: {} would be its own ancestor",

@@ -5,8 +5,11 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use deadpool_postgres::{ClientWrapper, Hook, HookError, Metrics, Object};
+use serde::de::DeserializeOwned;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
+
+use crate::{JsonText, StoreError};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
 /// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans are only cached for
@@ -34,9 +37,37 @@ pub(crate) struct Connection(pub(crate) Object);
 /// A transaction that is rolled back unless it is committed.
 pub(crate) struct Transaction<'c>(deadpool_postgres::Transaction<'c>);
 
+/// Builds a struct from a row. Each field gets the column of the same name, unless it has its own expression.
+macro_rules! from_row {
+    ($row:ident => $name:ident, $($field:ident $(: $value:expr)?),*) => {
+        $name { $($field: from_row!(@ $row $field $($value)?)),* }
+    };
+    (@ $row:ident $field:ident) => {
+        $row.get(stringify!($field))
+    };
+    (@ $row:ident $field:ident $value:expr) => {
+        $value
+    };
+}
+
+/// Decodes the JSON in the first column of a row.
+pub(crate) fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, StoreError> {
+    row.get::<_, JsonText>(0).decode()
+}
+
 macro_rules! prepared {
     () => {
         prepared!(query -> Vec<Row>, query_one -> Row, query_opt -> Option<Row>, execute -> u64);
+        prepared!(from_read: read = query -> Vec<Row>, read_one = query_one -> Row, read_opt = query_opt -> Option<Row>);
+        prepared!(from_write: write = execute -> u64, write_rows = query -> Vec<Row>);
+        prepared!(from_write: write_one = query_one -> Row, write_opt = query_opt -> Option<Row>);
+    };
+    // A lost connection makes a read unavailable, and gives a write an unknown outcome.
+    ($classify:ident: $($name:ident = $method:ident -> $answer:ty),*) => {
+        $(#[allow(dead_code, reason = "connections and transactions have the same methods")]
+        pub(crate) async fn $name(&self, sql: &str, parameters: Parameters<'_>) -> Result<$answer, StoreError> {
+            self.$method(sql, parameters).await.map_err(StoreError::$classify)
+        })*
     };
     ($($method:ident -> $answer:ty),*) => {
         $(pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$answer, Error> {
@@ -54,16 +85,25 @@ impl Connection {
         self.0.query(sql, parameters).await
     }
 
-    pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, Error> {
-        self.0.transaction().await.map(Transaction)
+    pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, StoreError> {
+        self.0
+            .transaction()
+            .await
+            .map(Transaction)
+            .map_err(StoreError::from_read)
     }
 }
 
 impl Transaction<'_> {
     prepared!();
 
-    pub(crate) async fn commit(self) -> Result<(), Error> {
-        self.0.commit().await
+    pub(crate) async fn commit(self) -> Result<(), StoreError> {
+        self.0.commit().await.map_err(StoreError::from_write)
+    }
+
+    /// Ends a transaction that has only read.
+    pub(crate) async fn commit_read(self) -> Result<(), StoreError> {
+        self.0.commit().await.map_err(StoreError::from_read)
     }
 }
 

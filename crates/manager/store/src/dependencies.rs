@@ -42,24 +42,21 @@ impl Store {
         replace: bool,
     ) -> Result<Vec<Uuid>, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let mut source_row: Option<i64> = None;
         if let Some(source) = source {
             let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
-            let row = transaction.query_opt(find, &[&tenant, &source]).await;
+            let row = transaction.read_opt(find, &[&tenant, &source]).await?;
             let missing = || StoreError::NotFound(format!("Given source deployment with ID `{source}`"));
-            source_row = Some(row.map_err(StoreError::from_read)?.ok_or_else(missing)?.get(0));
+            source_row = Some(row.ok_or_else(missing)?.get(0));
             if replace {
                 let delete = "DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1";
-                transaction
-                    .execute(delete, &[&source_row])
-                    .await
-                    .map_err(StoreError::from_write)?;
+                transaction.write(delete, &[&source_row]).await?;
             }
             reject_dependency_cycle(&transaction, tenant, source, new).await?;
         }
         let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.commit().await?;
         Ok(ids)
     }
 
@@ -72,8 +69,7 @@ impl Store {
         let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator, source_row_id, target_id)
             SELECT tenant_name, created_by, $2, row_id, $3 FROM deployments WHERE row_id = $1 AND NOT EXISTS (
                 SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $3)";
-        let done = client.execute(sql, &[&source_row, &creator, &target]).await;
-        done.map(drop).map_err(StoreError::from_write)
+        client.write(sql, &[&source_row, &creator, &target]).await.map(drop)
     }
 
     /// Returns the IDs and display names of the deployments that depend on this deployment or have it as their
@@ -90,10 +86,7 @@ impl Store {
             UNION SELECT s.id, s.display_name FROM deployments t JOIN deployments s ON s.tenant_name = t.tenant_name
                 AND s.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
             WHERE t.row_id = $1 AND s.row_id <> $1 ORDER BY 1";
-        let rows = client
-            .query(sql, &[&deployment_row])
-            .await
-            .map_err(StoreError::from_read)?;
+        let rows = client.read(sql, &[&deployment_row]).await?;
         Ok(rows.into_iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
@@ -112,8 +105,8 @@ impl Store {
         let sql = "DELETE FROM inter_deployment_dependencies i WHERE tenant_name = $1 AND dependency_creator = $2
             AND ($4::text IS NULL OR target_id = $4) AND source_row_id IS NOT DISTINCT FROM (
                 SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $3)";
-        let deleted = client.execute(sql, &[&tenant, &creator, &source, &target]).await;
-        if deleted.map_err(StoreError::from_write)? == 0 {
+        let deleted = client.write(sql, &[&tenant, &creator, &source, &target]).await?;
+        if deleted == 0 {
             return Err(StoreError::NotFound(format!("Requested dependency of `{creator}`")));
         }
         Ok(())
@@ -136,8 +129,8 @@ async fn reject_dependency_cycle(
             UNION SELECT u.origin, i.target_id FROM used u JOIN deployments d ON d.tenant_name = $1 AND d.id = u.id
                 JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id WHERE i.target_id IS NOT NULL)
         SELECT origin FROM used WHERE id = $3 LIMIT 1";
-    let found = transaction.query_opt(sql, &[&tenant, &targets, &source]).await;
-    match found.map_err(StoreError::from_read)? {
+    let found = transaction.read_opt(sql, &[&tenant, &targets, &source]).await?;
+    match found {
         None => Ok(()),
         Some(row) => {
             let target: String = row.get(0);
@@ -161,7 +154,7 @@ pub(crate) async fn insert_dependencies(
             target_deployment_func, external_source, external_target)
         SELECT $1, $2, $3, r.* FROM unnest($4::text[], $5::text[], $6::jsonb[], $7::jsonb[], $8::jsonb[]) AS r RETURNING id";
     let rows = transaction
-        .query(
+        .write_rows(
             sql,
             &[
                 &tenant,
@@ -174,8 +167,7 @@ pub(crate) async fn insert_dependencies(
                 &values(|new| &new.external_target),
             ],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     Ok(rows.into_iter().map(|row| row.get(0)).collect())
 }
 
@@ -197,10 +189,9 @@ pub(crate) async fn reject_if_depended_on(
             AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
         WHERE t.row_id = $1 AND NOT $3 ORDER BY c.created_at LIMIT $2";
     let children = transaction
-        .query(children, &[&deployment_row, &MAX_LISTED_DEPENDENTS, &with_children])
-        .await;
+        .read(children, &[&deployment_row, &MAX_LISTED_DEPENDENTS, &with_children])
+        .await?;
     let mut dependents: Vec<String> = children
-        .map_err(StoreError::from_read)?
         .iter()
         .map(|row| {
             let (parent, child): (String, String) = (row.get(0), row.get(1));
@@ -224,10 +215,7 @@ pub(crate) async fn reject_if_depended_on(
         &is_uninstall,
         &MAX_LISTED_DEPENDENTS,
     ];
-    let using = transaction
-        .query(using, &parameters)
-        .await
-        .map_err(StoreError::from_read)?;
+    let using = transaction.read(using, &parameters).await?;
     dependents.extend(using.iter().map(|row| describe_dependent(row.get(0), row.get(1))));
     if dependents.is_empty() {
         return Ok(());

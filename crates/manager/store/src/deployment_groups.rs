@@ -1,5 +1,6 @@
 //! Deployment groups.
 
+use conclave_model::Label;
 use serde_json::Value;
 
 use crate::access::{reserve_id, row_visible_condition};
@@ -27,7 +28,7 @@ pub struct GroupChange {
     /// Default inputs for deployments that are created in the group.
     pub default_inputs: Option<Value>,
     /// Labels in API format. The group's deployments get these labels and lose those that were removed from the group.
-    pub labels: Option<Value>,
+    pub labels: Option<Vec<Label>>,
     /// Replaces all current members.
     pub members: Option<GroupMembers>,
 }
@@ -57,18 +58,15 @@ impl Store {
     ) -> Result<(), StoreError> {
         let (tenant, user) = (&reader.tenant, &reader.user);
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let visibility = change.visibility.unwrap_or_default();
         reserve_id(&transaction, Resource::DEPLOYMENT_GROUPS, tenant, id, visibility).await?;
         let find = format!(
             "SELECT {} FROM deployment_groups g WHERE g.tenant_name = $1 AND g.id = $2",
             row_visible_condition("g", "$1", "$3")
         );
-        let existing = transaction.query_opt(&find, &[tenant, &id, user]).await;
-        if existing
-            .map_err(StoreError::from_read)?
-            .is_some_and(|row| !row.get::<_, bool>(0))
-        {
+        let existing = transaction.read_opt(&find, &[tenant, &id, user]).await?;
+        if existing.is_some_and(|row| !row.get::<_, bool>(0)) {
             let message = format!("deployment group with id={id} already exists on tenant `{tenant}`");
             return Err(StoreError::Conflict(message));
         }
@@ -78,8 +76,7 @@ impl Store {
                 "SELECT row_id FROM blueprints b WHERE id = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1",
                 row_visible_condition("b", "$1", "$3")
             );
-            let found = transaction.query_opt(&find, &[tenant, blueprint_id, user]).await;
-            let found = found.map_err(StoreError::from_read)?;
+            let found = transaction.read_opt(&find, &[tenant, blueprint_id, user]).await?;
             blueprint = Some(
                 found
                     .ok_or_else(|| StoreError::not_found("Blueprint", blueprint_id))?
@@ -96,26 +93,22 @@ impl Store {
         let visibility = change.visibility.map(Visibility::as_str);
         let (description, inputs) = (&change.description, &change.default_inputs);
         let row = transaction
-            .query_one(
+            .write_one(
                 put,
                 &[tenant, &id, &creator, &visibility, description, &blueprint, inputs],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         let (group, before): (i64, Value) = (row.get(0), row.get(1));
         if let Some(labels) = &change.labels {
-            relabel(&transaction, group, &before, labels).await?;
+            relabel(&transaction, group, &before, &serde_json::json!(labels)).await?;
         }
         if let Some(members) = &change.members {
             let all = "DELETE FROM deployment_group_members WHERE group_row_id = $1";
-            transaction
-                .execute(all, &[&group])
-                .await
-                .map_err(StoreError::from_write)?;
+            transaction.write(all, &[&group]).await?;
             add_members(&transaction, reader, group, members).await?;
         }
         label_members(&transaction, tenant, group).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Adds deployments to a group and removes others.
@@ -130,17 +123,14 @@ impl Store {
         removed: &GroupMembers,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let group = lock_group(&transaction, reader, id).await?;
         add_members(&transaction, reader, group, added).await?;
         let removed = member_rows(&transaction, reader, removed).await?;
         let remove = "DELETE FROM deployment_group_members WHERE group_row_id = $1 AND deployment_row_id = ANY($2)";
-        transaction
-            .execute(remove, &[&group, &removed])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(remove, &[&group, &removed]).await?;
         label_members(&transaction, &reader.tenant, group).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Atomically creates deployments and adds them to a group.
@@ -154,7 +144,7 @@ impl Store {
         new: &[NewDeployment],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let group = lock_group(&transaction, reader, id).await?;
         let mut row_ids = Vec::with_capacity(new.len());
         for deployment in new {
@@ -162,9 +152,8 @@ impl Store {
         }
         insert_members(&transaction, group, &row_ids).await?;
         let count = "UPDATE deployment_groups SET creation_counter = creation_counter + cardinality($2::bigint[]) WHERE row_id = $1";
-        let counted = transaction.execute(count, &[&group, &row_ids]).await;
-        counted.map_err(StoreError::from_write)?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.write(count, &[&group, &row_ids]).await?;
+        transaction.commit().await
     }
 
     /// Deletes a group but not its deployments.
@@ -174,8 +163,8 @@ impl Store {
     pub async fn deployment_group_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM deployment_groups WHERE tenant_name = $1 AND id = $2";
-        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
-        match deleted.map_err(StoreError::from_write)? {
+        let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
+        match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }
@@ -195,23 +184,23 @@ impl Store {
             "SELECT row_id FROM deployment_groups g WHERE id = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1",
             row_visible_condition("g", "$1", "$3")
         );
-        let found = client.query_opt(&find, &[&reader.tenant, &id, &reader.user]).await;
-        let found = found.map_err(StoreError::from_read)?;
+        let found = client.read_opt(&find, &[&reader.tenant, &id, &reader.user]).await?;
         let group: i64 = found
             .ok_or_else(|| StoreError::not_found("DeploymentGroup", id))?
             .get(0);
         let members = format!(
-            "SELECT d.id, ARRAY(SELECT jsonb_object_keys(d.capabilities)) FROM deployment_group_members m
+            "SELECT d.id AS deployment, ARRAY(SELECT jsonb_object_keys(d.capabilities)) AS capabilities FROM deployment_group_members m
                 JOIN deployments d ON d.row_id = m.deployment_row_id
             WHERE m.group_row_id = $2 AND {} ORDER BY d.id",
             row_visible_condition("d", "$1", "$3")
         );
-        let result = client.query(&members, &[&reader.tenant, &group, &reader.user]).await;
-        let member = |row: tokio_postgres::Row| GroupMember {
-            deployment: row.get(0),
-            capabilities: row.get(1),
+        let result = client.read(&members, &[&reader.tenant, &group, &reader.user]).await?;
+        let member = |row: tokio_postgres::Row| {
+            from_row! { row => GroupMember,
+                deployment, capabilities
+            }
         };
-        Ok(result.map_err(StoreError::from_read)?.into_iter().map(member).collect())
+        Ok(result.into_iter().map(member).collect())
     }
 }
 
@@ -220,8 +209,7 @@ async fn lock_group(transaction: &Transaction<'_>, reader: &TenantUser, id: &str
         "SELECT row_id FROM deployment_groups g WHERE tenant_name = $1 AND id = $2 AND {} FOR UPDATE",
         row_visible_condition("g", "$1", "$3")
     );
-    let row = transaction.query_opt(&sql, &[&reader.tenant, &id, &reader.user]).await;
-    let row = row.map_err(StoreError::from_read)?;
+    let row = transaction.read_opt(&sql, &[&reader.tenant, &id, &reader.user]).await?;
     Ok(row.ok_or_else(|| StoreError::not_found("DeploymentGroup", id))?.get(0))
 }
 
@@ -243,10 +231,10 @@ pub(crate) async fn join_default_group(
     let sql = "WITH made AS (INSERT INTO deployment_groups (tenant_name, id, created_by, visibility, default_inputs)
             VALUES ($1, $2, $3, 'tenant', '{}') ON CONFLICT DO NOTHING)
         SELECT username FROM users WHERE id = $3";
-    let user = transaction.query_one(sql, &[&new.tenant, &id, &new.creator]).await;
+    let user = transaction.write_one(sql, &[&new.tenant, &id, &new.creator]).await?;
     let reader = TenantUser {
         tenant: new.tenant.clone(),
-        user: user.map_err(StoreError::from_write)?.get(0),
+        user: user.get(0),
     };
     let group = lock_group(transaction, &reader, id).await?;
     insert_members(transaction, group, &[deployment]).await?;
@@ -266,15 +254,13 @@ async fn add_members(
 async fn insert_members(transaction: &Transaction<'_>, group: i64, deployments: &[i64]) -> Result<(), StoreError> {
     let sql = "INSERT INTO deployment_group_members (group_row_id, deployment_row_id) SELECT $1, unnest($2::bigint[])
         ON CONFLICT DO NOTHING";
-    let added = transaction.execute(sql, &[&group, &deployments]).await;
-    added.map(drop).map_err(StoreError::from_write)
+    transaction.write(sql, &[&group, &deployments]).await.map(drop)
 }
 
 /// Stores a group's labels. Labels that the group no longer has are also removed from its deployments.
 async fn relabel(transaction: &Transaction<'_>, group: i64, before: &Value, labels: &Value) -> Result<(), StoreError> {
     let store = "UPDATE deployment_groups SET labels = $2 WHERE row_id = $1";
-    let stored = transaction.execute(store, &[&group, &labels]).await;
-    stored.map_err(StoreError::from_write)?;
+    transaction.write(store, &[&group, &labels]).await?;
     let remove_sql = "WITH lost AS (SELECT l ->> 'key' AS key, l ->> 'value' AS value FROM jsonb_array_elements($2) l
             EXCEPT SELECT l ->> 'key', l ->> 'value' FROM jsonb_array_elements($3) l)
         UPDATE deployments d SET labels = (SELECT coalesce(jsonb_agg(l.label ORDER BY l.place), '[]')
@@ -282,16 +268,17 @@ async fn relabel(transaction: &Transaction<'_>, group: i64, before: &Value, labe
                 WHERE (l.label ->> 'key', l.label ->> 'value') NOT IN (SELECT key, value FROM lost))
         WHERE EXISTS (SELECT FROM lost)
             AND d.row_id IN (SELECT m.deployment_row_id FROM deployment_group_members m WHERE m.group_row_id = $1)";
-    let removed = transaction.execute(remove_sql, &[&group, &before, &labels]).await;
-    removed.map(drop).map_err(StoreError::from_write)
+    transaction
+        .write(remove_sql, &[&group, &before, &labels])
+        .await
+        .map(drop)
 }
 
 /// Adds a group's labels to those of its deployments that lack them.
 async fn label_members(transaction: &Transaction<'_>, tenant: &str, group: i64) -> Result<(), StoreError> {
     let find = "SELECT g.labels, ARRAY(SELECT d.id FROM deployment_group_members m JOIN deployments d ON d.row_id = m.deployment_row_id
             WHERE m.group_row_id = g.row_id) FROM deployment_groups g WHERE g.row_id = $1";
-    let row = transaction.query_one(find, &[&group]).await;
-    let row = row.map_err(StoreError::from_read)?;
+    let row = transaction.read_one(find, &[&group]).await?;
     let (labels, members): (Value, Vec<String>) = (row.get(0), row.get(1));
     reject_parent_cycle(transaction, tenant, &labels, &members).await?;
     let add_sql = "UPDATE deployments d SET labels = d.labels || lacking.labels
@@ -300,8 +287,10 @@ async fn label_members(transaction: &Transaction<'_>, tenant: &str, group: i64) 
                 AND NOT m.labels @> jsonb_build_array(jsonb_build_object('key', l -> 'key', 'value', l -> 'value'))
             GROUP BY m.row_id) lacking
         WHERE d.row_id = lacking.row_id";
-    let added = transaction.execute(add_sql, &[&tenant, &members, &labels]).await;
-    added.map(drop).map_err(StoreError::from_write)
+    transaction
+        .write(add_sql, &[&tenant, &members, &labels])
+        .await
+        .map(drop)
 }
 
 /// Resolves `members` to deployment row IDs. The error names any deployment that is not visible.
@@ -316,17 +305,17 @@ async fn member_rows(
         row_visible_condition("d", "$1", "$3")
     );
     let found = transaction
-        .query(&sql, &[&reader.tenant, &members.deployments, &reader.user])
-        .await;
+        .read(&sql, &[&reader.tenant, &members.deployments, &reader.user])
+        .await?;
     let mut member_rows = Vec::new();
-    for row in found.map_err(StoreError::from_read)? {
+    for row in found {
         let (id, found): (String, Option<i64>) = (row.get(0), row.get(1));
         member_rows.push(found.ok_or_else(|| StoreError::not_found("Deployment", &id))?);
     }
     for other in &members.of_groups {
         let other = lock_group(transaction, reader, other).await?;
         let sql = "SELECT deployment_row_id FROM deployment_group_members WHERE group_row_id = $1";
-        let found = transaction.query(sql, &[&other]).await.map_err(StoreError::from_read)?;
+        let found = transaction.read(sql, &[&other]).await?;
         member_rows.extend(found.into_iter().map(|row| row.get::<_, i64>(0)));
     }
     Ok(member_rows)

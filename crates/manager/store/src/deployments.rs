@@ -1,7 +1,9 @@
 //! Deployments with their nodes and node instances.
 
+use conclave_model::Label;
 use conclave_types::ExecutionId;
 use serde_json::Value;
+use tokio_postgres::types::Json;
 
 use crate::access::{check_visibility_not_wider, reserve_id, row_visible_condition};
 use crate::children::reject_parent_cycle;
@@ -44,7 +46,7 @@ pub struct NewDeployment {
     /// Site name.
     pub site: Option<String>,
     /// Labels in API format.
-    pub labels: Value,
+    pub labels: Vec<Label>,
     /// Tags that plugins apply to the resources they create, as declared in the blueprint.
     pub resource_tags: Value,
     /// Whether intrinsic functions are only evaluated on demand.
@@ -107,7 +109,7 @@ pub struct NewInstance {
 #[derive(Debug, Clone, Default)]
 pub struct DeploymentChange {
     /// Labels in API format.
-    pub labels: Option<Value>,
+    pub labels: Option<Vec<Label>>,
     pub display_name: Option<String>,
     /// Row ID of the new owner.
     pub creator: Option<i32>,
@@ -116,8 +118,7 @@ pub struct DeploymentChange {
 /// Locks a deployment's row until the transaction ends, and returns its row ID.
 pub(crate) async fn lock_deployment(transaction: &Transaction<'_>, tenant: &str, id: &str) -> Result<i64, StoreError> {
     let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
-    let row = transaction.query_opt(find, &[&tenant, &id]).await;
-    let row = row.map_err(StoreError::from_read)?;
+    let row = transaction.read_opt(find, &[&tenant, &id]).await?;
     Ok(row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
 }
 
@@ -129,9 +130,9 @@ impl Store {
     /// [`StoreError::NotFound`] if the blueprint or site does not exist; [`StoreError::Conflict`] if the ID is taken.
     pub async fn deployment_create(&self, new: &NewDeployment) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         insert_deployment(&transaction, new).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns those of `ids` that node instances of the tenant already use.
@@ -140,12 +141,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn instance_ids_taken(&self, tenant: &str, ids: &[&str]) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT id FROM node_instances WHERE tenant_name || '' = $1 AND id = ANY($2)";
-        let rows = self.client().await?.query(sql, &[&tenant, &ids]).await;
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+        let rows = self.client().await?.read(sql, &[&tenant, &ids]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     /// Applies the fields of `change` that are set.
@@ -159,9 +156,15 @@ impl Store {
         change: &DeploymentChange,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         if let Some(labels) = &change.labels {
-            reject_parent_cycle(&transaction, target.tenant(), labels, &[target.id().to_owned()]).await?;
+            reject_parent_cycle(
+                &transaction,
+                target.tenant(),
+                &serde_json::json!(labels),
+                &[target.id().to_owned()],
+            )
+            .await?;
         }
         let sql = "UPDATE deployments SET labels = coalesce($3, labels), display_name = coalesce($4, display_name),
                 created_by = coalesce($5, created_by), updated_at = now()
@@ -172,11 +175,20 @@ impl Store {
             creator,
         } = change;
         let changed = transaction
-            .execute(sql, &[&target.tenant(), &target.id(), labels, display_name, creator])
-            .await;
-        match changed.map_err(StoreError::from_write)? {
+            .write(
+                sql,
+                &[
+                    &target.tenant(),
+                    &target.id(),
+                    &labels.as_ref().map(Json),
+                    display_name,
+                    creator,
+                ],
+            )
+            .await?;
+        match changed {
             0 => Err(target.not_found()),
-            _ => transaction.commit().await.map_err(StoreError::from_write),
+            _ => transaction.commit().await,
         }
     }
 
@@ -189,15 +201,11 @@ impl Store {
     pub async fn deployment_delete(&self, target: &WritableResource, force: bool) -> Result<(), StoreError> {
         let (tenant, id) = (target.tenant(), target.id());
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let row_id = lock_deployment(&transaction, tenant, id).await?;
         let running = "SELECT id::text FROM executions WHERE deployment_row_id = $1
             AND status NOT IN ('terminated', 'failed', 'cancelled') LIMIT 1";
-        if let Some(row) = transaction
-            .query_opt(running, &[&row_id])
-            .await
-            .map_err(StoreError::from_read)?
-        {
+        if let Some(row) = transaction.read_opt(running, &[&row_id]).await? {
             let execution: String = row.get(0);
             return Err(StoreError::Conflict(format!(
                 "execution {execution} of deployment {id} is active"
@@ -208,21 +216,16 @@ impl Store {
         }
         let live = "SELECT string_agg(id, ', ') FROM node_instances
             WHERE deployment_row_id = $1 AND state NOT IN ('uninitialized', 'deleted')";
-        let alive: Option<String> = transaction
-            .query_one(live, &[&row_id])
-            .await
-            .map_err(StoreError::from_read)?
-            .get(0);
+        let alive: Option<String> = transaction.read_one(live, &[&row_id]).await?.get(0);
         if let Some(alive) = alive.filter(|_| !force) {
             return Err(StoreError::Conflict(format!(
                 "deployment {id} has live nodes: {alive}; uninstall it first, or use force"
             )));
         }
         transaction
-            .execute("DELETE FROM deployments WHERE row_id = $1", &[&row_id])
-            .await
-            .map_err(StoreError::from_write)?;
-        transaction.commit().await.map_err(StoreError::from_write)
+            .write("DELETE FROM deployments WHERE row_id = $1", &[&row_id])
+            .await?;
+        transaction.commit().await
     }
 }
 
@@ -234,9 +237,8 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         row_visible_condition("b", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
     );
     let blueprint = transaction
-        .query_opt(&find, &[&new.tenant, &new.blueprint, &new.creator])
-        .await
-        .map_err(StoreError::from_read)?;
+        .read_opt(&find, &[&new.tenant, &new.blueprint, &new.creator])
+        .await?;
     let blueprint = blueprint.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
     let (blueprint_row, blueprint_visibility): (i64, _) = (blueprint.get(0), Visibility::from_stored(blueprint.get(1)));
     let visibility = match new.visibility {
@@ -272,7 +274,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
                 &new.workflows,
                 &new.groups,
                 &new.scaling_groups,
-                &new.labels,
+                &Json(&new.labels),
                 &new.runtime_only_evaluation,
                 &new.create_execution.0,
                 &new.resource_tags,
@@ -354,7 +356,7 @@ async fn put_batch_of_nodes(
             min_number_of_instances = EXCLUDED.min_number_of_instances,
             max_number_of_instances = EXCLUDED.max_number_of_instances";
     transaction
-        .execute(
+        .write(
             sql,
             &[
                 &deployment_row,
@@ -375,8 +377,7 @@ async fn put_batch_of_nodes(
                 &position_offset,
             ],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     Ok(())
 }
 
@@ -396,7 +397,7 @@ pub(crate) async fn insert_instances(
             scaling_groups)
         SELECT $1, $2, r.* FROM unnest($3::text[], $4::text[], $5::int[], $6::text[], $7::jsonb[], $8::jsonb[]) AS r";
     transaction
-        .execute(
+        .write(
             sql,
             &[
                 &tenant,
@@ -409,7 +410,6 @@ pub(crate) async fn insert_instances(
                 &groups,
             ],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     Ok(())
 }

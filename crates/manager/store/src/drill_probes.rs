@@ -12,8 +12,7 @@ impl Store {
     pub async fn drill_probe_add(&self, run: Uuid, number: i64) -> Result<(), StoreError> {
         // An update makes a repeated call wait for the standbys too. The first attempt may not have been replicated.
         let sql = "INSERT INTO drill_probes VALUES ($1, $2) ON CONFLICT (run, number) DO UPDATE SET number = $2";
-        let added = self.client().await?.execute(sql, &[&run, &number]).await;
-        added.map(drop).map_err(StoreError::from_write)
+        self.client().await?.write(sql, &[&run, &number]).await.map(drop)
     }
 
     /// Returns the numbers of a drill's probes.
@@ -24,13 +23,9 @@ impl Store {
         let rows = self
             .client()
             .await?
-            .query("SELECT number FROM drill_probes WHERE run = $1", &[&run])
-            .await;
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .iter()
-            .map(|row| row.get("number"))
-            .collect())
+            .read("SELECT number FROM drill_probes WHERE run = $1", &[&run])
+            .await?;
+        Ok(rows.iter().map(|row| row.get("number")).collect())
     }
 
     /// Deletes all probes, including those of drills that were interrupted.
@@ -38,7 +33,10 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn drill_probes_delete(&self) -> Result<(), StoreError> {
-        let deleted = self.client().await?.execute("DELETE FROM drill_probes", &[]).await;
-        deleted.map(drop).map_err(StoreError::from_write)
+        self.client()
+            .await?
+            .write("DELETE FROM drill_probes", &[])
+            .await
+            .map(drop)
     }
 }

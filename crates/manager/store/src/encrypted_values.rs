@@ -72,9 +72,8 @@ impl Store {
         );
         let (tenant, last) = after.map(|location| (&location.tenant, &location.name)).unzip();
         let rows = client
-            .query(&sql, &[&key.as_bytes().as_slice(), &tenant, &last, &limit])
-            .await
-            .map_err(StoreError::from_read)?;
+            .read(&sql, &[&key.as_bytes().as_slice(), &tenant, &last, &limit])
+            .await?;
         let location = |row: &tokio_postgres::Row| EncryptedValueLocation {
             kind,
             tenant: row.get(0),
@@ -98,8 +97,8 @@ impl Store {
         let (table, column, name) = location.kind.columns();
         let sql = format!("UPDATE {table} SET {column} = $4 WHERE tenant_name = $1 AND {name} = $2 AND {column} = $3");
         let changed = client
-            .execute(&sql, &[&location.tenant, &location.name, &old, &new])
-            .await;
-        Ok(changed.map_err(StoreError::from_write)? > 0)
+            .write(&sql, &[&location.tenant, &location.name, &old, &new])
+            .await?;
+        Ok(changed > 0)
     }
 }

@@ -64,7 +64,7 @@ impl StoreError {
             return match (lost, writes) {
                 (true, true) => Self::UnknownOutcome,
                 (true, false) => Self::Unavailable(error.to_string()),
-                (false, _) => Self::Internal(error.to_string()),
+                (false, _) => Self::Internal(format!("{error:?}")),
             };
         };
         let code = db.code();
@@ -98,8 +98,9 @@ impl StoreError {
                 "it is in use by {referencing_table}, or its parent no longer exists"
             ));
         }
-        // A string may contain any character except NUL, which can only have come from a client.
-        if *code == SqlState::CHARACTER_NOT_IN_REPERTOIRE {
+        // These are a data exception and an exceeded limit. The value, such as a NUL or a key that is too long for its
+        // index, can only have come from a client.
+        if code.code().starts_with("22") || code.code().starts_with("54") {
             return Self::BadQuery(db.message().to_owned());
         }
         Self::Internal(format!("{} ({})", db.message(), code.code()))

@@ -112,33 +112,20 @@ impl Store {
     ) -> Result<DeploymentInfo, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT d.row_id, d.tenant_name, d.id, d.display_name, b.id, u.username, d.inputs, d.outputs, d.capabilities, d.labels,
-                b.tenant_name, coalesce(b.main_file_name, ''), d.resource_tags, d.runtime_only_evaluation
+            "SELECT d.row_id, d.tenant_name AS tenant, d.id, d.display_name, u.username AS owner, d.inputs, d.outputs, d.capabilities, d.labels,
+            b.id AS blueprint, b.tenant_name AS blueprint_tenant, coalesce(b.main_file_name, '') AS main_file_name, d.resource_tags, d.runtime_only_evaluation
             FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by
             WHERE d.id = $2 AND ({} OR $3::text IS NULL AND d.tenant_name = $1) ORDER BY d.tenant_name <> $1 LIMIT 1",
             row_visible_condition("d", "$1", "$3")
         );
-        let row = client.query_opt(&sql, &[&tenant, &id, &user]).await;
-        let row = row
-            .map_err(StoreError::from_read)?
-            .ok_or_else(|| StoreError::not_found("Deployment", id))?;
-        Ok(DeploymentInfo {
-            row_id: row.get(0),
-            tenant: row.get(1),
-            id: row.get(2),
-            display_name: row.get(3),
-            blueprint: StoredBlueprint {
-                tenant: row.get(10),
-                id: row.get(4),
-                main_file_name: row.get(11),
-            },
-            runtime_only_evaluation: row.get(13),
-            owner: row.get(5),
-            inputs: row.get(6),
-            outputs: row.get(7),
-            capabilities: row.get(8),
-            labels: row.get(9),
-            resource_tags: row.get(12),
+        let row = client.read_opt(&sql, &[&tenant, &id, &user]).await?;
+        let row = row.ok_or_else(|| StoreError::not_found("Deployment", id))?;
+        let blueprint = from_row! { row => StoredBlueprint,
+            main_file_name, tenant: row.get("blueprint_tenant"), id: row.get("blueprint")
+        };
+        Ok(from_row! { row => DeploymentInfo,
+            row_id, tenant, id, display_name, runtime_only_evaluation, owner, inputs, outputs, capabilities, labels,
+            resource_tags, blueprint: blueprint
         })
     }
 
@@ -150,10 +137,7 @@ impl Store {
         let client = self.client().await?;
         let sql = "SELECT coalesce(b.plan -> 'data_types', '{}') FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
             WHERE d.tenant_name = $1 AND d.id = $2";
-        let row = client
-            .query_opt(sql, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&tenant, &id]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
     }
 
@@ -163,19 +147,16 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn nodes_get(&self, deployment_row: i64) -> Result<Vec<NodeRow>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT id, type, type_hierarchy, properties, relationships, plugins, number_of_instances
+        let sql =
+            "SELECT id, type AS type_name, type_hierarchy, properties, relationships, plugins, number_of_instances
             FROM nodes WHERE deployment_row_id = $1 ORDER BY position";
-        let rows = client.query(sql, &[&deployment_row]).await;
-        let node = |row: Row| NodeRow {
-            id: row.get(0),
-            type_name: row.get(1),
-            type_hierarchy: row.get(2),
-            properties: row.get(3),
-            relationships: row.get(4),
-            plugins: row.get(5),
-            number_of_instances: row.get(6),
+        let rows = client.read(sql, &[&deployment_row]).await?;
+        let node = |row: Row| {
+            from_row! { row => NodeRow,
+                id, type_name, type_hierarchy, properties, relationships, plugins, number_of_instances
+            }
         };
-        Ok(rows.map_err(StoreError::from_read)?.into_iter().map(node).collect())
+        Ok(rows.into_iter().map(node).collect())
     }
 
     /// Returns the given instances of a deployment and their host instances, in no particular order.
@@ -195,8 +176,7 @@ impl Store {
                 SELECT host_id FROM node_instances WHERE deployment_row_id + 0 = $1 AND id = ANY((SELECT $2)::text[])))"
         );
         let client = self.client().await?;
-        let rows = client.query(&sql, &[&deployment.row_id, &ids]).await;
-        let rows = rows.map_err(StoreError::from_read)?;
+        let rows = client.read(&sql, &[&deployment.row_id, &ids]).await?;
         Ok(rows.into_iter().map(instance_from_row).collect())
     }
 
@@ -213,25 +193,13 @@ impl Store {
             "{SELECT_INSTANCES} WHERE i.deployment_row_id = $1 AND ($2::text[] IS NULL OR i.node_id = ANY($2)) ORDER BY i.node_id, i.index"
         );
         let client = self.client().await?;
-        let rows = client.query(&sql, &[&deployment_row, &nodes]).await;
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .into_iter()
-            .map(instance_from_row)
-            .collect())
+        let rows = client.read(&sql, &[&deployment_row, &nodes]).await?;
+        Ok(rows.into_iter().map(instance_from_row).collect())
     }
 }
 
 fn instance_from_row(row: Row) -> InstanceRow {
-    InstanceRow {
-        id: row.get(0),
-        node_id: row.get(1),
-        index: row.get(2),
-        version: row.get(3),
-        host_id: row.get(4),
-        runtime_properties: row.get(5),
-        system_properties: row.get(6),
-        relationships: row.get(7),
-        scaling_groups: row.get(8),
+    from_row! { row => InstanceRow,
+        id, node_id, index, version, host_id, runtime_properties, system_properties, relationships, scaling_groups
     }
 }

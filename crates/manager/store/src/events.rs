@@ -60,7 +60,7 @@ async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], on_confl
     };
     let causes: Vec<Option<&Value>> = records.iter().map(|record| record.error_causes.as_ref()).collect();
     transaction
-        .execute(
+        .write(
             &format!("{INSERT} {on_conflict}"),
             &[
                 &ids,
@@ -83,7 +83,6 @@ async fn insert(transaction: &Transaction<'_>, records: &[EventRecord], on_confl
             ],
         )
         .await
-        .map_err(StoreError::from_write)
 }
 
 fn kind_name(kind: &EventKind) -> &'static str {
@@ -121,9 +120,8 @@ pub(crate) async fn insert_system_execution(
     let sql = "INSERT INTO executions (id, tenant_name, deployment_row_id, blueprint_id, workflow_id, status, created_by,
             started_at, ended_at, is_system_workflow) VALUES ($1, $2, $3, $4, $5, 'terminated', $6, now(), now(), $3::bigint IS NULL)";
     transaction
-        .execute(sql, &[&id.0, &tenant, &deployment_row, &blueprint, &workflow, &creator])
-        .await
-        .map_err(StoreError::from_write)?;
+        .write(sql, &[&id.0, &tenant, &deployment_row, &blueprint, &workflow, &creator])
+        .await?;
     Ok(())
 }
 
@@ -142,9 +140,9 @@ impl Store {
 
     async fn events_commit(&self, records: &[EventRecord], on_conflict: &str) -> Result<u64, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let stored = insert(&transaction, records, on_conflict).await?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.commit().await?;
         Ok(stored)
     }
 
@@ -157,11 +155,7 @@ impl Store {
         let sql = "DELETE FROM events WHERE storage_id = ANY(ARRAY(SELECT v.storage_id FROM events v JOIN executions e ON e.id = v.execution_id
             WHERE v.reported_timestamp < now() - make_interval(days => $1) AND e.ended_at < now() - make_interval(days => $1)
             ORDER BY v.reported_timestamp LIMIT 10000 FOR UPDATE OF v SKIP LOCKED))";
-        self.client()
-            .await?
-            .execute(sql, &[&i32::from(days)])
-            .await
-            .map_err(StoreError::from_write)
+        self.client().await?.write(sql, &[&i32::from(days)]).await
     }
 
     /// Returns those of the given executions that exist.
@@ -172,9 +166,8 @@ impl Store {
         let client = self.client().await?;
         let ids: Vec<Uuid> = ids.iter().map(|id| id.0).collect();
         let rows = client
-            .query("SELECT id FROM executions WHERE id = ANY($1)", &[&ids])
-            .await
-            .map_err(StoreError::from_read)?;
+            .read("SELECT id FROM executions WHERE id = ANY($1)", &[&ids])
+            .await?;
         Ok(rows.into_iter().map(|row| ExecutionId(row.get(0))).collect())
     }
 }

@@ -65,7 +65,7 @@ impl Store {
         executions: Vec<GroupExecution>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let (deployment_group_row, visibility) = match &new.deployment_group {
             Some(id) => {
                 let (row, visibility) = deployment_group(&transaction, &new.tenant, id).await?;
@@ -75,8 +75,8 @@ impl Store {
         };
         let sql = "INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id, deployment_group_row_id, concurrency)
             VALUES ($1, $2, $3, $4, $5, $6, $7)";
-        let group = transaction
-            .execute(
+        transaction
+            .write(
                 sql,
                 &[
                     &new.id,
@@ -88,11 +88,10 @@ impl Store {
                     &new.concurrency,
                 ],
             )
-            .await;
-        group.map_err(StoreError::from_write)?;
+            .await?;
         insert_group_executions(&transaction, executions).await?;
         promote(&transaction).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Adds executions to existing groups.
@@ -101,9 +100,9 @@ impl Store {
     /// [`StoreError::NotFound`] if a deployment does not exist.
     pub async fn execution_group_extend(&self, executions: Vec<GroupExecution>) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         insert_group_executions(&transaction, executions).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Updates an execution group. Deployments whose executions have already ended are added to the success or failure
@@ -118,11 +117,11 @@ impl Store {
         change: &ExecutionGroupChange,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let sql =
             "UPDATE execution_groups SET concurrency = coalesce($3, concurrency) WHERE tenant_name = $1 AND id = $2";
-        let found = transaction.execute(sql, &[&tenant, &id, &change.concurrency]).await;
-        if found.map_err(StoreError::from_write)? == 0 {
+        let found = transaction.write(sql, &[&tenant, &id, &change.concurrency]).await?;
+        if found == 0 {
             return Err(StoreError::not_found("ExecutionGroup", id));
         }
         for (column, group_id) in [
@@ -132,14 +131,11 @@ impl Store {
             let Some(group_id) = group_id else { continue };
             let (row, _) = deployment_group(&transaction, tenant, group_id).await?;
             let sql = format!("UPDATE execution_groups SET {column} = $2 WHERE id = $1");
-            transaction
-                .execute(&sql, &[&id, &row])
-                .await
-                .map_err(StoreError::from_write)?;
+            transaction.write(&sql, &[&id, &row]).await?;
         }
         add_to_outcome_groups(&transaction, "e.execution_group_id = $1", id).await?;
         promote(&transaction).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Cancels a group's queued and scheduled executions, and changes its executions with a status in `from` to status
@@ -155,28 +151,22 @@ impl Store {
         to: ExecutionStatus,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         // Locking the group prevents its executions from starting in the meantime.
         let lock_sql = "SELECT FROM execution_groups WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
-        let locked = transaction
-            .query_opt(lock_sql, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let locked = transaction.read_opt(lock_sql, &[&tenant, &id]).await?;
         locked.ok_or_else(|| StoreError::not_found("ExecutionGroup", id))?;
         let waiting = "UPDATE executions SET status = 'cancelled', ended_at = now()
             WHERE execution_group_id = $1 AND status IN ('queued', 'scheduled')";
-        transaction
-            .execute(waiting, &[&id])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(waiting, &[&id]).await?;
         let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
         let running =
             "UPDATE executions SET status = $3 WHERE execution_group_id = $1 AND status = ANY($2) RETURNING id";
-        let running = transaction.query(running, &[&id, &from, &to.as_str()]).await;
-        for row in running.map_err(StoreError::from_write)? {
+        let running = transaction.write_rows(running, &[&id, &from, &to.as_str()]).await?;
+        for row in running {
             notify(&transaction, ExecutionId(row.get(0))).await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns the progress of a group, or `None` if it does not exist.
@@ -185,16 +175,17 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn execution_group_progress(&self, id: Uuid) -> Result<Option<GroupProgress>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT coalesce(bool_and(e.status IN ('terminated', 'failed', 'cancelled')), true),
+        let sql = "SELECT coalesce(bool_and(e.status IN ('terminated', 'failed', 'cancelled')), true) AS is_finished,
                 coalesce(array_agg(d.id || ': ' || coalesce(e.error, e.status) ORDER BY d.id)
-                    FILTER (WHERE e.status IN ('failed', 'cancelled')), '{}')
+                    FILTER (WHERE e.status IN ('failed', 'cancelled')), '{}') AS failures
             FROM execution_groups g LEFT JOIN executions e ON e.execution_group_id = g.id
                 LEFT JOIN deployments d ON d.row_id = e.deployment_row_id
             WHERE g.id = $1 GROUP BY g.id";
-        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::from_read)?;
-        Ok(row.map(|row| GroupProgress {
-            is_finished: row.get(0),
-            failures: row.get(1),
+        let row = client.read_opt(sql, &[&id]).await?;
+        Ok(row.map(|row| {
+            from_row! { row => GroupProgress,
+                is_finished, failures
+            }
         }))
     }
 
@@ -207,10 +198,7 @@ impl Store {
         let sql = "SELECT ARRAY(SELECT e.id FROM executions e WHERE e.execution_group_id = g.id AND e.status IN ('failed', 'cancelled')
                 ORDER BY e.created_at, e.id)
             FROM execution_groups g WHERE g.tenant_name = $1 AND g.id = $2";
-        let row = client
-            .query_opt(sql, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&tenant, &id]).await?;
         let ids: Vec<Uuid> = row.ok_or_else(|| StoreError::not_found("ExecutionGroup", id))?.get(0);
         Ok(ids.into_iter().map(ExecutionId).collect())
     }
@@ -218,10 +206,7 @@ impl Store {
 
 async fn deployment_group(transaction: &Transaction<'_>, tenant: &str, id: &str) -> Result<(i64, String), StoreError> {
     let sql = "SELECT row_id, visibility FROM deployment_groups WHERE tenant_name = $1 AND id = $2";
-    let row = transaction
-        .query_opt(sql, &[&tenant, &id])
-        .await
-        .map_err(StoreError::from_read)?;
+    let row = transaction.read_opt(sql, &[&tenant, &id]).await?;
     let row = row.ok_or_else(|| StoreError::not_found("DeploymentGroup", id))?;
     Ok((row.get(0), row.get(1)))
 }
@@ -256,7 +241,7 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
         SELECT $1, $2, row_id, $4, $5, 'failed', $6, $7, now(), now(), $8, $9, $10, $11, $12 FROM deployments
         WHERE tenant_name = $2 AND id = $3";
     let failed = transaction
-        .execute(
+        .write(
             failed,
             &[
                 &new.id.0,
@@ -273,8 +258,8 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
                 &new.group,
             ],
         )
-        .await;
-    if failed.map_err(StoreError::from_write)? == 0 {
+        .await?;
+    if failed == 0 {
         return Err(StoreError::not_found("Deployment", &new.deployment));
     }
     let kind = EventKind::Event {
@@ -315,6 +300,5 @@ async fn add_to_outcome_groups(transaction: &Transaction<'_>, condition: &str, i
                 WHEN 'terminated' THEN g.success_group_row_id WHEN 'failed' THEN g.failure_group_row_id END
         WHERE {condition} ON CONFLICT DO NOTHING"
     );
-    let added = transaction.execute(&sql, &[&id]).await;
-    added.map(drop).map_err(StoreError::from_write)
+    transaction.write(&sql, &[&id]).await.map(drop)
 }

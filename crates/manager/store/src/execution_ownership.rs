@@ -3,12 +3,13 @@
 //! Every write is conditional on the owner epoch, which increases with each change of owner. A write by a deposed owner
 //! matches no row and is rejected with [`StoreError::Fenced`].
 
+use conclave_model::{Deployment, Node, NodeInstance};
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use futures::Stream;
 use serde_json::Value;
 use tokio_postgres::{AsyncMessage, NoTls};
 
-use crate::connection::Transaction;
+use crate::connection::{Transaction, decode};
 use crate::events::insert_events;
 use crate::execution_groups::{add_deployment_to_outcome_group, lock_execution_group};
 use crate::executions::{EXECUTIONS_CHANNEL, status};
@@ -60,14 +61,16 @@ pub struct DeclaredWorkflow {
 }
 
 /// A deployment with all of its nodes and instances.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct DeploymentRows {
     /// The nodes in API format.
-    pub nodes: Vec<Value>,
+    pub nodes: Vec<Node>,
     /// The instances in API format.
-    pub instances: Vec<Value>,
+    pub instances: Vec<NodeInstance>,
     /// The deployment in API format.
-    pub deployment: Value,
+    pub deployment: Deployment,
+    /// The workflows exactly as the plan declared them, by name.
+    pub workflows: Value,
 }
 
 /// An active execution that may be claimed.
@@ -88,8 +91,10 @@ const FORMER_BLUEPRINT: &str =
 /// SQL condition: execution `e` needs a manager to run it.
 const IS_ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
 
-const CLAIM_COLUMNS: &str = "e.tenant_name, d.id, b.id, e.workflow_id, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username,
-    (SELECT coalesce(jsonb_object_agg(name, value), '{}') FROM settings WHERE scope = 'workflow')";
+const CLAIM_COLUMNS: &str =
+    "e.tenant_name AS tenant, d.id AS deployment, d.row_id AS deployment_row_id, b.id AS blueprint,
+    e.workflow_id AS workflow, e.parameters, e.status, e.resume, e.is_dry_run, e.wait_after_fail, u.username AS creator,
+    (SELECT coalesce(jsonb_object_agg(name, value), '{}') FROM settings WHERE scope = 'workflow') AS settings";
 
 /// A change notification received through `LISTEN`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,22 +108,10 @@ pub enum StoreNotification {
 }
 
 fn claim_from_row(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecution, StoreError> {
-    Ok(ClaimedExecution {
-        id,
-        owner_epoch: row.get(0),
-        tenant: row.get(1),
-        deployment: row.get(2),
-        blueprint: row.get(3),
-        workflow: row.get(4),
-        parameters: row.get(5),
-        status: status(row.get(6))?,
-        resume: row.get(7),
-        is_dry_run: row.get(8),
-        wait_after_fail: row.get(9),
-        creator: row.get(10),
-        settings: row.get(11),
-        former_blueprint: row.get(12),
-        deployment_row_id: row.get(13),
+    Ok(from_row! { row => ClaimedExecution,
+        owner_epoch, tenant, deployment, deployment_row_id, blueprint, former_blueprint, workflow, parameters,
+        resume, is_dry_run, wait_after_fail, creator, settings,
+        id: id, status: status(row.get("status"))?
     })
 }
 
@@ -138,14 +131,11 @@ impl Store {
             WHERE {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
                 AND NOT EXISTS (SELECT FROM restoration) ORDER BY e.created_at"
         );
-        let rows = client
-            .query(&sql, &[&excluded_owners])
-            .await
-            .map_err(StoreError::from_read)?;
-        let claimable = |row: tokio_postgres::Row| ClaimableExecution {
-            id: ExecutionId(row.get(0)),
-            owner_epoch: row.get(1),
-            owner: row.get(2),
+        let rows = client.read(&sql, &[&excluded_owners]).await?;
+        let claimable = |row: tokio_postgres::Row| {
+            from_row! { row => ClaimableExecution,
+                owner_epoch, owner, id: ExecutionId(row.get("id"))
+            }
         };
         Ok(rows.into_iter().map(claimable).collect())
     }
@@ -169,12 +159,11 @@ impl Store {
             FROM deployments d, blueprints b, users u
             WHERE e.id = $1 AND e.owner_epoch = $2 AND {IS_ACTIVE} AND d.row_id = e.deployment_row_id
                 AND b.row_id = d.blueprint_row_id AND u.id = e.created_by
-            RETURNING e.owner_epoch, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT}, d.row_id"
+            RETURNING e.owner_epoch, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT} AS former_blueprint"
         );
         let row = client
-            .query_opt(&sql, &[&id.0, &expected_epoch, &owner, &token_hash])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write_opt(&sql, &[&id.0, &expected_epoch, &owner, &token_hash])
+            .await?;
         row.map(|row| claim_from_row(id, &row)).transpose()
     }
 
@@ -185,15 +174,10 @@ impl Store {
     /// [`StoreError::NotFound`] if the execution does not exist.
     pub async fn execution_as_claimed(&self, id: ExecutionId) -> Result<ClaimedExecution, StoreError> {
         let sql = format!(
-            "SELECT -1::bigint, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT}, d.row_id FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            "SELECT -1::bigint AS owner_epoch, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT} AS former_blueprint FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
             JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = e.created_by WHERE e.id = $1"
         );
-        let row = self
-            .client()
-            .await?
-            .query_opt(&sql, &[&id.0])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = self.client().await?.read_opt(&sql, &[&id.0]).await?;
         claim_from_row(id, &row.ok_or_else(|| StoreError::not_found("Execution", id))?)
     }
 
@@ -208,10 +192,7 @@ impl Store {
             "SELECT b.id, {FORMER_BLUEPRINT} FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
             JOIN blueprints b ON b.row_id = d.blueprint_row_id WHERE e.id = $1 AND e.owner_epoch = $2"
         );
-        let row = client
-            .query_opt(&sql, &[&claim.id.0, &claim.owner_epoch])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(&sql, &[&claim.id.0, &claim.owner_epoch]).await?;
         let row = row.ok_or(StoreError::Fenced(claim.id))?;
         Ok((row.get(0), row.get(1)))
     }
@@ -226,9 +207,8 @@ impl Store {
                 UPDATE executions SET owner = NULL, owner_epoch = owner_epoch + 1 WHERE id = $1 AND owner_epoch = $2 RETURNING id)
             SELECT pg_notify($3, id::text) FROM released";
         client
-            .execute(sql, &[&claim.id.0, &claim.owner_epoch, &EXECUTIONS_CHANNEL])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write(sql, &[&claim.id.0, &claim.owner_epoch, &EXECUTIONS_CHANNEL])
+            .await?;
         Ok(())
     }
 
@@ -239,10 +219,7 @@ impl Store {
     pub async fn execution_status_owned(&self, claim: &ClaimedExecution) -> Result<ExecutionStatus, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT status FROM executions WHERE id = $1 AND owner_epoch = $2";
-        let row = client
-            .query_opt(sql, &[&claim.id.0, &claim.owner_epoch])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
         status(row.ok_or(StoreError::Fenced(claim.id))?.get(0))
     }
 
@@ -274,25 +251,19 @@ impl Store {
         name: &str,
     ) -> Result<DeclaredWorkflow, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT d.workflows -> $3, (
+        let sql = "SELECT coalesce(d.workflows -> $3 ->> 'plugin', '') AS plugin, coalesce(d.workflows -> $3 ->> 'operation', '') AS function,
+            coalesce((
                 SELECT p FROM jsonb_array_elements(b.plan -> 'workflow_plugins_to_install') AS p
-                WHERE p -> 'name' = d.workflows -> $3 -> 'plugin' LIMIT 1),
+                WHERE p -> 'name' = d.workflows -> $3 -> 'plugin' LIMIT 1), 'null') AS package,
                 jsonb_build_object('deployment_display_name', d.display_name, 'deployment_resource_tags', d.resource_tags,
-                    'deployment_creator', u.username, 'runtime_only_evaluation', d.runtime_only_evaluation)
+                    'deployment_creator', u.username, 'runtime_only_evaluation', d.runtime_only_evaluation) AS deployment
             FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by
             WHERE d.tenant_name = $1 AND d.id = $2 AND d.workflows ? $3";
-        let row = client
-            .query_opt(sql, &[&tenant, &deployment, &name])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&tenant, &deployment, &name]).await?;
         let row = row.ok_or_else(|| StoreError::NotFound(format!("Workflow `{name}` of deployment `{deployment}`")))?;
-        let declared: Value = row.get(0);
-        let text = |key: &str| declared[key].as_str().unwrap_or_default().to_owned();
-        Ok(DeclaredWorkflow {
-            plugin: text("plugin"),
-            function: text("operation"),
-            package: row.get::<_, Option<Value>>(1).unwrap_or_default(),
-            deployment: row.get(2),
+
+        Ok(from_row! { row => DeclaredWorkflow,
+            plugin, function, package, deployment
         })
     }
 
@@ -300,12 +271,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
-    pub async fn deployment_get(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
+    pub async fn deployment_get(&self, tenant: &str, id: &str) -> Result<Deployment, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT object FROM api_deployments WHERE tenant_name = $1 AND id = $2";
-        let row = client.query_opt(sql, &[&tenant, &id]).await;
-        let found = row.map_err(StoreError::from_read)?;
-        Ok(found.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
+        let found = client.read_opt(sql, &[&tenant, &id]).await?;
+        decode(&found.ok_or_else(|| StoreError::not_found("Deployment", id))?)
     }
 
     /// Returns a deployment with its nodes and instances.
@@ -315,20 +285,19 @@ impl Store {
     pub async fn deployment_rows_get(&self, tenant: &str, id: &str) -> Result<DeploymentRows, StoreError> {
         let deployment = self.deployment_get(tenant, id).await?;
         let client = self.client().await?;
-        let mut lists = Vec::new();
-        for (view, order) in [("api_nodes", "position"), ("api_node_instances", "node_id, index")] {
+        let sql = "SELECT workflows FROM deployments WHERE tenant_name = $1 AND id = $2";
+        let workflows = client.read_opt(sql, &[&tenant, &id]).await?;
+        let read = async |view: &str, order: &str| {
             let sql =
                 format!("SELECT object FROM {view} WHERE tenant_name = $1 AND deployment_id = $2 ORDER BY {order}");
-            let rows = client
-                .query(&sql, &[&tenant, &id])
-                .await
-                .map_err(StoreError::from_read)?;
-            lists.push(rows.into_iter().map(|row| row.get(0)).collect());
-        }
-        let instances = lists.pop().unwrap_or_default();
+            client.read(&sql, &[&tenant, &id]).await
+        };
+        let nodes = read("api_nodes", "position").await?;
+        let instances = read("api_node_instances", "node_id, index").await?;
         Ok(DeploymentRows {
-            nodes: lists.pop().unwrap_or_default(),
-            instances,
+            nodes: nodes.iter().map(decode).collect::<Result<_, _>>()?,
+            instances: instances.iter().map(decode).collect::<Result<_, _>>()?,
+            workflows: workflows.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0),
             deployment,
         })
     }
@@ -349,12 +318,8 @@ impl Store {
         let client = self.client().await?;
         let mut lists = [Vec::new(), Vec::new()];
         for (list, sql) in lists.iter_mut().zip([nodes, instances]) {
-            let rows = client.query(sql, &[&claim.deployment_row_id]).await;
-            list.extend(
-                rows.map_err(StoreError::from_read)?
-                    .into_iter()
-                    .map(|row| row.get::<_, JsonText>(0)),
-            );
+            let rows = client.read(sql, &[&claim.deployment_row_id]).await?;
+            list.extend(rows.into_iter().map(|row| row.get::<_, JsonText>(0)));
         }
         Ok(lists)
     }
@@ -365,16 +330,13 @@ impl Store {
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn execution_begin(&self, claim: &ClaimedExecution, events: &[EventRecord]) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let sql = "UPDATE executions SET status = CASE WHEN status = 'pending' THEN 'started' ELSE status END,
                 started_at = coalesce(started_at, now()) WHERE id = $1";
-        transaction
-            .execute(sql, &[&claim.id.0])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(sql, &[&claim.id.0]).await?;
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Ends an execution and stores its last events.
@@ -389,24 +351,25 @@ impl Store {
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         lock_execution_group(&transaction, claim.id).await?;
         fence(&transaction, claim).await?;
         insert_events(&transaction, events).await?;
         // If the execution succeeded, skipped operations no longer count toward the total.
+        // Clients divide by the total, so a workflow that ran no operation of a plugin reports its other tasks.
         let sql = "UPDATE executions SET status = $2, error = $3, ended_at = now(), owner = NULL,
                 started_at = coalesce(started_at, now()),
-                total_operations = CASE $2 WHEN 'terminated' THEN finished_operations ELSE total_operations END
+                total_operations = CASE $2 WHEN 'terminated' THEN done.count ELSE total_operations END, finished_operations = done.count
+            FROM (SELECT CASE WHEN e.finished_operations > 0 OR $2 <> 'terminated' THEN e.finished_operations ELSE (
+                SELECT count(*) FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id WHERE g.execution_id = $1) END AS count
+                FROM executions e WHERE e.id = $1) done
             WHERE id = $1";
-        transaction
-            .execute(sql, &[&claim.id.0, &to.as_str(), &error])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(sql, &[&claim.id.0, &to.as_str(), &error]).await?;
         if to == ExecutionStatus::Failed {
             stop_schedule(&transaction, claim.id).await?;
         }
         add_deployment_to_outcome_group(&transaction, claim.id).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns a stream of change notifications. The stream ends when the connection is lost.
@@ -458,9 +421,6 @@ impl Store {
 pub(crate) async fn fence(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
     // `FOR UPDATE` is avoided because it would block all inserts of the execution's events.
     let sql = "SELECT 1 FROM executions WHERE id = $1 AND owner_epoch = $2 FOR NO KEY UPDATE";
-    let row = transaction
-        .query_opt(sql, &[&claim.id.0, &claim.owner_epoch])
-        .await
-        .map_err(StoreError::from_read)?;
+    let row = transaction.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
     row.map(drop).ok_or(StoreError::Fenced(claim.id))
 }

@@ -31,10 +31,7 @@ impl Store {
         let sql =
             "INSERT INTO execution_secrets SELECT id, $2, $3 FROM executions WHERE id = $1 ON CONFLICT DO NOTHING";
         let client = self.client().await?;
-        client
-            .execute(sql, &[&id.0, &digest, &encrypted])
-            .await
-            .map_err(StoreError::from_write)?;
+        client.write(sql, &[&id.0, &digest, &encrypted]).await?;
         Ok(())
     }
 
@@ -43,19 +40,14 @@ impl Store {
     /// # Errors
     /// When the database cannot be read.
     pub async fn log_contexts(&self, ids: &[ExecutionId]) -> Result<Vec<LogContext>, StoreError> {
-        let sql = "SELECT id, tenant_name, ARRAY(SELECT sealed FROM execution_secrets WHERE execution_id = e.id)
+        let sql = "SELECT id, tenant_name AS tenant, ARRAY(SELECT sealed FROM execution_secrets WHERE execution_id = e.id) AS encrypted_secrets
             FROM executions e WHERE id = ANY($1)";
         let ids: Vec<Uuid> = ids.iter().map(|id| id.0).collect();
-        let rows = self
-            .client()
-            .await?
-            .query(sql, &[&ids])
-            .await
-            .map_err(StoreError::from_read)?;
-        let context = |row: tokio_postgres::Row| LogContext {
-            execution: ExecutionId(row.get(0)),
-            tenant: row.get(1),
-            encrypted_secrets: row.get(2),
+        let rows = self.client().await?.read(sql, &[&ids]).await?;
+        let context = |row: tokio_postgres::Row| {
+            from_row! { row => LogContext,
+                tenant, encrypted_secrets, execution: ExecutionId(row.get("id"))
+            }
         };
         Ok(rows.into_iter().map(context).collect())
     }
@@ -67,11 +59,7 @@ impl Store {
     pub async fn execution_secrets_expire(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM execution_secrets s USING executions e
             WHERE e.id = s.execution_id AND e.ended_at < now() - interval '10 minutes'";
-        self.client()
-            .await?
-            .execute(sql, &[])
-            .await
-            .map_err(StoreError::from_write)?;
+        self.client().await?.write(sql, &[]).await?;
         Ok(())
     }
 
@@ -95,7 +83,7 @@ impl Store {
                 THEN t.count + 1 ELSE 1 END
             RETURNING count";
         let client = self.client().await?;
-        let row = client.query_one(sql, &[&id.0, &window.as_secs_f64(), &limit]).await;
-        Ok(row.map_err(StoreError::from_write)?.get(0))
+        let row = client.write_one(sql, &[&id.0, &window.as_secs_f64(), &limit]).await?;
+        Ok(row.get(0))
     }
 }

@@ -70,9 +70,9 @@ impl Store {
     /// execution.
     pub async fn execution_create(&self, new: &NewExecution) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         insert_execution(&transaction, new).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns an execution of a tenant.
@@ -82,10 +82,7 @@ impl Store {
     pub async fn execution_get(&self, tenant: &str, id: ExecutionId) -> Result<ExecutionRow, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT status FROM executions WHERE tenant_name = $1 AND id = $2";
-        let row = client
-            .query_opt(sql, &[&tenant, &id.0])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&tenant, &id.0]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("Execution", id))?;
         Ok(ExecutionRow {
             id,
@@ -106,16 +103,15 @@ impl Store {
         to: ExecutionStatus,
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
         let sql = "UPDATE executions SET status = $3, ended_at = CASE WHEN $4 THEN now() ELSE NULL END
             WHERE id = $1 AND status = ANY($2)";
         let changed = transaction
-            .execute(sql, &[&id.0, &from, &to.as_str(), &to.is_final()])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write(sql, &[&id.0, &from, &to.as_str(), &to.is_final()])
+            .await?;
         notify(&transaction, id).await?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.commit().await?;
         Ok(changed > 0)
     }
 
@@ -132,16 +128,13 @@ impl Store {
         reset_started: bool,
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let sql =
             "UPDATE executions SET status = CASE WHEN execution_group_id IS NULL THEN 'pending' ELSE 'queued' END,
                 ended_at = NULL, error = NULL, resume = true, token_hash = $2,
                 owner = NULL, owner_epoch = owner_epoch + 1
             WHERE id = $1 AND status IN ('failed', 'cancelled') AND NOT (is_system_workflow AND workflow_id = 'create_log_bundle')";
-        let changed = transaction
-            .execute(sql, &[&id.0, &token_hash])
-            .await
-            .map_err(StoreError::from_write)?;
+        let changed = transaction.write(sql, &[&id.0, &token_hash]).await?;
         if changed == 0 {
             return Ok(false);
         }
@@ -164,19 +157,13 @@ impl Store {
             RETURNING o.type, before.state)
             UPDATE executions SET finished_operations = finished_operations - (
                 SELECT count(*) FROM reset WHERE type = 'RemoteWorkflowTask' AND state = 'failed') WHERE id = $1";
-        transaction
-            .execute(reset, &[&id.0, &states])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(reset, &[&id.0, &states]).await?;
         let clear_tasks_sql = "WITH anew AS (DELETE FROM remote_tasks WHERE execution_id = $1)
             UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
-        transaction
-            .execute(clear_tasks_sql, &[&id.0])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(clear_tasks_sql, &[&id.0]).await?;
         restart_if_rolled_back(&transaction, id).await?;
         notify(&transaction, id).await?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.commit().await?;
         Ok(true)
     }
 }
@@ -195,10 +182,7 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
     }
     let active = "SELECT id::text, workflow_id FROM executions WHERE deployment_row_id = $1
         AND status NOT IN ('terminated', 'failed', 'cancelled', 'scheduled') LIMIT 1";
-    let running = transaction
-        .query_opt(active, &[&deployment_row])
-        .await
-        .map_err(StoreError::from_read)?;
+    let running = transaction.read_opt(active, &[&deployment_row]).await?;
     let status = match (&new.scheduled_for, &running) {
         (Some(_), _) => ExecutionStatus::Scheduled,
         _ if new.group.is_some() => ExecutionStatus::Queued,
@@ -220,7 +204,7 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
             is_dry_run, allow_custom_parameters, wait_after_fail, token_hash, scheduled_for, is_forced, execution_group_id)
         VALUES ($1, $2, $3, $4, $5, $11, $6, $7, $8, $9, $10, $12, $13, $14)";
     transaction
-        .execute(
+        .write(
             insert,
             &[
                 &new.id.0,
@@ -239,8 +223,7 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
                 &new.group,
             ],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     if let (ExecutionStatus::Queued, Some(row)) = (status, running) {
         let (other, workflow): (String, String) = (row.get(0), row.get(1));
         insert_queued_event(transaction, new, &format!("after execution {other} ({workflow})")).await?;
@@ -269,19 +252,13 @@ async fn restart_if_rolled_back(transaction: &Transaction<'_>, id: ExecutionId) 
         "UPDATE deployment_modifications SET id = gen_random_uuid() WHERE id = $1 AND status = 'rolledback'";
     let mut rolled_back = 0;
     for sql in [updates, modifications] {
-        rolled_back += transaction
-            .execute(sql, &[&id.0])
-            .await
-            .map_err(StoreError::from_write)?;
+        rolled_back += transaction.write(sql, &[&id.0]).await?;
     }
     if rolled_back > 0 {
         let graphs = "DELETE FROM tasks_graphs WHERE execution_id = $1";
         let counts = "UPDATE executions SET total_operations = 0, finished_operations = 0 WHERE id = $1";
         for sql in [graphs, counts] {
-            transaction
-                .execute(sql, &[&id.0])
-                .await
-                .map_err(StoreError::from_write)?;
+            transaction.write(sql, &[&id.0]).await?;
         }
     }
     Ok(())
@@ -295,10 +272,7 @@ async fn reject_if_partially_updated(
 ) -> Result<(), StoreError> {
     let sql = "SELECT u.id, e.id::text FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
         WHERE u.deployment_row_id = $1 AND u.before IS NOT NULL AND e.status IN ('failed', 'cancelled')";
-    let found = transaction
-        .query_opt(sql, &[&row])
-        .await
-        .map_err(StoreError::from_read)?;
+    let found = transaction.read_opt(sql, &[&row]).await?;
     let Some(row) = found else { return Ok(()) };
     let (update, execution): (String, String) = (row.get(0), row.get(1));
     Err(StoreError::Conflict(format!(
@@ -310,8 +284,7 @@ async fn reject_if_partially_updated(
 /// Wakes the managers when the transaction is committed.
 pub(crate) async fn notify(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
     transaction
-        .execute("SELECT pg_notify($1, $2)", &[&EXECUTIONS_CHANNEL, &id.to_string()])
-        .await
-        .map_err(StoreError::from_write)?;
+        .write("SELECT pg_notify($1, $2)", &[&EXECUTIONS_CHANNEL, &id.to_string()])
+        .await?;
     Ok(())
 }

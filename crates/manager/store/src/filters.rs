@@ -25,7 +25,7 @@ impl Store {
     /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn filter_create(&self, resource: Resource, new: &NewFilter) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         reserve_id(&transaction, resource, &new.tenant, &new.id, new.visibility).await?;
         let sql = format!(
             "INSERT INTO {} (tenant_name, id, visibility, rules, created_by) VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING",
@@ -33,15 +33,15 @@ impl Store {
         );
         let visibility = new.visibility.as_str();
         let inserted = transaction
-            .execute(&sql, &[&new.tenant, &new.id, &visibility, &new.rules, &new.creator])
-            .await;
-        if inserted.map_err(StoreError::from_write)? == 0 {
+            .write(&sql, &[&new.tenant, &new.id, &visibility, &new.rules, &new.creator])
+            .await?;
+        if inserted == 0 {
             return Err(StoreError::Conflict(format!(
                 "filter with id={} already exists on tenant `{}`",
                 new.id, new.tenant
             )));
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Updates a filter. New rules replace the existing rules of the same types; rules of other types are kept.
@@ -56,7 +56,7 @@ impl Store {
         visibility: Option<Visibility>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         if let Some(visibility) = visibility {
             widen_visibility(&transaction, target, visibility).await?;
         }
@@ -67,12 +67,12 @@ impl Store {
             target.resource().table()
         );
         let changed = transaction
-            .execute(&sql, &[&target.tenant(), &target.id(), &rules])
-            .await;
-        if changed.map_err(StoreError::from_write)? == 0 {
+            .write(&sql, &[&target.tenant(), &target.id(), &rules])
+            .await?;
+        if changed == 0 {
             return Err(target.not_found());
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Deletes a filter.
@@ -85,8 +85,8 @@ impl Store {
             "DELETE FROM {} WHERE tenant_name = $1 AND id = $2",
             target.resource().table()
         );
-        let deleted = client.execute(&sql, &[&target.tenant(), &target.id()]).await;
-        match deleted.map_err(StoreError::from_write)? {
+        let deleted = client.write(&sql, &[&target.tenant(), &target.id()]).await?;
+        match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }

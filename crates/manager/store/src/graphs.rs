@@ -89,26 +89,19 @@ impl Store {
     pub async fn graph_get(&self, execution: ExecutionId, name: &str) -> Result<Option<StoredGraph>, StoreError> {
         let client = self.client().await?;
         let find = "SELECT id, failure FROM tasks_graphs WHERE execution_id = $1 AND name = $2";
-        let graph = client
-            .query_opt(find, &[&execution.0, &name])
-            .await
-            .map_err(StoreError::from_read)?;
+        let graph = client.read_opt(find, &[&execution.0, &name]).await?;
         let Some((id, failure)) = graph.map(|row| (row.get::<_, Uuid>(0), row.get(1))) else {
             return Ok(None);
         };
-        let sql = "SELECT id, name, type, state, dependencies, parameters, error ->> 'message' FROM operations
+        let sql = "SELECT id, name, type AS type_name, state, dependencies, parameters, error ->> 'message' AS failure FROM operations
             WHERE tasks_graph_id = $1 ORDER BY position";
-        let rows = client.query(sql, &[&id]).await.map_err(StoreError::from_read)?;
+        let rows = client.read(sql, &[&id]).await?;
         let operation = |row: tokio_postgres::Row| {
-            let dependencies: Vec<Uuid> = row.get(4);
-            Ok(StoredOperation {
-                id: OperationId(row.get(0)),
-                name: row.get(1),
-                type_name: row.get(2),
-                state: state(row.get(3))?,
-                dependencies: dependencies.into_iter().map(OperationId).collect(),
-                parameters: row.get(5),
-                failure: row.get(6),
+            let dependencies: Vec<Uuid> = row.get("dependencies");
+            Ok(from_row! { row => StoredOperation,
+                name, type_name, parameters, failure, id: OperationId(row.get("id")), state:
+                state(row.get("state"))?,
+                dependencies: dependencies.into_iter().map(OperationId).collect()
             })
         };
         Ok(Some(StoredGraph {
@@ -133,13 +126,12 @@ impl Store {
         failure: Option<&str>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let insert = "INSERT INTO tasks_graphs (id, execution_id, name, failure) VALUES ($1, $2, $3, $4) ON CONFLICT (id) DO NOTHING";
         let inserted = transaction
-            .execute(insert, &[&id.0, &claim.id.0, &name, &failure])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write(insert, &[&id.0, &claim.id.0, &name, &failure])
+            .await?;
         if inserted > 0 {
             let (mut tasks, mut total) = (tasks.into_iter(), 0);
             for position_offset in (0..).step_by(INSERT_BATCH_SIZE) {
@@ -151,7 +143,7 @@ impl Store {
             }
             add_total_operations(&transaction, claim, total).await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Marks a graph as failed, so that none of its tasks run any more.
@@ -162,8 +154,8 @@ impl Store {
         let client = self.client().await?;
         let sql = "UPDATE tasks_graphs g SET failure = $3 FROM executions e
             WHERE g.id = $1 AND e.id = g.execution_id AND e.owner_epoch = $2";
-        let updated = client.execute(sql, &[&id.0, &claim.owner_epoch, &reason]).await;
-        match updated.map_err(StoreError::from_write)? {
+        let updated = client.write(sql, &[&id.0, &claim.owner_epoch, &reason]).await?;
+        match updated {
             0 => Err(StoreError::Fenced(claim.id)),
             _ => Ok(()),
         }
@@ -180,15 +172,12 @@ impl Store {
         progress: &Progress,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         // Retries are inserted first, because this step may already contain transitions for them.
         if !progress.retries.is_empty() {
             let count = "SELECT coalesce(max(position), 0) FROM operations WHERE tasks_graph_id = $1";
-            let row = transaction
-                .query_one(count, &[&graph.0])
-                .await
-                .map_err(StoreError::from_write)?;
+            let row = transaction.write_one(count, &[&graph.0]).await?;
             let added = insert_operations(&transaction, graph, row.get(0), &progress.retries).await?;
             add_total_operations(&transaction, claim, added).await?;
         }
@@ -198,7 +187,7 @@ impl Store {
             store_check_result(&transaction, claim, check_result).await?;
         }
         insert_events(&transaction, &progress.events).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }
 
@@ -248,12 +237,11 @@ async fn update_operations(
         UPDATE executions SET finished_operations = finished_operations + (
             SELECT count(*) FROM changed WHERE type = 'RemoteWorkflowTask' AND state IN ('succeeded', 'failed')) WHERE id = $5";
     transaction
-        .execute(
+        .write(
             sql,
             &[&ids, &states, &results, &errors, &claim.id.0, &claim.owner_epoch],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     Ok(())
 }
 
@@ -275,10 +263,7 @@ async fn update_instances(
                 source_relationships_configuration_drift,target_relationships_configuration_drift}'::text[]
             ELSE i.system_properties END
         FROM unnest($2::text[], $3::text[]) AS r (id, state) WHERE i.tenant_name = $1 AND i.id = r.id";
-    transaction
-        .execute(sql, &[&claim.tenant, &ids, &states])
-        .await
-        .map_err(StoreError::from_write)?;
+    transaction.write(sql, &[&claim.tenant, &ids, &states]).await?;
     Ok(())
 }
 
@@ -297,7 +282,7 @@ async fn store_check_result(
                 ELSE coalesce(nullif(system_properties -> $3, 'null'), '{}') || jsonb_build_object($4::text, $5::jsonb) END)
         WHERE tenant_name = $1 AND id = $2 AND ($4::text IS NOT NULL OR system_properties -> $3 IS DISTINCT FROM $5::jsonb)";
     transaction
-        .execute(
+        .write(
             sql,
             &[
                 &claim.tenant,
@@ -307,8 +292,7 @@ async fn store_check_result(
                 &check_result.value,
             ],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     Ok(())
 }
 
@@ -319,8 +303,7 @@ async fn add_total_operations(
     added: i64,
 ) -> Result<(), StoreError> {
     let sql = "UPDATE executions SET total_operations = total_operations + $2::bigint WHERE id = $1 AND $2::bigint > 0";
-    let counted = transaction.execute(sql, &[&claim.id.0, &added]).await;
-    counted.map(drop).map_err(StoreError::from_write)
+    transaction.write(sql, &[&claim.id.0, &added]).await.map(drop)
 }
 
 /// Inserts operations, leaving existing ones unchanged. Returns the number of new remote operations, not counting
@@ -355,7 +338,7 @@ pub(crate) async fn insert_operations(
         ON CONFLICT (id) DO NOTHING RETURNING type, parameters)
         SELECT count(*) FROM inserted WHERE type = 'RemoteWorkflowTask' AND parameters ->> 'retried_task' IS NULL";
     let row = transaction
-        .query_one(
+        .write_one(
             sql,
             &[
                 &graph.0,
@@ -368,7 +351,6 @@ pub(crate) async fn insert_operations(
                 &parameters,
             ],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     Ok(row.get(0))
 }

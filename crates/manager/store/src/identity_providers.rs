@@ -9,8 +9,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn identity_provider_get(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let sql = "SELECT settings FROM identity_providers WHERE name = $1";
-        let row = self.client().await?.query_opt(sql, &[&name]).await;
-        Ok(row.map_err(StoreError::from_read)?.map(|row| row.get(0)))
+        let row = self.client().await?.read_opt(sql, &[&name]).await?;
+        Ok(row.map(|row| row.get(0)))
     }
 
     /// Replaces the settings of a provider. `None` removes the provider.
@@ -45,7 +45,7 @@ impl Store {
         dns: &[String],
     ) -> Result<Option<i32>, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         // Distinguished names are compared ignoring case and spaces after commas.
         let normalize = |dn| format!(r"regexp_replace(lower({dn}), '(?<!\\), +', ',', 'g')");
         let sql = format!(
@@ -53,35 +53,22 @@ impl Store {
             normalize("ldap_dn"),
             normalize("dn")
         );
-        let groups: Vec<i32> = transaction
-            .query_one(&sql, &[&dns])
-            .await
-            .map_err(StoreError::from_read)?
-            .get(0);
+        let groups: Vec<i32> = transaction.read_one(&sql, &[&dns]).await?.get(0);
         if !groups.is_empty() {
             let sql = "INSERT INTO users (username, password_hash, role) SELECT $1, $2, 'default'
                 WHERE NOT EXISTS (SELECT FROM users WHERE lower(username) = lower($1)) ON CONFLICT DO NOTHING";
-            transaction
-                .execute(sql, &[&username, &provider])
-                .await
-                .map_err(StoreError::from_write)?;
+            transaction.write(sql, &[&username, &provider]).await?;
         }
         let sql = "SELECT id FROM users WHERE lower(username) = lower($1) AND password_hash = $2 FOR NO KEY UPDATE";
-        let found = transaction
-            .query_opt(sql, &[&username, &provider])
-            .await
-            .map_err(StoreError::from_read)?;
+        let found = transaction.read_opt(sql, &[&username, &provider]).await?;
         let Some(id) = found.map(|row| row.get::<_, i32>(0)) else {
             return Ok(None);
         };
         let sql = "WITH ended AS (DELETE FROM user_group_members m USING user_groups g
                 WHERE m.user_id = $1 AND g.id = m.group_id AND g.ldap_dn <> '' AND g.id <> ALL($2::integer[]))
             INSERT INTO user_group_members (user_id, group_id) SELECT $1, unnest($2::integer[]) ON CONFLICT DO NOTHING";
-        transaction
-            .execute(sql, &[&id, &groups])
-            .await
-            .map_err(StoreError::from_write)?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.write(sql, &[&id, &groups]).await?;
+        transaction.commit().await?;
         Ok((!groups.is_empty()).then_some(id))
     }
 }

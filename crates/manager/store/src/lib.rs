@@ -2,10 +2,14 @@
 //!
 //! Each resource has its own file, and functions are named object first, verb last (`execution_get`). Connections go
 //! through the node's local proxy, which routes them to the current primary. During a failover, callers wait and then
-//! reconnect. The JSON that clients read is built by one SQL view per resource ([`Resource`]).
+//! reconnect. The JSON that clients read is built by one SQL view per resource ([`Resource`]), and
+//! decodes into a type of the model ([`View`]).
 //!
 //! A connection that is lost during a commit is an *unknown outcome* ([`StoreError::UnknownOutcome`]). It is never
 //! treated as a success or as a failure. This crate does not depend on HTTP, workflows or Raft.
+
+#[macro_use]
+mod connection;
 
 mod access;
 mod agents;
@@ -13,7 +17,6 @@ mod audit;
 mod blueprints;
 mod children;
 mod coalescer;
-mod connection;
 mod dependencies;
 mod deployment_groups;
 mod deployments;
@@ -60,6 +63,7 @@ mod tokens;
 mod updates;
 mod user_groups;
 mod users;
+mod views;
 mod worker_leases;
 
 pub use access::{TenantScope, Visibility, WritableResource};
@@ -83,7 +87,7 @@ pub use executions::{ExecutionRow, NewExecution};
 pub use filters::NewFilter;
 pub use graphs::{InstanceChange, InstanceCheckResult, Progress, StoredGraph, StoredOperation, Transition};
 pub use json_text::JsonText;
-pub use list::{FilterRule, JsonKind, LabelOperator, ListQuery, NestedItem, Operator, Page, Resource, TrackedList};
+pub use list::{FilterRule, LabelOperator, ListQuery, NestedItem, Operator, Page, Resource, TrackedList, View};
 pub use maintenance::RequestPreconditions;
 pub use modifications::NewModification;
 pub use node_instances::InstancePatch;
@@ -99,6 +103,7 @@ pub use retry::{Transient, retry_on_unavailable};
 pub use schedules::{Occurrence, ScheduleSpec, StoredSchedule};
 pub use secrets::{NewSecret, SecretChange, SecretRow};
 pub use secrets_providers::{NewProvider, ProviderRow};
+pub use settings::StoredSetting;
 pub use sites::{Location, NewSite, SiteChange};
 pub use snapshots::{NewSnapshot, NewSnapshotJob, SnapshotJob, SnapshotTask};
 pub use tenants::Member;

@@ -1,8 +1,9 @@
 //! List queries for the REST API (docs/reference/rest-api.md#lists). One implementation serves all resources.
 
 mod changes;
+mod health;
 mod nested;
-mod object;
+
 mod removal;
 mod resource;
 mod rules;
@@ -11,7 +12,8 @@ mod summary;
 mod tests;
 mod totals;
 
-use tokio_postgres::types::{FromSqlOwned, ToSql};
+use serde::de::DeserializeOwned;
+use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
 use crate::access::VisibilitySource;
@@ -19,8 +21,8 @@ use crate::{JsonText, Store, StoreError, TenantScope};
 
 pub use changes::TrackedList;
 pub use nested::NestedItem;
-pub use object::JsonKind;
-pub use resource::Resource;
+
+pub use resource::{Resource, View};
 pub use rules::{FilterRule, LabelOperator, Operator};
 pub(crate) use totals::TotalsCache;
 
@@ -95,7 +97,7 @@ impl ListQuery {
 
 /// A page of a list.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Page<T = serde_json::Value> {
+pub struct Page<T> {
     /// The complete objects.
     pub items: Vec<T>,
     /// Total number of matching objects. For a page that is thousands of items from the end, this may be a cached value
@@ -103,6 +105,14 @@ pub struct Page<T = serde_json::Value> {
     pub total: i64,
     /// Number of objects that the filter rules excluded, if there are rules.
     pub filtered: Option<i64>,
+}
+
+impl Page<JsonText> {
+    pub(crate) fn decode<T: DeserializeOwned>(self) -> Result<Page<T>, StoreError> {
+        let items = self.items.iter().map(JsonText::decode).collect::<Result<_, _>>()?;
+        let (total, filtered) = (self.total, self.filtered);
+        Ok(Page { items, total, filtered })
+    }
 }
 
 /// Builder for a `WHERE` clause. The SQL only consists of this crate's own fragments, and all values are bound as
@@ -335,8 +345,28 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::BadQuery`] if the query uses an unsupported field.
-    pub async fn list(&self, resource: Resource, query: &ListQuery) -> Result<Page, StoreError> {
-        self.list_as(resource, query).await
+    pub async fn list<T: DeserializeOwned>(
+        &self,
+        resource: Resource,
+        query: &ListQuery,
+    ) -> Result<Page<T>, StoreError> {
+        self.list_unparsed(resource, query).await?.decode()
+    }
+
+    /// Returns the objects that match a query.
+    ///
+    /// # Errors
+    /// Fails like [`Store::list`].
+    pub async fn find<T: View>(&self, query: &ListQuery) -> Result<Vec<T>, StoreError> {
+        Ok(self.list(T::RESOURCE, query).await?.items)
+    }
+
+    /// Returns the object with this ID.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the scope has none.
+    pub async fn get<T: View>(&self, scope: &TenantScope, id: &str) -> Result<T, StoreError> {
+        self.resource_get(T::RESOURCE, scope, id).await
     }
 
     /// Returns a page of objects as unparsed JSON, for callers that only forward them.
@@ -344,10 +374,6 @@ impl Store {
     /// # Errors
     /// [`StoreError::BadQuery`] if the query uses an unsupported field.
     pub async fn list_unparsed(&self, resource: Resource, query: &ListQuery) -> Result<Page<JsonText>, StoreError> {
-        self.list_as(resource, query).await
-    }
-
-    async fn list_as<T: FromSqlOwned>(&self, resource: Resource, query: &ListQuery) -> Result<Page<T>, StoreError> {
         if query.offset >= LARGE_OFFSET && totals::is_precounted(resource, query) {
             return self.page_at_large_offset(resource, query).await;
         }
@@ -382,13 +408,9 @@ impl Store {
 
     /// Returns a page at a large offset. Clients that follow an execution poll for its latest events, so this avoids
     /// reading the earlier ones.
-    async fn page_at_large_offset<T: FromSqlOwned>(
-        &self,
-        resource: Resource,
-        query: &ListQuery,
-    ) -> Result<Page<T>, StoreError> {
+    async fn page_at_large_offset(&self, resource: Resource, query: &ListQuery) -> Result<Page<JsonText>, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let (count, conditions) = totals::count_statement(resource, query)?;
         // The total and the page must come from the same snapshot. Bitmap scans are disabled because PostgreSQL assumes
         // that an execution without statistics is small enough to sort.
@@ -405,7 +427,7 @@ impl Store {
             .query(&select, &conditions.parameters())
             .await
             .map_err(classify_query_error)?;
-        transaction.commit().await.map_err(StoreError::from_read)?;
+        transaction.commit_read().await?;
         Ok(Page {
             items: rows.into_iter().map(|row| row.get(0)).collect(),
             total,

@@ -25,9 +25,9 @@ impl Store {
             SELECT execution_id, tenant_name, 'create_log_bundle', jsonb_build_object('log_bundle_id', id), 'started', now(), $4, true FROM bundle";
         let client = self.client().await?;
         let inserted = client
-            .execute(sql, &[&id, &tenant, &user.username, &user.id, &execution.0, &nodes])
-            .await;
-        match inserted.map_err(StoreError::from_write)? {
+            .write(sql, &[&id, &tenant, &user.username, &user.id, &execution.0, &nodes])
+            .await?;
+        match inserted {
             0 => Err(StoreError::Conflict(format!("log bundle `{id}` already exists"))),
             _ => Ok(()),
         }
@@ -41,8 +41,7 @@ impl Store {
     pub async fn log_bundles_in_progress(&self, node: &str) -> Result<Vec<(ExecutionId, bool)>, StoreError> {
         let sql = "SELECT execution_id, execution_id IN (SELECT execution_id FROM log_bundle_parts WHERE node = $1 AND archive IS NULL)
             FROM log_bundles WHERE status = 'creating'";
-        let rows = self.client().await?.query(sql, &[&node]).await;
-        let rows = rows.map_err(StoreError::from_read)?;
+        let rows = self.client().await?.read(sql, &[&node]).await?;
         Ok(rows.iter().map(|row| (ExecutionId(row.get(0)), row.get(1))).collect())
     }
 
@@ -57,12 +56,11 @@ impl Store {
         archive: &[u8],
     ) -> Result<(), StoreError> {
         let sql = "UPDATE log_bundle_parts SET archive = $3 WHERE execution_id = $1 AND node = $2";
-        let stored = self
-            .client()
+        self.client()
             .await?
-            .execute(sql, &[&execution.0, &node, &archive])
-            .await;
-        stored.map(drop).map_err(StoreError::from_write)
+            .write(sql, &[&execution.0, &node, &archive])
+            .await
+            .map(drop)
     }
 
     /// Finishes a bundle that has the logs of all nodes or has waited 20 s for them. The bundle's error lists the nodes
@@ -80,8 +78,7 @@ impl Store {
             UPDATE executions SET ended_at = now(), error = nullif(ended.error, ''),
                 status = CASE WHEN status <> 'started' THEN 'cancelled' WHEN given = 0 THEN 'failed' ELSE 'terminated' END
             FROM ended WHERE id = $1";
-        let ended = self.client().await?.execute(sql, &[&execution.0]).await;
-        ended.map(drop).map_err(StoreError::from_write)
+        self.client().await?.write(sql, &[&execution.0]).await.map(drop)
     }
 
     /// Returns the zip archives that the nodes have contributed.
@@ -90,12 +87,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn log_bundle_parts(&self, id: &str) -> Result<Vec<Vec<u8>>, StoreError> {
         let sql = "SELECT archive FROM log_bundles JOIN log_bundle_parts USING (execution_id) WHERE id = $1 AND archive IS NOT NULL ORDER BY node";
-        let rows = self.client().await?.query(sql, &[&id]).await;
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+        let rows = self.client().await?.read(sql, &[&id]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     /// Deletes a bundle. If it is still being created, its execution is cancelled.
@@ -105,7 +98,6 @@ impl Store {
     pub async fn log_bundle_delete(&self, id: &str) -> Result<(), StoreError> {
         let sql = "WITH gone AS (DELETE FROM log_bundles WHERE id = $1 RETURNING execution_id)
             UPDATE executions SET status = 'cancelled', ended_at = now() FROM gone WHERE id = execution_id AND ended_at IS NULL";
-        let deleted = self.client().await?.execute(sql, &[&id]).await;
-        deleted.map(drop).map_err(StoreError::from_write)
+        self.client().await?.write(sql, &[&id]).await.map(drop)
     }
 }

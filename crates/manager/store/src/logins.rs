@@ -12,8 +12,8 @@ impl Store {
     pub async fn login_is_locked(&self, user: i32, from: IpAddr) -> Result<bool, StoreError> {
         let sql = "SELECT FROM login_attempts
             WHERE user_id = $1 AND source = $2 AND attempts_left = 0 AND forgotten_at > now()";
-        let row = self.client().await?.query_opt(sql, &[&user, &from]).await;
-        Ok(row.map_err(StoreError::from_read)?.is_some())
+        let row = self.client().await?.read_opt(sql, &[&user, &from]).await?;
+        Ok(row.is_some())
     }
 
     /// Counts a failed login. After `limit` failures, the user is locked out from this address for `minutes`.
@@ -27,8 +27,7 @@ impl Store {
             ON CONFLICT (user_id, source) DO UPDATE SET forgotten_at = excluded.forgotten_at,
                 attempts_left = CASE WHEN a.forgotten_at > now() THEN a.attempts_left - 1 ELSE $3 - 1 END
                 WHERE a.attempts_left > 0 OR a.forgotten_at <= now()";
-        let counted = client.execute(sql, &[&user, &from, &limit, &minutes]).await;
-        counted.map(drop).map_err(StoreError::from_write)
+        client.write(sql, &[&user, &from, &limit, &minutes]).await.map(drop)
     }
 
     /// Records a successful login and clears the failed attempts from this address.
@@ -39,10 +38,7 @@ impl Store {
         let client = self.client().await?;
         let sql = "WITH forgiven AS (DELETE FROM login_attempts WHERE user_id = $1 AND source = $2)
             UPDATE users SET last_login_at = now(), first_login_at = coalesce(first_login_at, now()) WHERE id = $1";
-        client
-            .execute(sql, &[&user, &from])
-            .await
-            .map_err(StoreError::from_write)?;
+        client.write(sql, &[&user, &from]).await?;
         Ok(())
     }
 
@@ -53,7 +49,7 @@ impl Store {
     pub async fn user_unlock(&self, user: i32) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM login_attempts WHERE user_id = $1 RETURNING attempts_left = 0 AND forgotten_at > now()";
-        let rows = client.query(sql, &[&user]).await.map_err(StoreError::from_write)?;
+        let rows = client.write_rows(sql, &[&user]).await?;
         Ok(rows.iter().any(|row| row.get(0)))
     }
 }

@@ -1,8 +1,9 @@
 //! Maintenance mode, in which only the cluster's maintainers can make changes. It becomes active once no execution is
 //! running.
 
-use serde_json::Value;
+use conclave_model::Maintenance;
 
+use crate::connection::decode;
 use crate::pool::REVISION;
 use crate::{Store, StoreError};
 
@@ -17,6 +18,8 @@ pub struct RequestPreconditions {
     pub is_restoring: bool,
     /// The database [revision](Store::revision) at some point after the request arrived.
     pub revision: i64,
+    /// The setting `rest.default_page_size`, if it is set.
+    pub page_size: Option<i64>,
 }
 
 impl Store {
@@ -34,16 +37,14 @@ impl Store {
     async fn query_request_preconditions(&self, tenant: Option<&str>) -> Result<RequestPreconditions, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1),
-            (SELECT activated_at IS NOT NULL FROM maintenance), EXISTS (SELECT FROM restoration), {REVISION}"
+            "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1) AS tenant_exists,
+            (SELECT activated_at IS NOT NULL FROM maintenance) AS maintenance, EXISTS (SELECT FROM restoration) AS is_restoring,
+            (SELECT (value #>> '{{}}')::bigint FROM settings WHERE scope = 'rest' AND name = 'default_page_size') AS page_size,
+            {REVISION} AS revision"
         );
-        let row = client.query_one(&sql, &[&tenant]).await;
-        let row = row.map_err(StoreError::from_read)?;
-        Ok(RequestPreconditions {
-            tenant_exists: row.get(0),
-            maintenance: row.get(1),
-            is_restoring: row.get(2),
-            revision: row.get(3),
+        let row = client.read_one(&sql, &[&tenant]).await?;
+        Ok(from_row! { row => RequestPreconditions,
+            tenant_exists, maintenance, is_restoring, revision, page_size
         })
     }
 
@@ -52,11 +53,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read or written.
-    pub async fn maintenance(&self) -> Result<Value, StoreError> {
+    pub async fn maintenance(&self) -> Result<Maintenance, StoreError> {
         let client = self.client().await?;
         let begin = "UPDATE maintenance SET activated_at = now() WHERE activated_at IS NULL
             AND NOT EXISTS (SELECT FROM executions WHERE status NOT IN ('terminated', 'failed', 'cancelled'))";
-        client.execute(begin, &[]).await.map_err(StoreError::from_write)?;
+        client.write(begin, &[]).await?;
         let show = "SELECT jsonb_build_object(
                 'status', CASE WHEN m.singleton IS NULL THEN 'deactivated' WHEN m.activated_at IS NULL THEN 'activating'
                     ELSE 'activated' END,
@@ -68,8 +69,7 @@ impl Store {
                     FROM executions e LEFT JOIN deployments d ON d.row_id = e.deployment_row_id
                     WHERE e.status NOT IN ('terminated', 'failed', 'cancelled')) END)
             FROM (SELECT) one LEFT JOIN maintenance m ON true";
-        let row = client.query_one(show, &[]).await;
-        Ok(row.map_err(StoreError::from_read)?.get(0))
+        decode(&client.read_one(show, &[]).await?)
     }
 
     /// Requests maintenance mode, or ends it if `requested_by` is `None`. Returns `false` if it is already in that

@@ -45,10 +45,7 @@ impl Store {
     pub async fn modification_get(&self, claim: &ClaimedExecution) -> Result<Option<Value>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT node_instances FROM deployment_modifications WHERE id = $1";
-        let row = client
-            .query_opt(sql, &[&claim.id.0])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&claim.id.0]).await?;
         Ok(row.map(|row| row.get(0)))
     }
 
@@ -59,16 +56,13 @@ impl Store {
     /// another modification in progress.
     pub async fn modification_start(&self, claim: &ClaimedExecution, new: &NewModification) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
         let creator = "SELECT created_by FROM executions WHERE id = $1";
-        let creator = transaction
-            .query_one(creator, &[&claim.id.0])
-            .await
-            .map_err(StoreError::from_read)?;
+        let creator = transaction.read_one(creator, &[&claim.id.0]).await?;
         start(&transaction, claim.id.0, &claim.tenant, deployment, creator.get(0), new).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Starts a modification that a client will finish or roll back. Returns its ID.
@@ -82,11 +76,11 @@ impl Store {
         new: &NewModification,
     ) -> Result<Uuid, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let (id, tenant) = (Uuid::new_v4(), deployment.tenant());
         let row = lock_deployment(&transaction, tenant, deployment.id()).await?;
         start(&transaction, id, tenant, row, Some(creator), new).await?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.commit().await?;
         Ok(id)
     }
 
@@ -101,7 +95,7 @@ impl Store {
         is_finished: bool,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, deployment.tenant(), deployment.id()).await?;
         if !end(&transaction, id, row, is_finished).await? {
             let end = if is_finished { "finish" } else { "rollback" };
@@ -109,7 +103,7 @@ impl Store {
                 "Cannot {end} deployment modification: {id}. It has already ended"
             )));
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Ends the modification of an execution. Finishing deletes the removed instances. Rolling back deletes the added
@@ -119,11 +113,11 @@ impl Store {
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn modification_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
         end(&transaction, claim.id.0, deployment, is_finished).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }
 
@@ -176,20 +170,14 @@ async fn start(
     for (id, relationships) in &new.related {
         let sql =
             "UPDATE node_instances SET relationships = $3, version = version + 1 WHERE tenant_name = $1 AND id = $2";
-        transaction
-            .execute(sql, &[&tenant, id, relationships])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(sql, &[&tenant, id, relationships]).await?;
     }
     for (entity, count) in &new.planned {
         let nodes = "UPDATE nodes SET planned_number_of_instances = $3 WHERE deployment_row_id = $1 AND id = $2";
         let groups = "UPDATE deployments SET scaling_groups = jsonb_set(scaling_groups, ARRAY[$2, 'properties', 'planned_instances'],
             to_jsonb($3::int)) WHERE row_id = $1 AND scaling_groups ? $2";
         for sql in [nodes, groups] {
-            transaction
-                .execute(sql, &[&deployment, entity, count])
-                .await
-                .map_err(StoreError::from_write)?;
+            transaction.write(sql, &[&deployment, entity, count]).await?;
         }
     }
     Ok(())
@@ -200,10 +188,7 @@ async fn end(transaction: &Transaction<'_>, id: Uuid, deployment: i64, is_finish
     let status = if is_finished { "finished" } else { "rolledback" };
     let end = "UPDATE deployment_modifications SET status = $3, ended_at = now()
         WHERE id = $1 AND deployment_row_id = $2 AND status = 'started' RETURNING node_instances";
-    let row = transaction
-        .query_opt(end, &[&id, &deployment, &status])
-        .await
-        .map_err(StoreError::from_write)?;
+    let row = transaction.write_opt(end, &[&id, &deployment, &status]).await?;
     let Some(lists) = row.map(|row| row.get::<_, Value>(0)) else {
         return Ok(false);
     };
@@ -219,10 +204,7 @@ async fn end(transaction: &Transaction<'_>, id: Uuid, deployment: i64, is_finish
             SELECT 1 FROM jsonb_array_elements(i.relationships) AS r WHERE r ->> 'target_id' = ANY($2))";
     let instances = "DELETE FROM node_instances WHERE deployment_row_id = $1 AND id = ANY($2)";
     for sql in [relationships, instances] {
-        transaction
-            .execute(sql, &[&deployment, &deleted_ids])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(sql, &[&deployment, &deleted_ids]).await?;
     }
     reconcile_instance_counts(transaction, deployment, is_finished).await?;
     Ok(true)
@@ -249,29 +231,22 @@ pub(crate) async fn reconcile_instance_counts(
         )
     };
     transaction
-        .execute(
+        .write(
             &format!("UPDATE nodes SET {nodes} WHERE deployment_row_id = $1"),
             &[&deployment],
         )
-        .await
-        .map_err(StoreError::from_write)?;
+        .await?;
     let groups = "UPDATE deployments SET scaling_groups = (
             SELECT coalesce(jsonb_object_agg(key, CASE WHEN value -> 'properties' ? $2
                 THEN jsonb_set(value, ARRAY['properties', $3], value -> 'properties' -> $2) ELSE value END), '{}')
             FROM jsonb_each(scaling_groups)) WHERE row_id = $1";
-    transaction
-        .execute(groups, &[&deployment, &from, &to])
-        .await
-        .map_err(StoreError::from_write)?;
+    transaction.write(groups, &[&deployment, &from, &to]).await?;
     Ok(())
 }
 
 async fn deployment_row(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<i64, StoreError> {
     let sql = "SELECT deployment_row_id FROM executions WHERE id = $1";
-    let row = transaction
-        .query_one(sql, &[&claim.id.0])
-        .await
-        .map_err(StoreError::from_read)?;
+    let row = transaction.read_one(sql, &[&claim.id.0]).await?;
     row.get::<_, Option<i64>>(0)
         .ok_or_else(|| StoreError::not_found("Deployment", &claim.deployment))
 }

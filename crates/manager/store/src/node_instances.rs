@@ -34,10 +34,8 @@ impl Store {
                 FROM node_instances WHERE deployment_row_id = d.row_id),
             ARRAY(SELECT DISTINCT jsonb_array_elements_text(to_jsonb(type_hierarchy)) FROM nodes WHERE deployment_row_id = d.row_id)
             FROM deployments d WHERE tenant_name = $1 AND id = $2";
-        let row = self.client().await?.query_opt(sql, &[&tenant, &id]).await;
-        let row = row
-            .map_err(StoreError::from_read)?
-            .ok_or_else(|| StoreError::not_found("Deployment", id))?;
+        let row = self.client().await?.read_opt(sql, &[&tenant, &id]).await?;
+        let row = row.ok_or_else(|| StoreError::not_found("Deployment", id))?;
         Ok((row.get(0), row.get(1)))
     }
 
@@ -96,7 +94,7 @@ impl Store {
             WHERE tenant_name = $1 AND id = $2 AND (version <= $3 OR $7 OR version - $8 <= $3
                 AND (state = $4 AND runtime_properties = $5 AND system_properties = $6) IS NOT FALSE) RETURNING version";
         let row = client
-            .query_opt(
+            .write_opt(
                 sql,
                 &[
                     &tenant,
@@ -109,17 +107,12 @@ impl Store {
                     &unknown_outcomes,
                 ],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         if let Some(row) = row {
             return Ok(row.get(0));
         }
         let find = "SELECT version FROM node_instances WHERE tenant_name = $1 AND id = $2";
-        match client
-            .query_opt(find, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?
-        {
+        match client.read_opt(find, &[&tenant, &id]).await? {
             None => Err(StoreError::not_found("NodeInstance", id)),
             Some(row) => {
                 let stored: i32 = row.get(0);

@@ -44,23 +44,15 @@ impl Store {
         id: OperationId,
     ) -> Result<Option<RecordedOperation>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT o.tasks_graph_id, o.type, o.state, o.parameters, o.result, o.error, i.node_id
+        let sql = "SELECT o.tasks_graph_id, o.type AS type_name, o.state, o.parameters, o.result, o.error, i.node_id AS node
             FROM operations o JOIN tasks_graphs g ON g.id = o.tasks_graph_id
             LEFT JOIN node_instances i ON i.tenant_name = $3 AND i.id = o.parameters #>> '{task_kwargs,node_instance_id}'
             WHERE o.id = $1 AND g.execution_id = $2";
-        let row = client
-            .query_opt(sql, &[&id.0, &claim.id.0, &claim.tenant])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&id.0, &claim.id.0, &claim.tenant]).await?;
         row.map(|row| {
-            Ok(RecordedOperation {
-                graph: GraphId(row.get(0)),
-                type_name: row.get(1),
-                state: state(row.get(2))?,
-                parameters: row.get(3),
-                result: row.get(4),
-                error: row.get(5),
-                node: row.get(6),
+            Ok(from_row! { row => RecordedOperation,
+                type_name, parameters, result, error, node,
+                graph: GraphId(row.get("tasks_graph_id")), state: state(row.get("state"))?
             })
         })
         .transpose()
@@ -79,14 +71,11 @@ impl Store {
         retried: Option<OperationId>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let position_sql = "SELECT (SELECT count(*)::int FROM operations WHERE tasks_graph_id = $1) FROM tasks_graphs
             WHERE id = $1 AND execution_id = $2";
-        let row = transaction
-            .query_opt(position_sql, &[&graph.0, &claim.id.0])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = transaction.read_opt(position_sql, &[&graph.0, &claim.id.0]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("Tasks graph", graph))?;
         insert_operations(&transaction, graph, row.get(0), std::slice::from_ref(attempt)).await?;
         let retried = retried.map(|id| id.0);
@@ -94,11 +83,8 @@ impl Store {
                 UPDATE operations SET state = 'rescheduled' WHERE id = $2 AND tasks_graph_id = $3 AND state = 'failed' RETURNING type)
             UPDATE executions SET finished_operations = finished_operations - (
                 SELECT count(*) FROM superseded WHERE type = 'RemoteWorkflowTask') WHERE id = $1";
-        transaction
-            .execute(supersede, &[&claim.id.0, &retried, &graph.0])
-            .await
-            .map_err(StoreError::from_write)?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.write(supersede, &[&claim.id.0, &retried, &graph.0]).await?;
+        transaction.commit().await
     }
 
     /// Makes a resumed workflow receive again the results of operations that failed and were not retried. The workflow
@@ -108,7 +94,7 @@ impl Store {
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn failed_operations_redeliver(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let sql = "WITH unheard AS (
                 SELECT o.id, o.state FROM operations o JOIN tasks_graphs g ON g.id = o.tasks_graph_id
@@ -122,11 +108,8 @@ impl Store {
                 WHERE execution_id = $1 AND reply IS NULL AND NOT EXISTS (SELECT FROM operations o WHERE o.id = t.id))
             UPDATE executions SET finished_operations = finished_operations - (SELECT count(*) FROM unheard WHERE state = 'failed')
             WHERE id = $1";
-        transaction
-            .execute(sql, &[&claim.id.0])
-            .await
-            .map_err(StoreError::from_write)?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.write(sql, &[&claim.id.0]).await?;
+        transaction.commit().await
     }
 
     /// Counts operations that are not stored, and stores their events.
@@ -140,15 +123,14 @@ impl Store {
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let sql = "UPDATE executions SET total_operations = total_operations + $2, finished_operations = finished_operations + $3
             WHERE id = $1";
         transaction
-            .execute(sql, &[&claim.id.0, &unstored.started, &unstored.ended])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write(sql, &[&claim.id.0, &unstored.started, &unstored.ended])
+            .await?;
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }

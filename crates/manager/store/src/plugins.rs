@@ -80,28 +80,14 @@ const COLUMNS: &str = "id, tenant_name, visibility, title, package_name, package
     excluded_wheels, yaml_files, labels, blueprint_labels, resource_tags";
 
 fn plugin(row: &Row) -> PluginRow {
-    PluginRow {
-        id: row.get(0),
-        tenant: row.get(1),
-        visibility: Visibility::from_stored(row.get(2)),
-        title: row.get(3),
-        package: Package {
-            name: row.get(4),
-            version: row.get(5),
-            archive_name: row.get(6),
-            source: row.get(7),
-            platform: row.get(8),
-            python_versions: row.get(9),
-            distribution: row.get(10),
-            distribution_version: row.get(11),
-            distribution_release: row.get(12),
-            wheels: row.get(13),
-            excluded_wheels: row.get(14),
-        },
-        yaml_files: row.get(15),
-        labels: row.get(16),
-        blueprint_labels: row.get(17),
-        resource_tags: row.get(18),
+    let package = from_row! { row => Package,
+        archive_name, distribution, distribution_version, distribution_release, wheels, excluded_wheels,
+        name: row.get("package_name"), version: row.get("package_version"), source: row.get("package_source"),
+        platform: row.get("supported_platform"), python_versions: row.get("supported_py_versions")
+    };
+    from_row! { row => PluginRow,
+        id, title, yaml_files, labels, blueprint_labels, resource_tags,
+        package: package, tenant: row.get("tenant_name"), visibility: Visibility::from_stored(row.get("visibility"))
     }
 }
 
@@ -152,11 +138,11 @@ impl Store {
     /// [`StoreError::Conflict`] if the tenant already has one of the wagons.
     pub async fn plugins_create(&self, new: &[NewPlugin]) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         for plugin in new {
             insert(&transaction, plugin).await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns a plugin that is visible to the user.
@@ -167,8 +153,7 @@ impl Store {
         let client = self.client().await?;
         let visible = row_visible_condition("p", "$1", "$3");
         let sql = format!("SELECT {COLUMNS} FROM plugins p WHERE id = $2 AND {visible}");
-        let found = client.query_opt(&sql, &[&reader.tenant, &id, &reader.user]).await;
-        let found = found.map_err(StoreError::from_read)?;
+        let found = client.read_opt(&sql, &[&reader.tenant, &id, &reader.user]).await?;
         found
             .map(|row| plugin(&row))
             .ok_or_else(|| StoreError::not_found("Plugin", id))
@@ -186,8 +171,8 @@ impl Store {
              WHERE (tenant_name = $1 OR visibility = 'global') AND ($2::text IS NULL OR package_name = $2)
              ORDER BY tenant_name <> $1, uploaded_at DESC"
         );
-        let found = client.query(&sql, &[&tenant, &package]).await;
-        Ok(found.map_err(StoreError::from_read)?.iter().map(plugin).collect())
+        let found = client.read(&sql, &[&tenant, &package]).await?;
+        Ok(found.iter().map(plugin).collect())
     }
 
     /// Returns the plugins that the user may import, which are those visible to the user. The plugins of the user's
@@ -200,8 +185,8 @@ impl Store {
         let visible = row_visible_condition("p", "$1", "$2");
         let sql =
             format!("SELECT {COLUMNS} FROM plugins p WHERE {visible} ORDER BY tenant_name <> $1, uploaded_at DESC");
-        let found = client.query(&sql, &[&reader.tenant, &reader.user]).await;
-        Ok(found.map_err(StoreError::from_read)?.iter().map(plugin).collect())
+        let found = client.read(&sql, &[&reader.tenant, &reader.user]).await?;
+        Ok(found.iter().map(plugin).collect())
     }
 
     /// Updates a plugin.
@@ -226,7 +211,7 @@ impl Store {
             &patch.blueprint_labels,
             &patch.resource_tags,
         ];
-        match client.execute(sql, &values).await.map_err(StoreError::from_write)? {
+        match client.write(sql, &values).await? {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }
@@ -239,8 +224,8 @@ impl Store {
     pub async fn plugin_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM plugins WHERE tenant_name = $1 AND id::text = $2";
-        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
-        match deleted.map_err(StoreError::from_write)? {
+        let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
+        match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }
@@ -260,12 +245,8 @@ impl Store {
         let (name, version) = (&plugin.package.name, &plugin.package.version);
         let entry = serde_json::json!([{"package_name": name, "package_version": version}]);
         let is_global = plugin.visibility.is_global();
-        let found = client.query(sql, &[&plugin.tenant, &is_global, &entry]).await;
-        Ok(found
-            .map_err(StoreError::from_read)?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+        let found = client.read(sql, &[&plugin.tenant, &is_global, &entry]).await?;
+        Ok(found.iter().map(|row| row.get(0)).collect())
     }
 
     /// Records the installation state of a plugin on a host.
@@ -287,8 +268,8 @@ impl Store {
         let sql = "INSERT INTO plugin_states (plugin_id, host, is_agent, state, error)
             SELECT id, $2, $3, $4, $5 FROM plugins WHERE id = $1
             ON CONFLICT (plugin_id, is_agent, host) DO UPDATE SET state = EXCLUDED.state, error = EXCLUDED.error";
-        let written = client.execute(sql, &[&id, &name, &is_agent, &state, &error]).await;
-        match written.map_err(StoreError::from_write)? {
+        let written = client.write(sql, &[&id, &name, &is_agent, &state, &error]).await?;
+        match written {
             0 => Err(StoreError::not_found("Plugin", id)),
             _ => Ok(()),
         }
@@ -305,9 +286,8 @@ impl Store {
         Ok(self
             .client()
             .await?
-            .query(&sql, &[&manager])
-            .await
-            .map_err(StoreError::from_read)?
+            .read(&sql, &[&manager])
+            .await?
             .iter()
             .map(plugin)
             .collect())
@@ -321,7 +301,7 @@ impl Store {
     pub async fn deployments_existing(&self, rows: &[i64]) -> Result<Vec<i64>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT row_id FROM deployments WHERE row_id = ANY($1)";
-        let found = client.query(sql, &[&rows]).await.map_err(StoreError::from_read)?;
+        let found = client.read(sql, &[&rows]).await?;
         Ok(found.iter().map(|row| row.get(0)).collect())
     }
 
@@ -332,10 +312,7 @@ impl Store {
     pub async fn deployment_row(&self, tenant: &str, id: &str) -> Result<i64, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2";
-        let found = client
-            .query_opt(sql, &[&tenant, &id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let found = client.read_opt(sql, &[&tenant, &id]).await?;
         let not_found = || StoreError::not_found("Deployment", id);
         found.map(|row| row.get(0)).ok_or_else(not_found)
     }

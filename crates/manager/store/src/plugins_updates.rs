@@ -75,7 +75,7 @@ impl Store {
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let state = new
             .plan
             .as_ref()
@@ -86,10 +86,7 @@ impl Store {
             VALUES ($1, $2, $3, 'update_plugin', $4, $5, now(), CASE WHEN $4 = 'terminated' THEN now() END, true)";
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 5] =
             [&new.execution.0, &new.tenant, &new.blueprint, &status, &new.creator];
-        transaction
-            .execute(execution, &parameters)
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(execution, &parameters).await?;
         let insert = "INSERT INTO plugins_updates (id, tenant_name, blueprint_row_id, execution_id, state, created_by, is_forced,
                 auto_correct_types, plan)
             SELECT $1, $2, row_id, $4, $5, $6, $7, $8, coalesce($9::jsonb, '{}') FROM blueprints
@@ -125,12 +122,11 @@ impl Store {
             let deployments_sql = "INSERT INTO plugins_update_parts (plugins_update_id, deployment_row_id)
                 SELECT $1, row_id FROM deployments WHERE blueprint_row_id = $2 AND tenant_name = $3";
             transaction
-                .execute(deployments_sql, &[&new.id, &blueprint, &new.tenant])
-                .await
-                .map_err(StoreError::from_write)?;
+                .write(deployments_sql, &[&new.id, &blueprint, &new.tenant])
+                .await?;
         }
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns the plan that a plugins update applies to the deployments.
@@ -140,7 +136,7 @@ impl Store {
     pub async fn plugins_update_plan_get(&self, id: Uuid) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM plugins_updates WHERE id = $1";
-        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&id]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("PluginsUpdate", id))?.get(0))
     }
 
@@ -150,47 +146,39 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn plugins_updates_active(&self) -> Result<Vec<ActivePluginsUpdate>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT p.id, p.execution_id, e.status, p.tenant_name, u.username, p.created_by, b.id, p.is_forced, p.auto_correct_types
+        let sql = "SELECT p.id, p.execution_id, e.status, p.tenant_name, u.username, p.created_by AS creator, b.id AS blueprint,
+                p.is_forced, p.auto_correct_types
             FROM plugins_updates p JOIN executions e ON e.id = p.execution_id JOIN users u ON u.id = p.created_by
             JOIN blueprints b ON b.row_id = p.blueprint_row_id WHERE p.state = 'executing_workflow' ORDER BY p.created_at";
         let deployments_sql = "SELECT d.id, x.refusal, x.execution_id, e.status, e.error FROM plugins_update_parts x
             JOIN deployments d ON d.row_id = x.deployment_row_id LEFT JOIN executions e ON e.id = x.execution_id
             WHERE x.plugins_update_id = $1 ORDER BY d.id";
         let mut active = Vec::new();
-        for row in client.query(sql, &[]).await.map_err(StoreError::from_read)? {
-            let id: Uuid = row.get(0);
-            let rows = client
-                .query(deployments_sql, &[&id])
-                .await
-                .map_err(StoreError::from_read)?;
+        for row in client.read(sql, &[]).await? {
+            let id: Uuid = row.get("id");
+            let rows = client.read(deployments_sql, &[&id]).await?;
             let deployment_state = |row: tokio_postgres::Row| -> Result<(String, DeploymentPluginsState), StoreError> {
-                let (rejection, execution): (Option<String>, Option<Uuid>) = (row.get(1), row.get(2));
+                let (rejection, execution): (Option<String>, Option<Uuid>) =
+                    (row.get("refusal"), row.get("execution_id"));
                 let state = match (rejection, execution) {
                     (Some(reason), _) => DeploymentPluginsState::Failed(reason),
                     (None, None) => DeploymentPluginsState::Waiting,
-                    (None, Some(execution)) => match status(row.get(3))? {
+                    (None, Some(execution)) => match status(row.get("status"))? {
                         ExecutionStatus::Terminated => DeploymentPluginsState::Updated,
                         ended if ended.is_final() => DeploymentPluginsState::Failed(
-                            row.get::<_, Option<String>>(4).unwrap_or_else(|| ended.to_string()),
+                            row.get::<_, Option<String>>("error")
+                                .unwrap_or_else(|| ended.to_string()),
                         ),
                         _ => DeploymentPluginsState::Running(ExecutionId(execution)),
                     },
                 };
-                Ok((row.get(0), state))
+                Ok((row.get("id"), state))
             };
-            active.push(ActivePluginsUpdate {
-                id,
-                execution: ExecutionId(row.get(1)),
-                status: status(row.get(2))?,
-                reader: TenantUser {
-                    tenant: row.get(3),
-                    user: row.get(4),
-                },
-                creator: row.get(5),
-                blueprint: row.get(6),
-                is_forced: row.get(7),
-                auto_correct_types: row.get(8),
-                deployments: rows.into_iter().map(deployment_state).collect::<Result<_, _>>()?,
+            active.push(from_row! { row => ActivePluginsUpdate,
+                id, creator, blueprint, is_forced, auto_correct_types,
+                execution: ExecutionId(row.get("execution_id")), status: status(row.get("status"))?,
+                reader: TenantUser { tenant: row.get("tenant_name"), user: row.get("username") },
+                deployments: rows.into_iter().map(deployment_state).collect::<Result<_, _>>()?
             });
         }
         Ok(active)
@@ -211,8 +199,7 @@ impl Store {
         let sql = "UPDATE plugins_update_parts x SET refusal = $4 FROM deployments d
             WHERE x.plugins_update_id = $1 AND d.row_id = x.deployment_row_id AND d.tenant_name = $2 AND d.id = $3
                 AND x.execution_id IS NULL";
-        let updated = client.execute(sql, &[&id, &tenant, &deployment, &reason]).await;
-        updated.map(drop).map_err(StoreError::from_write)
+        client.write(sql, &[&id, &tenant, &deployment, &reason]).await.map(drop)
     }
 
     /// Ends a plugins update and its execution. If all deployments were updated, the blueprint gets the new versions
@@ -228,28 +215,21 @@ impl Store {
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let is_successful = to == ExecutionStatus::Terminated;
         let state = if is_successful { "successful" } else { "failed" };
         let end = "UPDATE plugins_updates SET state = $2 WHERE id = $1 AND state = 'executing_workflow'";
-        let ended = transaction
-            .execute(end, &[&update.id, &state])
-            .await
-            .map_err(StoreError::from_write)?;
+        let ended = transaction.write(end, &[&update.id, &state]).await?;
         if ended > 0 {
             let execution = "UPDATE executions SET status = $2, error = $3, ended_at = now() WHERE id = $1";
             transaction
-                .execute(execution, &[&update.execution.0, &to.as_str(), &error])
-                .await
-                .map_err(StoreError::from_write)?;
+                .write(execution, &[&update.execution.0, &to.as_str(), &error])
+                .await?;
             let blueprint = "UPDATE blueprints b SET plan = p.plan, updated_at = now() FROM plugins_updates p
                 WHERE p.id = $1 AND b.row_id = p.blueprint_row_id AND $2";
-            transaction
-                .execute(blueprint, &[&update.id, &is_successful])
-                .await
-                .map_err(StoreError::from_write)?;
+            transaction.write(blueprint, &[&update.id, &is_successful]).await?;
             insert_events(&transaction, events).await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }

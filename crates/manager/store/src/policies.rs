@@ -59,15 +59,12 @@ impl Store {
         let row = self
             .client()
             .await?
-            .query_opt(
+            .read_opt(
                 &format!("SELECT {TENANT_KEY} FROM tenants t WHERE name = $1"),
                 &[&tenant],
             )
-            .await;
-        Ok(row
-            .map_err(StoreError::from_read)?
-            .ok_or_else(|| StoreError::not_found("Tenant", tenant))?
-            .get(0))
+            .await?;
+        Ok(row.ok_or_else(|| StoreError::not_found("Tenant", tenant))?.get(0))
     }
 
     /// Finds the instance that a metric point refers to, in the tenant of the agent whose account is `sender`.
@@ -93,9 +90,8 @@ impl Store {
         let rows = self
             .client()
             .await?
-            .query(&sql, &[&deployment, &instance, &sender])
-            .await
-            .map_err(StoreError::from_read)?;
+            .read(&sql, &[&deployment, &instance, &sender])
+            .await?;
         let [row] = rows.as_slice() else { return Ok(None) };
         Ok(Some(MetricSource {
             tenant_key: row.get(0),
@@ -112,12 +108,7 @@ impl Store {
     pub async fn policy_deployments_list(&self) -> Result<Vec<(i64, i64)>, StoreError> {
         let sql = "SELECT row_id, jsonb_hash_extended(jsonb_build_array(groups, inputs, tenant_name, id, created_by), blueprint_row_id)
             FROM deployments WHERE groups @? '$.*.policies.*'";
-        let rows = self
-            .client()
-            .await?
-            .query(sql, &[])
-            .await
-            .map_err(StoreError::from_read)?;
+        let rows = self.client().await?.read(sql, &[]).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
@@ -126,23 +117,17 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn policy_deployment_get(&self, row: i64) -> Result<Option<PolicyDeployment>, StoreError> {
-        let sql = "SELECT d.tenant_name, d.id, u.id, u.username, d.create_execution_id, 'blueprints/' || b.tenant_name || '/' || b.id,
+        let sql = "SELECT d.tenant_name AS tenant, d.id, d.created_by, u.username, d.create_execution_id,
+                'blueprints/' || b.tenant_name || '/' || b.id AS files,
                 jsonb_build_object('groups', d.groups, 'inputs', d.inputs, 'policy_types', b.plan -> 'policy_types',
-                    'policy_triggers', b.plan -> 'policy_triggers')
+                    'policy_triggers', b.plan -> 'policy_triggers') AS plan
             FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by WHERE d.row_id = $1";
-        let found = self
-            .client()
-            .await?
-            .query_opt(sql, &[&row])
-            .await
-            .map_err(StoreError::from_read)?;
-        Ok(found.map(|row| PolicyDeployment {
-            tenant: row.get(0),
-            id: row.get(1),
-            creator: (row.get(2), row.get(3)),
-            creation: row.get::<_, Option<_>>(4).map(ExecutionId),
-            files: row.get(5),
-            plan: row.get(6),
+        let found = self.client().await?.read_opt(sql, &[&row]).await?;
+        Ok(found.map(|row| {
+            from_row! { row => PolicyDeployment,
+                tenant, id, files, plan, creator: (row.get("created_by"), row.get("username")),
+                creation: row.get::<_, Option<_>>("create_execution_id").map(ExecutionId)
+            }
         }))
     }
 
@@ -157,12 +142,7 @@ impl Store {
                 FROM node_instances i LEFT JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.host_id
                 WHERE i.deployment_row_id = r AND coalesce(a.state, '') NOT IN ('restored', 'upgraded') AND (a.name IS NOT NULL OR NOT EXISTS (
                     SELECT FROM node_instances h WHERE h.tenant_name = i.tenant_name AND h.id = i.host_id AND h.runtime_properties -> 'cloudify_agent' ? 'is_imported'))), '{}') FROM unnest($1::bigint[]) r";
-        let rows = self
-            .client()
-            .await?
-            .query(sql, &[&rows])
-            .await
-            .map_err(StoreError::from_read)?;
+        let rows = self.client().await?.read(sql, &[&rows]).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
@@ -181,7 +161,7 @@ impl Store {
             return Ok(false);
         };
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, &first.tenant, &first.deployment).await?;
         let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2
             WHERE ($4::text IS NULL OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
@@ -196,9 +176,8 @@ impl Store {
             quiet_period,
         } = conditions;
         if transaction
-            .execute(sql, &[&row, &subject, &interval, &started, &quiet_period])
-            .await
-            .map_err(StoreError::from_write)?
+            .write(sql, &[&row, &subject, &interval, &started, &quiet_period])
+            .await?
             == 0
         {
             return Ok(false);
@@ -207,7 +186,7 @@ impl Store {
             insert_execution(&transaction, execution).await?;
         }
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.commit().await?;
         Ok(true)
     }
 }

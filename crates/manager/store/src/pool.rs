@@ -150,14 +150,11 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn revision(&self) -> Result<i64, StoreError> {
         let client = self.client().await?;
-        let row = client
-            .query_one(&format!("SELECT {REVISION}"), &[])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = client.read_one(&format!("SELECT {REVISION}"), &[]).await?;
         Ok(row.get(0))
     }
 
-    /// Migrates the schema to this program's version. An advisory lock serializes managers that start concurrently.
+    /// Migrates the schema and the views to this program's version. An advisory lock serializes managers that start concurrently.
     ///
     /// # Errors
     /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] if a newer version of the program
@@ -169,10 +166,15 @@ impl Store {
             .await
             .map_err(StoreError::from_read)?;
         let outcome = embedded::migrations::runner().run_async(&mut **client.0).await;
+        let views = match outcome {
+            Ok(_) => crate::views::update(&client).await,
+            Err(_) => Ok(()),
+        };
         client
             .execute("SELECT pg_advisory_unlock($1)", &[&MIGRATION_LOCK])
             .await
             .map_err(StoreError::from_read)?;
+        views?;
         outcome.map(drop).map_err(|error| match error.kind() {
             refinery::error::Kind::MissingVersion(unknown) if unknown.applied_on().is_some() => {
                 StoreError::Illegal(format!(

@@ -24,10 +24,9 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn primary_change_add(&self, change: &PrimaryChange) -> Result<(), StoreError> {
         let sql = "INSERT INTO switches VALUES ($1, 1000 * extract(epoch FROM now() - $1::timestamptz), $2, $3, $4, $5) ON CONFLICT DO NOTHING";
-        let added = self
-            .client()
+        self.client()
             .await?
-            .execute(
+            .write(
                 sql,
                 &[
                     &change.at,
@@ -37,7 +36,7 @@ impl Store {
                     &change.epoch,
                 ],
             )
-            .await;
-        added.map(drop).map_err(StoreError::from_write)
+            .await
+            .map(drop)
     }
 }

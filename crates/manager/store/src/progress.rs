@@ -1,7 +1,7 @@
 //! Reports what an execution is waiting for.
 
+use conclave_model::Wait;
 use conclave_types::ExecutionId;
-use serde_json::Value;
 
 use crate::{Store, StoreError};
 
@@ -14,7 +14,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn execution_waits_for(&self, id: ExecutionId) -> Result<Value, StoreError> {
+    pub async fn execution_waits_for(&self, id: ExecutionId) -> Result<Vec<Wait>, StoreError> {
         let client = self.client().await?;
         let sql = "WITH e AS (SELECT * FROM executions WHERE id = $1),
             found AS (
@@ -41,7 +41,6 @@ impl Store {
                 ORDER BY o.state DESC, o.position LIMIT $2))
             SELECT coalesce(jsonb_agg(jsonb_build_object('what', what, 'id', id, 'since', api_time(since),
                 'until', CASE WHEN until > now() THEN api_time(until) END) ORDER BY place, since), '[]') FROM found";
-        let row = client.query_one(sql, &[&id.0, &MAX_LISTED_OPERATIONS]).await;
-        Ok(row.map_err(StoreError::from_read)?.get(0))
+        crate::connection::decode(&client.read_one(sql, &[&id.0, &MAX_LISTED_OPERATIONS]).await?)
     }
 }

@@ -12,9 +12,9 @@ impl Store {
     pub async fn provider_context_get(&self) -> Result<Option<(String, Value)>, StoreError> {
         let client = self.client().await?;
         let row = client
-            .query_opt("SELECT name, context FROM provider_context", &[])
-            .await;
-        Ok(row.map_err(StoreError::from_read)?.map(|row| (row.get(0), row.get(1))))
+            .read_opt("SELECT name, context FROM provider_context", &[])
+            .await?;
+        Ok(row.map(|row| (row.get(0), row.get(1))))
     }
 
     /// Stores the provider context. Returns `false` if a different one exists and `replace` is false.
@@ -25,7 +25,7 @@ impl Store {
         let client = self.client().await?;
         let sql = "INSERT INTO provider_context AS p (name, context) VALUES ($1, $2)
             ON CONFLICT (singleton) DO UPDATE SET name = $1, context = $2 WHERE $3 OR (p.name, p.context) = ($1, $2)";
-        let stored = client.execute(sql, &[&name, &context, &replace]).await;
-        Ok(stored.map_err(StoreError::from_write)? == 1)
+        let stored = client.write(sql, &[&name, &context, &replace]).await?;
+        Ok(stored == 1)
     }
 }

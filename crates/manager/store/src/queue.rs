@@ -38,17 +38,13 @@ impl Store {
     pub async fn executions_promote(&self) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let waiting = "SELECT EXISTS (SELECT 1 FROM executions WHERE status = 'queued' OR (status = 'scheduled' AND scheduled_for <= now()))";
-        let has_waiting: bool = client
-            .query_one(waiting, &[])
-            .await
-            .map_err(StoreError::from_read)?
-            .get(0);
+        let has_waiting: bool = client.read_one(waiting, &[]).await?.get(0);
         if !has_waiting {
             return Ok(());
         }
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         promote(&transaction).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }
 
@@ -57,12 +53,9 @@ pub(crate) async fn promote(transaction: &Transaction<'_>) -> Result<(), StoreEr
     let groups = "SELECT id FROM execution_groups g WHERE g.concurrency > 0
             AND EXISTS (SELECT FROM executions e WHERE e.execution_group_id = g.id AND e.status = 'queued')
         FOR UPDATE SKIP LOCKED";
-    let groups = transaction.query(groups, &[]).await.map_err(StoreError::from_read)?;
+    let groups = transaction.read(groups, &[]).await?;
     let groups: Vec<Uuid> = groups.iter().map(|row| row.get(0)).collect();
-    let next = transaction
-        .query(SELECT_STARTABLE, &[&groups])
-        .await
-        .map_err(StoreError::from_read)?;
+    let next = transaction.read(SELECT_STARTABLE, &[&groups]).await?;
     if next.is_empty() {
         return Ok(());
     }
@@ -70,12 +63,8 @@ pub(crate) async fn promote(transaction: &Transaction<'_>) -> Result<(), StoreEr
     let deployments: Vec<i64> = next.iter().map(|row| row.get(1)).collect();
     // Creating an execution also locks the deployment's row, so no other execution can become active before the commit.
     let lock = "SELECT row_id FROM deployments WHERE row_id = ANY($1) FOR UPDATE SKIP LOCKED";
-    let locked = transaction.query(lock, &[&deployments]).await;
-    let locked: Vec<i64> = locked
-        .map_err(StoreError::from_read)?
-        .iter()
-        .map(|row| row.get(0))
-        .collect();
+    let locked = transaction.read(lock, &[&deployments]).await?;
+    let locked: Vec<i64> = locked.iter().map(|row| row.get(0)).collect();
     let promote_sql = "WITH promoted AS (
             UPDATE executions e SET status = 'pending'
             WHERE e.id = ANY($1) AND e.deployment_row_id = ANY($2) AND e.status IN ('queued', 'scheduled')
@@ -83,8 +72,8 @@ pub(crate) async fn promote(transaction: &Transaction<'_>) -> Result<(), StoreEr
                     AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')))
             RETURNING e.id)
         SELECT pg_notify($3, id::text) FROM promoted";
-    let promoted = transaction
-        .execute(promote_sql, &[&ids, &locked, &EXECUTIONS_CHANNEL])
-        .await;
-    promoted.map(drop).map_err(StoreError::from_write)
+    transaction
+        .write(promote_sql, &[&ids, &locked, &EXECUTIONS_CHANNEL])
+        .await
+        .map(drop)
 }

@@ -45,27 +45,15 @@ pub(crate) const SHOULD_RUN: &str = "NOT t.is_cancelled AND EXISTS (
 impl Store {
     async fn remote_tasks(&self, condition: &str, value: &(dyn ToSql + Sync)) -> Result<Vec<RemoteTask>, StoreError> {
         let sql = format!(
-            "SELECT id, worker, task, is_resumed, token_hash, execution_id, taken_by, {SHOULD_RUN}, reply, renewals FROM remote_tasks t WHERE {condition}"
+            "SELECT id, worker, task, is_resumed, token_hash, execution_id, taken_by, {SHOULD_RUN} AS should_run, reply, renewals FROM remote_tasks t WHERE {condition}"
         );
-        let rows = self
-            .client()
-            .await?
-            .query(&sql, &[value])
-            .await
-            .map_err(StoreError::from_read)?;
-        let task = |row: tokio_postgres::Row| RemoteTask {
-            offer: TaskOffer {
-                id: OperationId(row.get(0)),
-                worker: row.get(1),
-                task: row.get(2),
-                is_resumed: row.get(3),
-                token_hash: row.get(4),
-            },
-            execution: ExecutionId(row.get(5)),
-            taken_by: row.get(6),
-            should_run: row.get(7),
-            reply: row.get(8),
-            renewals: row.get(9),
+        let rows = self.client().await?.read(&sql, &[value]).await?;
+        let task = |row: tokio_postgres::Row| {
+            from_row! { row => RemoteTask,
+                taken_by, should_run, reply, renewals, execution: ExecutionId(row.get("execution_id")),
+                offer: from_row! { row => TaskOffer, worker, task, is_resumed, token_hash, id:
+                OperationId(row.get("id")) }
+            }
         };
         Ok(rows.into_iter().map(task).collect())
     }
@@ -116,10 +104,10 @@ impl Store {
         values: &[&(dyn ToSql + Sync)],
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
-        let changed = transaction.execute(sql, values).await.map_err(StoreError::from_write)?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        let changed = transaction.write(sql, values).await?;
+        transaction.commit().await?;
         Ok(changed > 0)
     }
 
@@ -204,9 +192,9 @@ impl Store {
         let taken = self
             .client()
             .await?
-            .execute(&sql, &[&token_hash, &next_token_hash, &incarnation])
-            .await;
-        Ok(taken.map_err(StoreError::from_write)? > 0)
+            .write(&sql, &[&token_hash, &next_token_hash, &incarnation])
+            .await?;
+        Ok(taken > 0)
     }
 
     /// Stores a task's reply, and records on its operation which worker ran it. Only the first reply is kept.
@@ -217,8 +205,11 @@ impl Store {
         let sql = "WITH replied AS (UPDATE remote_tasks SET reply = $3 WHERE worker = $1 AND token_hash = $2 AND reply IS NULL RETURNING id)
             UPDATE operations o SET agent_name = a.name, manager_name = CASE WHEN a.name IS NULL THEN $1 ELSE o.manager_name END
             FROM replied LEFT JOIN agents a ON a.queue = $1 WHERE o.id = replied.id";
-        let stored = self.client().await?.execute(sql, &[&worker, &token_hash, &reply]).await;
-        stored.map(drop).map_err(StoreError::from_write)
+        self.client()
+            .await?
+            .write(sql, &[&worker, &token_hash, &reply])
+            .await
+            .map(drop)
     }
 
     /// Deletes the tasks of executions that ended more than a minute ago. The delay lets killed operations still store
@@ -229,11 +220,6 @@ impl Store {
     pub async fn remote_tasks_clear(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM remote_tasks t WHERE NOT EXISTS (
             SELECT FROM executions e WHERE e.id = t.execution_id AND coalesce(e.ended_at > now() - interval '1 min', true))";
-        self.client()
-            .await?
-            .execute(sql, &[])
-            .await
-            .map(drop)
-            .map_err(StoreError::from_write)
+        self.client().await?.write(sql, &[]).await.map(drop)
     }
 }

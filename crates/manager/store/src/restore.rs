@@ -58,7 +58,7 @@ impl Store {
             )));
         }
         let table_schemas = tables(&client).await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let before = lock_for_restore(&transaction, job, &table_schemas).await?;
         for table in table_schemas.iter().rev() {
             let empty = format!("DELETE FROM {}", table.quoted);
@@ -77,7 +77,7 @@ impl Store {
             )));
         }
         finish(&transaction, job, before).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Replaces the database contents with the objects of a Cloudify Manager. `rows` is `COPY` data in which each line
@@ -93,7 +93,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let table_schemas = tables(&client).await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let before = lock_for_restore(&transaction, job, &table_schemas).await?;
         for table in table_schemas.iter().rev() {
             let condition = if table.name == "users" { "id <> 0" } else { "true" };
@@ -132,7 +132,7 @@ impl Store {
             .map_err(classify_error)?;
         finish(&transaction, job, before).await?;
         crate::events::insert_events(&transaction, notes).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }
 

@@ -65,36 +65,20 @@ pub enum Occurrence<'e> {
     Missed(&'e str),
 }
 
-const SELECT_SCHEDULES: &str = "SELECT s.row_id, s.version, s.id, d.id, d.tenant_name, u.username, s.created_by, s.workflow_id, s.parameters,
-        s.execution_arguments, s.since, s.until, s.rule, s.slip, s.stop_on_fail, s.enabled, s.next_occurrence,
-        (SELECT e.status FROM executions e WHERE e.schedule_row_id = s.row_id ORDER BY e.occurrence DESC LIMIT 1), now()
+const SELECT_SCHEDULES: &str = "SELECT s.row_id, s.version, s.id, d.id AS deployment, d.tenant_name AS tenant, u.username AS user,
+        s.created_by AS creator, s.workflow_id AS workflow, s.parameters, s.execution_arguments AS arguments, s.since, s.until, s.rule,
+        s.slip, s.stop_on_fail, s.enabled, s.next_occurrence AS next,
+        (SELECT e.status FROM executions e WHERE e.schedule_row_id = s.row_id ORDER BY e.occurrence DESC LIMIT 1) AS latest, now()
     FROM execution_schedules s JOIN deployments d ON d.row_id = s.deployment_row_id JOIN users u ON u.id = s.created_by";
 
 fn schedule_from_row(row: &Row) -> Result<StoredSchedule, StoreError> {
-    let latest: Option<&str> = row.get(17);
-    Ok(StoredSchedule {
-        row_id: row.get(0),
-        version: row.get(1),
-        id: row.get(2),
-        deployment: row.get(3),
-        owner: TenantUser {
-            tenant: row.get(4),
-            user: row.get(5),
-        },
-        creator: row.get(6),
-        spec: ScheduleSpec {
-            workflow: row.get(7),
-            parameters: row.get(8),
-            arguments: row.get(9),
-            since: row.get(10),
-            until: row.get(11),
-            rule: row.get(12),
-            slip: row.get(13),
-            stop_on_fail: row.get(14),
-            enabled: row.get(15),
-            next: row.get(16),
-        },
-        latest: latest.map(status).transpose()?,
+    let latest: Option<&str> = row.get("latest");
+    let spec = from_row! { row => ScheduleSpec,
+        workflow, parameters, arguments, since, until, rule, slip, stop_on_fail, enabled, next
+    };
+    Ok(from_row! { row => StoredSchedule,
+        row_id, version, id, deployment, creator,
+        spec: spec, owner: from_row! { row => TenantUser, tenant, user }, latest: latest.map(status).transpose()?
     })
 }
 
@@ -113,7 +97,7 @@ impl Store {
         spec: &ScheduleSpec,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, tenant, deployment).await?;
         let inserted = insert_schedule(&transaction, row, creator, id, spec).await;
         inserted.map_err(|error| match error {
@@ -122,7 +106,7 @@ impl Store {
             }
             other => other,
         })?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns a schedule of a deployment.
@@ -132,11 +116,8 @@ impl Store {
     pub async fn schedule_get(&self, tenant: &str, deployment: &str, id: &str) -> Result<StoredSchedule, StoreError> {
         let client = self.client().await?;
         let sql = format!("{SELECT_SCHEDULES} WHERE d.tenant_name = $1 AND d.id = $2 AND s.id = $3");
-        let row = client.query_opt(&sql, &[&tenant, &deployment, &id]).await;
-        schedule_from_row(
-            &row.map_err(StoreError::from_read)?
-                .ok_or_else(|| schedule_not_found(id))?,
-        )
+        let row = client.read_opt(&sql, &[&tenant, &deployment, &id]).await?;
+        schedule_from_row(&row.ok_or_else(|| schedule_not_found(id))?)
     }
 
     /// Replaces the definition of a schedule. Returns `false` if the schedule has changed since it was read.
@@ -150,7 +131,7 @@ impl Store {
                 version = version + 1
             WHERE row_id = $1 AND version = $2";
         let changed = client
-            .execute(
+            .write(
                 sql,
                 &[
                     &schedule.row_id,
@@ -167,8 +148,8 @@ impl Store {
                     &spec.next,
                 ],
             )
-            .await;
-        Ok(changed.map_err(StoreError::from_write)? > 0)
+            .await?;
+        Ok(changed > 0)
     }
 
     /// Deletes a schedule but not the executions that it started.
@@ -179,8 +160,8 @@ impl Store {
         let client = self.client().await?;
         let sql = "DELETE FROM execution_schedules s USING deployments d
             WHERE d.row_id = s.deployment_row_id AND d.tenant_name = $1 AND d.id = $2 AND s.id = $3";
-        let deleted = client.execute(sql, &[&tenant, &deployment, &id]).await;
-        match deleted.map_err(StoreError::from_write)? {
+        let deleted = client.write(sql, &[&tenant, &deployment, &id]).await?;
+        match deleted {
             0 => Err(schedule_not_found(id)),
             _ => Ok(()),
         }
@@ -197,9 +178,9 @@ impl Store {
             "{SELECT_SCHEDULES} WHERE s.enabled AND s.next_occurrence <= now() AND NOT EXISTS (SELECT FROM maintenance)
                 ORDER BY s.next_occurrence LIMIT {DUE_BATCH_SIZE}"
         );
-        let rows = client.query(&sql, &[]).await.map_err(StoreError::from_read)?;
+        let rows = client.read(&sql, &[]).await?;
         rows.iter()
-            .map(|row| Ok((schedule_from_row(row)?, row.get(18))))
+            .map(|row| Ok((schedule_from_row(row)?, row.get("now"))))
             .collect()
     }
 
@@ -215,7 +196,7 @@ impl Store {
         next: Option<Timestamp>,
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         lock_deployment(&transaction, &schedule.owner.tenant, &schedule.deployment).await?;
         let reason = match occurrence {
             Occurrence::Started(..) => None,
@@ -224,20 +205,19 @@ impl Store {
         let sql = "UPDATE execution_schedules SET next_occurrence = $3, latest_error = $4, version = version + 1
             WHERE row_id = $1 AND version = $2";
         let advanced = transaction
-            .execute(sql, &[&schedule.row_id, &schedule.version, &next, &reason])
-            .await;
-        if advanced.map_err(StoreError::from_write)? == 0 {
+            .write(sql, &[&schedule.row_id, &schedule.version, &next, &reason])
+            .await?;
+        if advanced == 0 {
             return Ok(false);
         }
         if let Occurrence::Started(at, execution) = occurrence {
             insert_execution(&transaction, execution).await?;
             let sql = "UPDATE executions SET schedule_row_id = $2, occurrence = $3 WHERE id = $1";
-            let linked = transaction
-                .execute(sql, &[&execution.id.0, &schedule.row_id, &at])
-                .await;
-            linked.map_err(StoreError::from_write)?;
+            transaction
+                .write(sql, &[&execution.id.0, &schedule.row_id, &at])
+                .await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)?;
+        transaction.commit().await?;
         Ok(true)
     }
 }
@@ -257,8 +237,8 @@ pub(crate) async fn insert_schedule(
     let sql = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters, execution_arguments, since,
             until, rule, slip, stop_on_fail, enabled, next_occurrence)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)";
-    let inserted = transaction
-        .execute(
+    transaction
+        .write(
             sql,
             &[
                 &deployment_row,
@@ -276,8 +256,8 @@ pub(crate) async fn insert_schedule(
                 &spec.next,
             ],
         )
-        .await;
-    inserted.map(drop).map_err(StoreError::from_write)
+        .await
+        .map(drop)
 }
 
 /// Disables the schedule of a failed execution, if it has `stop_on_fail` set.
@@ -285,6 +265,5 @@ pub(crate) async fn stop_schedule(transaction: &Transaction<'_>, execution: Exec
     let sql = "UPDATE execution_schedules s SET enabled = false, latest_error = 'disabled: execution ' || e.id || ' has failed',
             version = s.version + 1
         FROM executions e WHERE e.id = $1 AND s.row_id = e.schedule_row_id AND s.stop_on_fail AND s.enabled";
-    let stopped = transaction.execute(sql, &[&execution.0]).await;
-    stopped.map(drop).map_err(StoreError::from_write)
+    transaction.write(sql, &[&execution.0]).await.map(drop)
 }

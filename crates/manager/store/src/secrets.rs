@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::access::{reserve_id, row_visible_condition, widen_visibility};
-use crate::secrets_providers::ProviderRow;
+use crate::secrets_providers::{ProviderRow, provider_from_row};
 use crate::{Resource, Store, StoreError, Visibility, WritableResource};
 
 /// A secret to store.
@@ -35,7 +35,7 @@ pub struct NewSecret {
 }
 
 /// Changes to a secret. Fields that are `None` are left unchanged.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct SecretChange {
     /// The encrypted value.
     pub value: Option<Vec<u8>>,
@@ -75,29 +75,16 @@ pub struct SecretRow {
 }
 
 const SELECT_SECRETS: &str =
-    "SELECT s.tenant_name, s.key, s.value, s.schema, s.is_hidden_value, s.visibility, u.username,
-        s.provider_options, p.row_id, p.tenant_name, p.name, p.type, p.connection, p.visibility
+    "SELECT s.tenant_name AS tenant, s.key, s.value, s.schema, s.is_hidden_value AS is_hidden, s.visibility, u.username AS creator,
+        s.provider_options, p.row_id, p.tenant_name, p.name, p.type, p.connection, p.visibility AS provider_visibility
     FROM secrets s JOIN users u ON u.id = s.created_by LEFT JOIN secrets_providers p ON p.row_id = s.provider_row_id";
 
 fn secret_from_row(row: &tokio_postgres::Row) -> SecretRow {
-    let provider: Option<i64> = row.get(8);
-    SecretRow {
-        tenant: row.get(0),
-        key: row.get(1),
-        value: row.get(2),
-        schema: row.get(3),
-        is_hidden: row.get(4),
-        visibility: Visibility::from_stored(row.get(5)),
-        creator: row.get(6),
-        provider_options: row.get(7),
-        provider: provider.map(|id| ProviderRow {
-            row: id,
-            tenant: row.get(9),
-            name: row.get(10),
-            kind: row.get(11),
-            connection: row.get(12),
-            visibility: Visibility::from_stored(row.get(13)),
-        }),
+    let provider: Option<i64> = row.get("row_id");
+    from_row! { row => SecretRow,
+        tenant, key, value, schema, is_hidden, creator, provider_options,
+        visibility: Visibility::from_stored(row.get("visibility")), provider: provider.map(|_|
+        provider_from_row(row))
     }
 }
 
@@ -108,14 +95,14 @@ impl Store {
     /// [`StoreError::Conflict`] if the key is taken.
     pub async fn secret_create(&self, new: &NewSecret) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         reserve_id(&transaction, Resource::SECRETS, &new.tenant, &new.key, new.visibility).await?;
         let sql = "INSERT INTO secrets (tenant_name, key, value, schema, is_hidden_value, visibility, created_by,
                 provider_row_id, provider_options, created_at, updated_at)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, coalesce($10, now()), coalesce($11, now()))
             ON CONFLICT DO NOTHING";
         let inserted = transaction
-            .execute(
+            .write(
                 sql,
                 &[
                     &new.tenant,
@@ -131,15 +118,14 @@ impl Store {
                     &new.updated_at,
                 ],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         if inserted == 0 {
             return Err(StoreError::Conflict(format!(
                 "secret with key={} already exists on tenant `{}`",
                 new.key, new.tenant
             )));
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns the secret with this key that is visible to a user in a tenant.
@@ -150,8 +136,8 @@ impl Store {
         let client = self.client().await?;
         let visible = row_visible_condition("s", "$1", "$2");
         let sql = format!("{SELECT_SECRETS} WHERE s.key = $3 AND {visible} ORDER BY s.tenant_name <> $1 LIMIT 1");
-        let row = client.query_opt(&sql, &[&tenant, &username, &key]).await;
-        Ok(row.map_err(StoreError::from_read)?.as_ref().map(secret_from_row))
+        let row = client.read_opt(&sql, &[&tenant, &username, &key]).await?;
+        Ok(row.as_ref().map(secret_from_row))
     }
 
     /// Returns the keys of all secrets that are visible to a user in a tenant.
@@ -164,12 +150,8 @@ impl Store {
             "SELECT s.key FROM secrets s WHERE {}",
             row_visible_condition("s", "$1", "$2")
         );
-        let rows = client.query(&sql, &[&tenant, &username]).await;
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+        let rows = client.read(&sql, &[&tenant, &username]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     /// Returns the secrets with the given tenants and keys, in the same order. Secrets that no longer exist are
@@ -187,12 +169,8 @@ impl Store {
             "{SELECT_SECRETS} JOIN unnest($1::text[], $2::text[]) WITH ORDINALITY wanted (tenant, key, position)
                 ON wanted.tenant = s.tenant_name AND wanted.key = s.key ORDER BY wanted.position"
         );
-        let rows = client.query(&sql, &[&tenants, &keys]).await;
-        Ok(rows
-            .map_err(StoreError::from_read)?
-            .iter()
-            .map(secret_from_row)
-            .collect())
+        let rows = client.read(&sql, &[&tenants, &keys]).await?;
+        Ok(rows.iter().map(secret_from_row).collect())
     }
 
     /// Updates a secret.
@@ -202,7 +180,7 @@ impl Store {
     /// [`Store::visibility_set`].
     pub async fn secret_update(&self, target: &WritableResource, change: &SecretChange) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         if let Some(visibility) = change.visibility {
             widen_visibility(&transaction, target, visibility).await?;
         }
@@ -211,7 +189,7 @@ impl Store {
                 provider_row_id = coalesce($7, provider_row_id), provider_options = coalesce($8, provider_options), updated_at = now()
             WHERE tenant_name = $1 AND key = $2";
         let changed = transaction
-            .execute(
+            .write(
                 sql,
                 &[
                     &target.tenant(),
@@ -224,12 +202,11 @@ impl Store {
                     &change.provider_options,
                 ],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         if changed == 0 {
             return Err(target.not_found());
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Deletes a secret.
@@ -239,8 +216,8 @@ impl Store {
     pub async fn secret_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM secrets WHERE tenant_name = $1 AND key = $2";
-        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
-        match deleted.map_err(StoreError::from_write)? {
+        let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
+        match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }

@@ -33,6 +33,13 @@ pub struct ProviderRow {
     pub visibility: Visibility,
 }
 
+pub(crate) fn provider_from_row(row: &tokio_postgres::Row) -> ProviderRow {
+    from_row! { row => ProviderRow,
+        name, connection, row: row.get("row_id"), tenant: row.get("tenant_name"), kind: row.get("type"),
+        visibility: Visibility::from_stored(row.get("provider_visibility"))
+    }
+}
+
 impl Store {
     /// Stores a provider.
     ///
@@ -40,13 +47,13 @@ impl Store {
     /// [`StoreError::Conflict`] if the name is taken.
     pub async fn provider_create(&self, new: &NewProvider) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let resource = Resource::SECRETS_PROVIDERS;
         reserve_id(&transaction, resource, &new.tenant, &new.name, new.visibility).await?;
         let sql = "INSERT INTO secrets_providers (tenant_name, name, type, connection, visibility, created_by)
             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING";
         let inserted = transaction
-            .execute(
+            .write(
                 sql,
                 &[
                     &new.tenant,
@@ -57,15 +64,14 @@ impl Store {
                     &new.creator,
                 ],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         if inserted == 0 {
             let (name, tenant) = (&new.name, &new.tenant);
             return Err(StoreError::Conflict(format!(
                 "secrets provider with name={name} already exists on tenant `{tenant}`"
             )));
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns the provider with this name that is visible to a user in a tenant.
@@ -75,22 +81,13 @@ impl Store {
     pub async fn provider_get(&self, tenant: &str, username: &str, name: &str) -> Result<ProviderRow, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT s.row_id, s.tenant_name, s.name, s.type, s.connection, s.visibility FROM secrets_providers s
+            "SELECT s.row_id, s.tenant_name, s.name, s.type, s.connection, s.visibility AS provider_visibility FROM secrets_providers s
              WHERE s.name = $3 AND {} ORDER BY s.tenant_name <> $1 LIMIT 1",
             row_visible_condition("s", "$1", "$2")
         );
-        let row = client.query_opt(&sql, &[&tenant, &username, &name]).await;
-        let row = row
-            .map_err(StoreError::from_read)?
-            .ok_or_else(|| StoreError::not_found("SecretsProvider", name))?;
-        Ok(ProviderRow {
-            row: row.get(0),
-            tenant: row.get(1),
-            name: row.get(2),
-            kind: row.get(3),
-            connection: row.get(4),
-            visibility: Visibility::from_stored(row.get(5)),
-        })
+        let row = client.read_opt(&sql, &[&tenant, &username, &name]).await?;
+        let row = row.ok_or_else(|| StoreError::not_found("SecretsProvider", name))?;
+        Ok(provider_from_row(&row))
     }
 
     /// Updates the given fields of a provider.
@@ -106,19 +103,19 @@ impl Store {
         visibility: Option<Visibility>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         if let Some(visibility) = visibility {
             widen_visibility(&transaction, target, visibility).await?;
         }
         let sql = "UPDATE secrets_providers SET type = coalesce($3, type), connection = coalesce($4, connection), updated_at = now()
             WHERE tenant_name = $1 AND name = $2";
         let changed = transaction
-            .execute(sql, &[&target.tenant(), &target.id(), &kind, &connection])
-            .await;
-        if changed.map_err(StoreError::from_write)? == 0 {
+            .write(sql, &[&target.tenant(), &target.id(), &kind, &connection])
+            .await?;
+        if changed == 0 {
             return Err(target.not_found());
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Deletes a provider that no secret uses.
@@ -128,8 +125,8 @@ impl Store {
     pub async fn provider_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM secrets_providers WHERE tenant_name = $1 AND name = $2";
-        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
-        match deleted.map_err(StoreError::from_write)? {
+        let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
+        match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }

@@ -1,19 +1,29 @@
 //! Cluster-wide settings and permission overrides that administrators have set.
 
+use std::collections::BTreeMap;
+
+use conclave_model::{Time, Username};
 use serde_json::Value;
 
 use crate::{Store, StoreError};
+
+#[derive(Debug, serde::Deserialize)]
+pub struct StoredSetting {
+    /// Null if the setting was reset.
+    pub value: Value,
+    pub updated_at: Time,
+    pub updater_name: Username,
+}
 
 impl Store {
     /// Returns the settings of a scope by name, each with `value`, `updated_at` and `updater_name`.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn settings_get(&self, scope: &str) -> Result<Value, StoreError> {
+    pub async fn settings_get(&self, scope: &str) -> Result<BTreeMap<String, StoredSetting>, StoreError> {
         let sql = "SELECT coalesce(jsonb_object_agg(name, jsonb_build_object(
             'value', value, 'updated_at', api_time(updated_at), 'updater_name', updated_by)), '{}') FROM settings WHERE scope = $1";
-        let row = self.client().await?.query_one(sql, &[&scope]).await;
-        Ok(row.map_err(StoreError::from_read)?.get(0))
+        crate::connection::decode(&self.client().await?.read_one(sql, &[&scope]).await?)
     }
 
     /// Stores a setting. A null value means that it is unset.
@@ -23,8 +33,11 @@ impl Store {
     pub async fn setting_put(&self, scope: &str, name: &str, value: &Value, user: &str) -> Result<(), StoreError> {
         let sql = "INSERT INTO settings (scope, name, value, updated_by) VALUES ($1, $2, $3, $4)
             ON CONFLICT (scope, name) DO UPDATE SET value = $3, updated_by = $4, updated_at = now()";
-        let stored = self.client().await?.execute(sql, &[&scope, &name, value, &user]).await;
-        stored.map(drop).map_err(StoreError::from_write)
+        self.client()
+            .await?
+            .write(sql, &[&scope, &name, value, &user])
+            .await
+            .map(drop)
     }
 
     /// Grants a permission to a role, or revokes it. The change applies from the next request on.
@@ -33,11 +46,10 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn permission_set(&self, role: &str, permission: &str, is_granted: bool) -> Result<(), StoreError> {
         let sql = "INSERT INTO permission_changes VALUES ($1, $2, $3) ON CONFLICT (role, permission) DO UPDATE SET is_held = $3";
-        let stored = self
-            .client()
+        self.client()
             .await?
-            .execute(sql, &[&role, &permission, &is_granted])
-            .await;
-        stored.map(drop).map_err(StoreError::from_write)
+            .write(sql, &[&role, &permission, &is_granted])
+            .await
+            .map(drop)
     }
 }

@@ -41,22 +41,22 @@ impl Store {
     /// [`StoreError::Conflict`] if the name is taken.
     pub async fn site_create(&self, new: &NewSite) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         reserve_id(&transaction, Resource::SITES, &new.tenant, &new.name, new.visibility).await?;
         let sql = "INSERT INTO sites (tenant_name, name, visibility, latitude, longitude, created_by)
             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING";
         let (latitude, longitude) = new.location.unzip();
         let (visibility, creator) = (new.visibility.as_str(), new.creator);
         let inserted = transaction
-            .execute(
+            .write(
                 sql,
                 &[&new.tenant, &new.name, &visibility, &latitude, &longitude, &creator],
             )
-            .await;
-        if inserted.map_err(StoreError::from_write)? == 0 {
+            .await?;
+        if inserted == 0 {
             return Err(already_exists_error(&new.name, &new.tenant));
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Applies the fields of `change` that are set.
@@ -65,22 +65,21 @@ impl Store {
     /// [`StoreError::Conflict`] if the new name is taken. A visibility change can fail like [`Store::visibility_set`].
     pub async fn site_update(&self, target: &WritableResource, change: &SiteChange) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         if let Some(visibility) = change.visibility {
             widen_visibility(&transaction, target, visibility).await?;
         }
         if let Some(location) = change.location {
             let (latitude, longitude) = location.unzip();
             let sql = "UPDATE sites SET latitude = $3, longitude = $4 WHERE tenant_name = $1 AND name = $2";
-            let moved = transaction
-                .execute(sql, &[&target.tenant(), &target.id(), &latitude, &longitude])
-                .await;
-            moved.map_err(StoreError::from_write)?;
+            transaction
+                .write(sql, &[&target.tenant(), &target.id(), &latitude, &longitude])
+                .await?;
         }
         if let Some(name) = change.name.as_deref().filter(|name| *name != target.id()) {
             rename(&transaction, target, name).await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Deletes a site. Its deployments are left without a site.
@@ -90,8 +89,8 @@ impl Store {
     pub async fn site_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM sites WHERE tenant_name = $1 AND name = $2";
-        let deleted = client.execute(sql, &[&target.tenant(), &target.id()]).await;
-        match deleted.map_err(StoreError::from_write)? {
+        let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
+        match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }
@@ -109,21 +108,21 @@ impl Store {
         site: Option<&str>,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let find = "SELECT visibility FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
-        let row = transaction.query_opt(find, &[&target.tenant(), &target.id()]).await;
-        let row = row.map_err(StoreError::from_read)?.ok_or_else(|| target.not_found())?;
+        let row = transaction.read_opt(find, &[&target.tenant(), &target.id()]).await?;
+        let row = row.ok_or_else(|| target.not_found())?;
         let deployment = (target.tenant(), target.id(), Visibility::from_stored(row.get(0)));
         assign_site(&transaction, deployment, user, site).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }
 
 /// Renames a site.
 async fn rename(transaction: &Transaction<'_>, target: &WritableResource, name: &str) -> Result<(), StoreError> {
     let find = "SELECT visibility FROM sites WHERE tenant_name = $1 AND name = $2 FOR UPDATE";
-    let row = transaction.query_opt(find, &[&target.tenant(), &target.id()]).await;
-    let row = row.map_err(StoreError::from_read)?.ok_or_else(|| target.not_found())?;
+    let row = transaction.read_opt(find, &[&target.tenant(), &target.id()]).await?;
+    let row = row.ok_or_else(|| target.not_found())?;
     reserve_id(
         transaction,
         Resource::SITES,
@@ -154,13 +153,14 @@ pub(crate) async fn assign_site(
             "SELECT tenant_name, visibility FROM sites s WHERE name = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE",
             row_visible_condition("s", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
         );
-        let row = transaction.query_opt(&find, &[&tenant, &site, &user]).await;
-        let row = row.map_err(StoreError::from_read)?;
+        let row = transaction.read_opt(&find, &[&tenant, &site, &user]).await?;
         let row = row.ok_or_else(|| StoreError::not_found(Resource::SITES.name(), site))?;
         check_visibility_not_wider(id, visibility, ("site", site), Visibility::from_stored(row.get(1)))?;
         site_tenant = Some(row.get(0));
     }
     let sql = "UPDATE deployments SET site_tenant = $3, site_name = $4 WHERE tenant_name = $1 AND id = $2";
-    let updated = transaction.execute(sql, &[&tenant, &id, &site_tenant, &site]).await;
-    updated.map(drop).map_err(StoreError::from_write)
+    transaction
+        .write(sql, &[&tenant, &id, &site_tenant, &site])
+        .await
+        .map(drop)
 }

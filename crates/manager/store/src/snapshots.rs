@@ -70,13 +70,13 @@ async fn insert_job(
     let sql =
         "INSERT INTO executions (id, tenant_name, workflow_id, parameters, status, created_by, is_system_workflow)
         VALUES ($1, $2, $3, $4, 'pending', $5, true)";
-    let inserted = transaction
-        .execute(
+    transaction
+        .write(
             sql,
             &[&job.execution.0, &tenant, &workflow, &job.parameters, &job.creator],
         )
-        .await;
-    inserted.map(drop).map_err(StoreError::from_write)
+        .await
+        .map(drop)
 }
 
 impl SnapshotTask {
@@ -97,15 +97,14 @@ impl Store {
     /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn snapshot_create(&self, new: &NewSnapshot, job: Option<&NewSnapshotJob>) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let execution = job.map(|job| job.execution.0);
         let sql = "INSERT INTO snapshots (id, tenant_name, visibility, created_by, status, execution_id)
             VALUES ($1, $2, $3, $4, CASE WHEN $5::uuid IS NULL THEN 'uploaded' ELSE 'creating' END, $5) ON CONFLICT DO NOTHING";
         let visibility = new.visibility.as_str();
         let inserted = transaction
-            .execute(sql, &[&new.id, &new.tenant, &visibility, &new.creator, &execution])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write(sql, &[&new.id, &new.tenant, &visibility, &new.creator, &execution])
+            .await?;
         if inserted == 0 {
             return Err(StoreError::Conflict(format!(
                 "Snapshot with id={} already exists",
@@ -115,7 +114,7 @@ impl Store {
         if let Some(job) = job {
             insert_job(&transaction, job, CREATE, &new.tenant).await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns whether a snapshot with this ID exists in any tenant.
@@ -125,7 +124,7 @@ impl Store {
     pub async fn snapshot_exists(&self, id: &str) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM snapshots WHERE id = $1)";
-        let row = client.query_one(sql, &[&id]).await.map_err(StoreError::from_read)?;
+        let row = client.read_one(sql, &[&id]).await?;
         Ok(row.get(0))
     }
 
@@ -141,8 +140,8 @@ impl Store {
     ) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE snapshots SET status = $2, error = $3 WHERE id = $1";
-        let changed = client.execute(sql, &[&target.id(), &status, &error]).await;
-        match changed.map_err(StoreError::from_write)? {
+        let changed = client.write(sql, &[&target.id(), &status, &error]).await?;
+        match changed {
             0 => Err(target.not_found()),
             _ => Ok(()),
         }
@@ -162,10 +161,7 @@ impl Store {
                 gone AS (DELETE FROM snapshots WHERE id = $1 AND NOT EXISTS (SELECT FROM used) RETURNING id)
             SELECT (SELECT count(*) FROM gone), (SELECT min(id::text || ' (' || workflow_id || ')') FROM used)"
         );
-        let row = client
-            .query_one(&sql, &[&target.id()])
-            .await
-            .map_err(StoreError::from_write)?;
+        let row = client.write_one(&sql, &[&target.id()]).await?;
         let (deleted, used): (i64, Option<String>) = (row.get(0), row.get(1));
         match used {
             Some(execution) => Err(StoreError::InUse(format!(
@@ -183,12 +179,9 @@ impl Store {
     /// [`StoreError::Illegal`], with the reason, if the snapshot cannot be restored now.
     pub async fn snapshot_restore(&self, id: &str, force: bool, job: &NewSnapshotJob) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let find = "SELECT tenant_name, status FROM snapshots WHERE id = $1 FOR UPDATE";
-        let found = transaction
-            .query_opt(find, &[&id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let found = transaction.read_opt(find, &[&id]).await?;
         let found = found.ok_or_else(|| StoreError::not_found("Snapshot", id))?;
         let (tenant, status): (String, String) = (found.get(0), found.get(1));
         match status.as_str() {
@@ -204,7 +197,7 @@ impl Store {
             "SELECT EXISTS (SELECT FROM blueprints), (SELECT string_agg(e.id::text || ' (' || e.workflow_id || ')', ', ')
                 FROM executions e WHERE {IS_ACTIVE})"
         );
-        let state = transaction.query_one(&sql, &[]).await.map_err(StoreError::from_read)?;
+        let state = transaction.read_one(&sql, &[]).await?;
         let (has_blueprints, active): (bool, Option<String>) = (state.get(0), state.get(1));
         if let Some(active) = active {
             return Err(StoreError::Illegal(format!(
@@ -225,7 +218,7 @@ impl Store {
             StoreError::Conflict(_) => StoreError::Illegal("A snapshot is already being restored".into()),
             other => other,
         })?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns whether a snapshot is being restored.
@@ -235,7 +228,7 @@ impl Store {
     pub async fn is_restoring(&self) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM restoration)";
-        Ok(client.query_one(sql, &[]).await.map_err(StoreError::from_read)?.get(0))
+        Ok(client.read_one(sql, &[]).await?.get(0))
     }
 
     /// Claims for `owner` the oldest active snapshot job that none of the `excluded_owners` owns, if there is one.
@@ -254,22 +247,16 @@ impl Store {
             WHERE x.id = (SELECT e.id FROM executions e WHERE {IS_ACTIVE} AND e.is_system_workflow
                 AND e.workflow_id IN ('{CREATE}', '{RESTORE}') AND (e.owner IS NULL OR NOT e.owner = ANY($2))
                 ORDER BY e.created_at, e.id LIMIT 1 FOR UPDATE SKIP LOCKED)
-            RETURNING x.id, x.owner_epoch, x.parameters, x.parameters ->> 'snapshot_id',
+            RETURNING x.id, x.owner_epoch, x.parameters, coalesce(x.parameters ->> 'snapshot_id', '') AS snapshot,
                 x.workflow_id"
         );
-        let row = client
-            .query_opt(&sql, &[&owner, &excluded_owners])
-            .await
-            .map_err(StoreError::from_write)?;
-        Ok(row.map(|row| SnapshotJob {
-            execution: ExecutionId(row.get(0)),
-            owner_epoch: row.get(1),
-            parameters: row.get(2),
-            snapshot: row.get::<_, Option<String>>(3).unwrap_or_default(),
-            task: match row.get(4) {
-                RESTORE => SnapshotTask::Restore,
-                _ => SnapshotTask::Create,
-            },
+        let row = client.write_opt(&sql, &[&owner, &excluded_owners]).await?;
+        Ok(row.map(|row| {
+            from_row! { row => SnapshotJob,
+                owner_epoch, parameters, snapshot, execution: ExecutionId(row.get("id")),
+                task: if row.get::<_, &str>("workflow_id") == RESTORE { SnapshotTask::Restore } else {
+                SnapshotTask::Create }
+            }
         }))
     }
 
@@ -280,8 +267,7 @@ impl Store {
     pub async fn snapshot_job_status(&self, job: &SnapshotJob) -> Result<ExecutionStatus, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT status FROM executions WHERE id = $1 AND owner_epoch = $2";
-        let row = client.query_opt(sql, &[&job.execution.0, &job.owner_epoch]).await;
-        let row = row.map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&job.execution.0, &job.owner_epoch]).await?;
         status(row.ok_or(StoreError::Fenced(job.execution))?.get(0))
     }
 
@@ -292,8 +278,8 @@ impl Store {
     pub async fn snapshot_is_loaded(&self, job: &SnapshotJob) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT coalesce(bool_or(is_loaded), false) FROM restoration WHERE execution_id = $1";
-        let row = client.query_one(sql, &[&job.execution.0]).await;
-        Ok(row.map_err(StoreError::from_read)?.get(0))
+        let row = client.read_one(sql, &[&job.execution.0]).await?;
+        Ok(row.get(0))
     }
 
     /// Ends a snapshot job and, after a restore, reopens the manager to other work.
@@ -308,13 +294,12 @@ impl Store {
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let end = "UPDATE executions SET status = $3, error = $4, ended_at = now(), owner = NULL
             WHERE id = $1 AND owner_epoch = $2";
         let ended = transaction
-            .execute(end, &[&job.execution.0, &job.owner_epoch, &to.as_str(), &error])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write(end, &[&job.execution.0, &job.owner_epoch, &to.as_str(), &error])
+            .await?;
         if ended == 0 {
             return Err(StoreError::Fenced(job.execution));
         }
@@ -323,15 +308,11 @@ impl Store {
             "UPDATE snapshots SET status = CASE WHEN $2 THEN 'created' ELSE 'failed' END, error = coalesce($3, '')
             WHERE execution_id = $1 AND status = 'creating'";
         transaction
-            .execute(update_snapshot_sql, &[&job.execution.0, &is_created, &error])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write(update_snapshot_sql, &[&job.execution.0, &is_created, &error])
+            .await?;
         let end_restore_sql = "DELETE FROM restoration WHERE execution_id = $1";
-        transaction
-            .execute(end_restore_sql, &[&job.execution.0])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(end_restore_sql, &[&job.execution.0]).await?;
         insert_events(&transaction, events).await?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }

@@ -38,8 +38,8 @@ impl Store {
     pub async fn tenant_exists(&self, name: &str) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM tenants WHERE name = $1)";
-        let found = client.query_one(sql, &[&name]).await;
-        Ok(found.map_err(StoreError::from_read)?.get(0))
+        let found = client.read_one(sql, &[&name]).await?;
+        Ok(found.get(0))
     }
 
     /// Creates a tenant.
@@ -48,10 +48,7 @@ impl Store {
     /// [`StoreError::Conflict`] if the name is taken.
     pub async fn tenant_create(&self, name: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
-        client
-            .execute("INSERT INTO tenants (name) VALUES ($1)", &[&name])
-            .await
-            .map_err(StoreError::from_write)?;
+        client.write("INSERT INTO tenants (name) VALUES ($1)", &[&name]).await?;
         Ok(())
     }
 
@@ -61,11 +58,11 @@ impl Store {
     /// [`StoreError::NotFound`] if the tenant does not exist; [`StoreError::Conflict`] if it has members or resources.
     pub async fn tenant_delete(&self, name: &str) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let members = "SELECT EXISTS (SELECT FROM tenant_users WHERE tenant_name = $1)
             OR EXISTS (SELECT FROM tenant_groups WHERE tenant_name = $1)";
-        let row = transaction.query_one(members, &[&name]).await;
-        if row.map_err(StoreError::from_read)?.get(0) {
+        let row = transaction.read_one(members, &[&name]).await?;
+        if row.get(0) {
             return Err(StoreError::Conflict(format!(
                 "tenant `{name}` has users or groups: remove them first"
             )));
@@ -74,10 +71,7 @@ impl Store {
         // tenant.
         let ended = "DELETE FROM executions WHERE tenant_name = $1 AND deployment_row_id IS NULL
             AND status IN ('terminated', 'failed', 'cancelled')";
-        transaction
-            .execute(ended, &[&name])
-            .await
-            .map_err(StoreError::from_write)?;
+        transaction.write(ended, &[&name]).await?;
         let deleted = transaction
             .execute("DELETE FROM tenants WHERE name = $1", &[&name])
             .await
@@ -90,7 +84,7 @@ impl Store {
         if deleted == 0 {
             return Err(StoreError::not_found("Tenant", name));
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Assigns a role in a tenant to a user or group.
@@ -103,8 +97,8 @@ impl Store {
         let (table, column) = member.table_and_column();
         let sql =
             format!("INSERT INTO {table} (tenant_name, {column}, role) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING");
-        let added = self.client().await?.execute(&sql, &[&tenant, &id, &role]).await;
-        match added.map_err(StoreError::from_write)? {
+        let added = self.client().await?.write(&sql, &[&tenant, &id, &role]).await?;
+        match added {
             0 => Err(StoreError::Conflict(format!(
                 "{member} is already associated with tenant `{tenant}`"
             ))),

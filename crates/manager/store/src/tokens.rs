@@ -40,14 +40,14 @@ impl Store {
     pub async fn token_find(&self, id: &str) -> Result<Option<TokenRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT {USER_COLUMNS}, t.secret_hash, coalesce(t.expires_at < now(), false)
+            "SELECT {USER_COLUMNS}, t.secret_hash, coalesce(t.expires_at < now(), false) AS expired
              FROM tokens t JOIN users u ON u.id = t.user_id WHERE t.id = $1"
         );
-        let row = client.query_opt(&sql, &[&id]).await.map_err(StoreError::from_read)?;
-        Ok(row.map(|row| TokenRow {
-            user: user_from_row(&row),
-            secret_hash: row.get(8),
-            expired: row.get(9),
+        let row = client.read_opt(&sql, &[&id]).await?;
+        Ok(row.map(|row| {
+            from_row! { row => TokenRow,
+                secret_hash, expired, user: user_from_row(&row)
+            }
         }))
     }
 
@@ -55,11 +55,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn token_create(&self, new: &NewToken) -> Result<serde_json::Value, StoreError> {
+    pub async fn token_create(&self, new: &NewToken) -> Result<conclave_model::Token, StoreError> {
         let mut client = self.client().await?;
         // The response is read in the same transaction, so that a failed read does not leave behind a token whose
         // secret was never returned.
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         transaction
             .execute(
                 "DELETE FROM tokens WHERE user_id = $1 AND expires_at < now()",
@@ -77,11 +77,10 @@ impl Store {
             .await
             .map_err(StoreError::from_read)?;
         let row = transaction
-            .query_one("SELECT object FROM api_tokens WHERE id = $1", &[&new.id])
-            .await
-            .map_err(StoreError::from_read)?;
-        transaction.commit().await.map_err(StoreError::from_write)?;
-        Ok(row.get(0))
+            .read_one("SELECT object FROM api_tokens WHERE id = $1", &[&new.id])
+            .await?;
+        transaction.commit().await?;
+        crate::connection::decode(&row)
     }
 
     /// Deletes a token. If `user` is set, the token must belong to that user.
@@ -91,10 +90,7 @@ impl Store {
     pub async fn token_delete(&self, id: &str, user: Option<i32>) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "DELETE FROM tokens WHERE id = $1 AND ($2::integer IS NULL OR user_id = $2)";
-        let deleted = client
-            .execute(sql, &[&id, &user])
-            .await
-            .map_err(StoreError::from_write)?;
+        let deleted = client.write(sql, &[&id, &user]).await?;
         if deleted == 0 {
             return Err(StoreError::not_found("Token", id));
         }
@@ -108,9 +104,8 @@ impl Store {
     pub async fn token_used(&self, id: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
         client
-            .execute("UPDATE tokens SET last_used_at = now() WHERE id = $1", &[&id])
-            .await
-            .map_err(StoreError::from_write)?;
+            .write("UPDATE tokens SET last_used_at = now() WHERE id = $1", &[&id])
+            .await?;
         Ok(())
     }
 
@@ -121,12 +116,17 @@ impl Store {
     pub async fn execution_token_find(&self, hash: &str) -> Result<Option<(UserRow, ExecutionId, String)>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT {USER_COLUMNS}, e.id, e.tenant_name FROM executions e JOIN users u ON u.id = e.created_by
+            "SELECT {USER_COLUMNS}, e.id AS execution, e.tenant_name FROM executions e JOIN users u ON u.id = e.created_by
              WHERE (e.token_hash = $1 OR e.id = (SELECT execution_id FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL))
                 AND e.status NOT IN ('terminated', 'failed', 'cancelled')"
         );
-        let row = client.query_opt(&sql, &[&hash]).await;
-        let row = row.map_err(StoreError::from_read)?;
-        Ok(row.map(|row| (user_from_row(&row), ExecutionId(row.get(8)), row.get(9))))
+        let row = client.read_opt(&sql, &[&hash]).await?;
+        Ok(row.map(|row| {
+            (
+                user_from_row(&row),
+                ExecutionId(row.get("execution")),
+                row.get("tenant_name"),
+            )
+        }))
     }
 }

@@ -44,7 +44,7 @@ pub struct NewUpdate {
 #[derive(Debug, Clone, Default)]
 pub struct SideEffects {
     /// Labels that are added when the update starts.
-    pub labels: Vec<Value>,
+    pub labels: Vec<conclave_model::Label>,
     /// Schedules that are created when the update succeeds.
     pub schedules: Vec<Value>,
     /// IDs of the schedules that are deleted when the update succeeds.
@@ -124,7 +124,7 @@ impl Store {
     /// See [`Store::execution_create`].
     pub async fn update_create(&self, new: &NewUpdate, execution: Option<&NewExecution>) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         let deployment = lock_deployment(&transaction, &new.tenant, &new.deployment).await?;
         if let Some(execution) = execution {
             insert_execution(&transaction, execution).await?;
@@ -136,7 +136,7 @@ impl Store {
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)";
         let dependents = dependents(&transaction, deployment).await?;
         transaction
-            .execute(
+            .write(
                 sql,
                 &[
                     &new.id,
@@ -158,8 +158,7 @@ impl Store {
                     &Json(&new.side_effects.former_schedules),
                 ],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         if let (Some(plugins_update_id), Some(execution)) = (new.plugins_update, execution) {
             let part = "UPDATE plugins_update_parts SET execution_id = $3
                 WHERE plugins_update_id = $1 AND deployment_row_id = $2 AND execution_id IS NULL AND refusal IS NULL";
@@ -171,7 +170,7 @@ impl Store {
                 return Err(StoreError::Conflict(message));
             }
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Returns the plan that an update applies to its deployment.
@@ -181,7 +180,7 @@ impl Store {
     pub async fn update_plan_get(&self, id: &str) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM deployment_updates WHERE id = $1";
-        let row = client.query_opt(sql, &[&id]).await.map_err(StoreError::from_read)?;
+        let row = client.read_opt(sql, &[&id]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("DeploymentUpdate", id))?.get(0))
     }
 
@@ -191,14 +190,12 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn update_for_execution(&self, claim: &ClaimedExecution) -> Result<Option<StoredUpdate>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT id, CASE WHEN state <> 'updating' THEN difference END FROM deployment_updates WHERE execution_id = $1";
-        let row = client
-            .query_opt(sql, &[&claim.id.0])
-            .await
-            .map_err(StoreError::from_read)?;
-        Ok(row.map(|row| StoredUpdate {
-            id: row.get(0),
-            difference: row.get(1),
+        let sql = "SELECT id, CASE WHEN state <> 'updating' THEN difference END AS difference FROM deployment_updates WHERE execution_id = $1";
+        let row = client.read_opt(sql, &[&claim.id.0]).await?;
+        Ok(row.map(|row| {
+            from_row! { row => StoredUpdate,
+                id, difference
+            }
         }))
     }
 
@@ -210,7 +207,7 @@ impl Store {
     /// no longer exists.
     pub async fn update_start(&self, claim: &ClaimedExecution, start: &UpdateStart) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let save_state_sql = format!(
             "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id, after = $2,
@@ -226,7 +223,7 @@ impl Store {
         );
         let planned = &start.planned;
         let saved = transaction
-            .query_opt(
+            .write_opt(
                 &save_state_sql,
                 &[
                     &claim.id.0,
@@ -237,15 +234,14 @@ impl Store {
                     &planned.node_instances,
                 ],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         if let Some(row) = saved {
-            let deployment: i64 = row.get(0);
+            let deployment: i64 = row.get("row_id");
             set_sections(
                 &transaction,
                 claim,
                 deployment,
-                (row.get(2), row.get(3)),
+                (row.get("new_blueprint_id"), row.get("labels_to_create")),
                 &start.sections,
             )
             .await?;
@@ -278,13 +274,13 @@ impl Store {
             insert_dependencies(
                 &transaction,
                 &claim.tenant,
-                row.get(1),
+                row.get("created_by"),
                 Some(deployment),
                 &start.dependencies,
             )
             .await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 
     /// Ends the update of an execution. Finishing deletes the removed parts. Rolling back restores everything except
@@ -294,15 +290,13 @@ impl Store {
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn update_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let find = "SELECT deployment_row_id, before, after FROM deployment_updates WHERE execution_id = $1 AND before IS NOT NULL";
-        let row = transaction
-            .query_opt(find, &[&claim.id.0])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = transaction.read_opt(find, &[&claim.id.0]).await?;
         if let Some(row) = row {
-            let (deployment, before, after): (i64, Value, Value) = (row.get(0), row.get(1), row.get(2));
+            let (deployment, before, after): (i64, Value, Value) =
+                (row.get("deployment_row_id"), row.get("before"), row.get("after"));
             if is_finished {
                 finish(&transaction, deployment, &after).await?;
                 replace_schedules(&transaction, claim).await?;
@@ -315,17 +309,14 @@ impl Store {
                 WHERE execution_id = $1";
             execute(&transaction, end, &[&claim.id.0, &state]).await?;
         }
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }
 
 type Parameters<'p> = &'p [&'p (dyn tokio_postgres::types::ToSql + Sync)];
 
 async fn execute(transaction: &Transaction<'_>, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
-    transaction
-        .execute(sql, parameters)
-        .await
-        .map_err(StoreError::from_write)
+    transaction.write(sql, parameters).await
 }
 
 async fn set_sections(
@@ -438,9 +429,6 @@ async fn dependents(transaction: &Transaction<'_>, deployment: i64) -> Result<Va
             'dependency_type', CASE split_part(creator, '.', 1) WHEN 'component' THEN 'component'
                 WHEN 'sharedresource' THEN 'sharedresource' ELSE 'capability' END,
             'dependent_node', split_part(creator, '.', 2)) ORDER BY id, creator), '[]') FROM users_of";
-    let row = transaction
-        .query_one(sql, &[&deployment])
-        .await
-        .map_err(StoreError::from_read)?;
+    let row = transaction.read_one(sql, &[&deployment]).await?;
     Ok(row.get(0))
 }

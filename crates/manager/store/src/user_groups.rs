@@ -9,8 +9,7 @@ impl Store {
     /// [`StoreError::Conflict`] if the name or the LDAP group is taken.
     pub async fn user_group_create(&self, name: &str, role: &str, ldap_dn: Option<&str>) -> Result<(), StoreError> {
         let sql = "INSERT INTO user_groups (name, role, ldap_dn) VALUES ($1, $2, $3)";
-        let created = self.client().await?.execute(sql, &[&name, &role, &ldap_dn]).await;
-        created.map_err(StoreError::from_write)?;
+        self.client().await?.write(sql, &[&name, &role, &ldap_dn]).await?;
         Ok(())
     }
 
@@ -20,8 +19,8 @@ impl Store {
     /// [`StoreError::NotFound`] if the group does not exist.
     pub async fn user_group_update(&self, name: &str, role: &str) -> Result<(), StoreError> {
         let sql = "UPDATE user_groups SET role = $2 WHERE name = $1";
-        let updated = self.client().await?.execute(sql, &[&name, &role]).await;
-        match updated.map_err(StoreError::from_write)? {
+        let updated = self.client().await?.write(sql, &[&name, &role]).await?;
+        match updated {
             0 => Err(StoreError::not_found("Group", name)),
             _ => Ok(()),
         }
@@ -52,8 +51,8 @@ impl Store {
     pub async fn user_group_add(&self, group: &str, username: &str) -> Result<(), StoreError> {
         let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
         let sql = "INSERT INTO user_group_members (group_id, user_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
-        let added = self.client().await?.execute(sql, &[&group_id, &user_id]).await;
-        match added.map_err(StoreError::from_write)? {
+        let added = self.client().await?.write(sql, &[&group_id, &user_id]).await?;
+        match added {
             0 => Err(StoreError::Conflict(format!(
                 "user `{username}` is already associated with group `{group}`"
             ))),
@@ -68,8 +67,8 @@ impl Store {
     pub async fn user_group_remove(&self, group: &str, username: &str) -> Result<(), StoreError> {
         let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
         let sql = "DELETE FROM user_group_members WHERE group_id = $1 AND user_id = $2";
-        let removed = self.client().await?.execute(sql, &[&group_id, &user_id]).await;
-        match removed.map_err(StoreError::from_write)? {
+        let removed = self.client().await?.write(sql, &[&group_id, &user_id]).await?;
+        match removed {
             0 => Err(StoreError::NotFound(format!("user `{username}` in group `{group}`"))),
             _ => Ok(()),
         }
@@ -77,8 +76,7 @@ impl Store {
 
     pub(crate) async fn user_group_id(&self, name: &str) -> Result<i32, StoreError> {
         let sql = "SELECT id FROM user_groups WHERE name = $1";
-        let row = self.client().await?.query_opt(sql, &[&name]).await;
-        let row = row.map_err(StoreError::from_read)?;
+        let row = self.client().await?.read_opt(sql, &[&name]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("Group", name))?.get(0))
     }
 }

@@ -40,24 +40,17 @@ pub enum UserChange {
 }
 
 pub(crate) const USER_COLUMNS: &str = "u.id, u.username, u.password_hash,
-    u.role || ARRAY(SELECT g.role FROM user_group_members m JOIN user_groups g ON g.id = m.group_id WHERE m.user_id = u.id),
-    u.active, ARRAY(SELECT a.source FROM login_attempts a WHERE a.user_id = u.id AND a.forgotten_at > now()),
+    u.role || ARRAY(SELECT g.role FROM user_group_members m JOIN user_groups g ON g.id = m.group_id WHERE m.user_id = u.id) AS roles,
+    u.active, ARRAY(SELECT a.source FROM login_attempts a WHERE a.user_id = u.id AND a.forgotten_at > now()) AS failed_login_addresses,
     (SELECT coalesce(jsonb_object_agg(t.tenant_name, t.roles), '{}') FROM (
-        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r WHERE r.user_id = u.id GROUP BY r.tenant_name) t),
+        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r WHERE r.user_id = u.id GROUP BY r.tenant_name) t) AS tenants,
     (SELECT coalesce(jsonb_object_agg(c.permission, c.roles), '{}') FROM (
-        SELECT permission, jsonb_object_agg(role, is_held) AS roles FROM permission_changes GROUP BY permission) c)";
+        SELECT permission, jsonb_object_agg(role, is_held) AS roles FROM permission_changes GROUP BY permission) c) AS permission_changes";
 
 pub(crate) fn user_from_row(row: &tokio_postgres::Row) -> UserRow {
-    let tenants: serde_json::Value = row.get(6);
-    UserRow {
-        id: row.get(0),
-        username: row.get(1),
-        password_hash: row.get(2),
-        roles: row.get(3),
-        active: row.get(4),
-        failed_login_addresses: row.get(5),
-        permission_changes: row.get(7),
-        tenants: serde_json::from_value(tenants).unwrap_or_default(),
+    let tokio_postgres::types::Json(tenants) = row.get("tenants");
+    from_row! { row => UserRow,
+        id, username, password_hash, roles, active, failed_login_addresses, permission_changes, tenants: tenants
     }
 }
 
@@ -69,8 +62,7 @@ impl Store {
     pub async fn user_find(&self, username: &str) -> Result<Option<UserRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!("SELECT {USER_COLUMNS} FROM users u WHERE lower(u.username) = lower($1)");
-        let row = client.query_opt(&sql, &[&username]).await;
-        let row = row.map_err(StoreError::from_read)?;
+        let row = client.read_opt(&sql, &[&username]).await?;
         Ok(row.as_ref().map(user_from_row))
     }
 
@@ -82,10 +74,7 @@ impl Store {
         let client = self.client().await?;
         let sql = "INSERT INTO users (id, username, password_hash, role) VALUES (0, 'admin', $1, 'sys_admin')
             ON CONFLICT DO NOTHING";
-        client
-            .execute(sql, &[&password_hash])
-            .await
-            .map_err(StoreError::from_write)?;
+        client.write(sql, &[&password_hash]).await?;
         Ok(())
     }
 
@@ -96,10 +85,7 @@ impl Store {
     pub async fn user_create(&self, username: &str, password_hash: &str, role: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
         let sql = "INSERT INTO users (username, password_hash, role) VALUES ($1, $2, $3)";
-        client
-            .execute(sql, &[&username, &password_hash, &role])
-            .await
-            .map_err(StoreError::from_write)?;
+        client.write(sql, &[&username, &password_hash, &role]).await?;
         Ok(())
     }
 
@@ -109,8 +95,7 @@ impl Store {
     /// [`StoreError::NotFound`] if the user does not exist.
     pub async fn user_id(&self, username: &str) -> Result<i32, StoreError> {
         let sql = "SELECT id FROM users WHERE lower(username) = lower($1)";
-        let row = self.client().await?.query_opt(sql, &[&username]).await;
-        let row = row.map_err(StoreError::from_read)?;
+        let row = self.client().await?.read_opt(sql, &[&username]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("User", username))?.get(0))
     }
 
@@ -145,8 +130,8 @@ impl Store {
     pub async fn user_activate(&self, id: i32, active: bool) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "UPDATE users SET active = $2 WHERE id = $1 AND active <> $2";
-        let changed = client.execute(sql, &[&id, &active]).await;
-        Ok(changed.map_err(StoreError::from_write)? > 0)
+        let changed = client.write(sql, &[&id, &active]).await?;
+        Ok(changed > 0)
     }
 
     /// Deletes a user who owns no resources and is not in any tenant or group.
@@ -156,17 +141,14 @@ impl Store {
     /// be deleted.
     pub async fn user_delete(&self, id: i32) -> Result<(), StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await.map_err(StoreError::from_read)?;
+        let transaction = client.transaction().await?;
         // The row lock prevents the user from being added to a tenant or group in the meantime.
         let sql = "SELECT username,
                 ARRAY(SELECT 'the tenant ' || t.tenant_name FROM tenant_users t WHERE t.user_id = u.id
                     UNION ALL SELECT 'the group ' || g.name FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
                         WHERE m.user_id = u.id)
             FROM users u WHERE id = $1 FOR UPDATE";
-        let row = transaction
-            .query_opt(sql, &[&id])
-            .await
-            .map_err(StoreError::from_read)?;
+        let row = transaction.read_opt(sql, &[&id]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("User", id))?;
         let (username, memberships): (String, Vec<String>) = (row.get(0), row.get(1));
         if !memberships.is_empty() {
@@ -182,6 +164,6 @@ impl Store {
             )),
             other => other,
         })?;
-        transaction.commit().await.map_err(StoreError::from_write)
+        transaction.commit().await
     }
 }

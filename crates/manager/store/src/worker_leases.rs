@@ -26,7 +26,7 @@ impl Store {
         } = task;
         let client = self.client().await?;
         let row = client
-            .query_one(
+            .write_one(
                 sql,
                 &[
                     &id.0,
@@ -38,8 +38,7 @@ impl Store {
                     &claim.owner_epoch,
                 ],
             )
-            .await
-            .map_err(StoreError::from_write)?;
+            .await?;
         match row.get(0) {
             true => Ok(row.get(1)),
             false => Err(StoreError::Fenced(claim.id)),
@@ -55,8 +54,8 @@ impl Store {
             "UPDATE remote_tasks t SET taken_by = worker, token_hash = $2, renewals = coalesce(renewals + 1, 0)
             WHERE token_hash IN ($1, $2) AND reply IS NULL AND {SHOULD_RUN}"
         );
-        let taken = self.client().await?.execute(&sql, &[&offer_hash, &token_hash]).await;
-        Ok(taken.map_err(StoreError::from_write)? > 0)
+        let taken = self.client().await?.write(&sql, &[&offer_hash, &token_hash]).await?;
+        Ok(taken > 0)
     }
 
     /// Renews the leases of the tasks that may continue, and returns their token hashes.
@@ -68,11 +67,7 @@ impl Store {
             "UPDATE remote_tasks t SET renewals = renewals + 1
             WHERE token_hash = ANY($1) AND reply IS NULL AND {SHOULD_RUN} RETURNING token_hash"
         );
-        let rows = self.client().await?.query(&sql, &[&token_hashes]).await;
-        Ok(rows
-            .map_err(StoreError::from_write)?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+        let rows = self.client().await?.write_rows(&sql, &[&token_hashes]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 }

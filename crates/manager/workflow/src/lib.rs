@@ -19,7 +19,9 @@ pub mod report;
 mod stored;
 mod topology;
 
-pub use builtin::{Effect, Link, NextAction, Phase, PlanError, Program, Scaling, UpdateDiff, WorkflowCall};
+pub use builtin::{
+    Effect, Link, NextAction, Phase, PlanError, Program, Scaling, UPDATE_OPERATIONS, UpdateDiff, WorkflowCall,
+};
 pub use engine::{
     CheckResult, Engine, Failure, FailureKind, GraphOutcome, InstanceStateChange, Settings, Step, TaskStateChange,
 };

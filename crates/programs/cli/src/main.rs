@@ -91,6 +91,8 @@ enum Command {
     /// Freeze or kill a manager for a drill, and restore it. The manager starts this command.
     #[command(hide = true)]
     DrillFault(drill::FaultCommand),
+    /// Print the version and the commit of this program.
+    Version,
     /// Generate shell completions.
     #[command(after_help = "Example:\n  source <(conclave completion bash)")]
     Completion {
@@ -138,9 +140,7 @@ fn run(command: Command) -> Result<ExitCode> {
             conclave_runtime::process::set_inherited_fds_cloexec();
             conclave_runtime::process::raise_open_file_limit()?;
             let config = conclave_config::load(&config_file)?;
-            // These libraries log events that Conclave's own messages describe better.
-            let filter = format!("{},openraft=error,lapin=off,deadpool.postgres=error", config.log);
-            conclave_telemetry::init(&filter, conclave_telemetry::Format::Text)?;
+            conclave_node::init_logging(&config)?;
             let program = std::env::current_exe()?;
             let exit_reason = conclave_node::run(config, &config_file, &program)?;
             if exit_reason == conclave_node::ExitReason::Restart {
@@ -152,6 +152,10 @@ fn run(command: Command) -> Result<ExitCode> {
                     .exec();
                 return Err(anyhow::Error::new(error).context(format!("restart {}", program.display())));
             }
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Version => {
+            out::print_line(format!("conclave {VERSION}"));
             Ok(ExitCode::SUCCESS)
         }
         Command::Worker => {

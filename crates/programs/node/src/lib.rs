@@ -37,7 +37,7 @@ use conclave_config::NodeConfig;
 pub use archive::{backup_options, postgres_programs};
 pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_name};
 pub use lifecycle::{ExitReason, run, run_embedded};
-pub use operations::run_worker;
+pub use operations::{init_logging, run_worker};
 
 /// Returns the ports that this node advertises to the cluster.
 pub fn advertised_ports(config: &NodeConfig) -> NodePorts {

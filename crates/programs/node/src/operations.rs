@@ -143,8 +143,22 @@ pub fn run_worker() -> Result<()> {
     result.context("the management worker must be started by `conclave manager`")
 }
 
+/// Sets up logging for a manager or its worker.
+///
+/// # Errors
+/// Fails if the log filter is invalid.
+pub fn init_logging(config: &NodeConfig) -> Result<()> {
+    // These libraries log events that Conclave's own messages describe better.
+    let filter = format!("{},openraft=error,lapin=off,deadpool.postgres=error", config.log);
+    let format = match config.log_format {
+        conclave_config::LogFormat::Text => conclave_telemetry::Format::Text,
+        conclave_config::LogFormat::Json => conclave_telemetry::Format::Json,
+    };
+    Ok(conclave_telemetry::init(&filter, format)?)
+}
+
 fn worker_setup(config: NodeConfig) -> Result<Setup> {
-    conclave_telemetry::init(&config.log, conclave_telemetry::Format::Text)?;
+    init_logging(&config)?;
     let program = std::env::current_exe()?;
     let execution_env = ExecutionEnvironmentOptions {
         work_dir: config.data_dir.join(OPERATIONS),

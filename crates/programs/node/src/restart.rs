@@ -3,8 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use conclave_cluster_state::NodeId;
-use conclave_consensus::Consensus;
+use conclave_cluster_state::{ClusterState, Command, NodeId};
+use conclave_consensus::{AdminClient, Consensus, ConsensusError};
+use conclave_model::{RestartStatus, RollingRestart};
 use conclave_postgres::Database;
 use conclave_runtime::{Shutdown, clock};
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,45 @@ impl RestartRequest {
 /// Returns the key of the cluster setting that holds a node's restart request.
 pub fn setting_key(node: NodeId) -> String {
     format!("{SETTING_PREFIX}{node}")
+}
+
+/// The setting that holds the progress of the latest rolling restart.
+const PROGRESS_KEY: &str = "rolling_restart";
+/// A rolling restart that has reported nothing for this long has been interrupted. Its longest step takes 600 s.
+const PROGRESS_TIMEOUT_SECONDS: i64 = 700;
+
+/// Stores the progress of a rolling restart, so that every node can show it.
+///
+/// # Errors
+/// Fails if the cluster cannot commit.
+pub async fn record_progress(
+    admin: &AdminClient,
+    status: RestartStatus,
+    message: &str,
+) -> Result<RollingRestart, ConsensusError> {
+    let progress = RollingRestart {
+        status,
+        message: message.to_owned(),
+        updated_at: clock::now(),
+    };
+    admin
+        .propose(Command::PutSetting {
+            key: PROGRESS_KEY.into(),
+            value: serde_json::json!(progress),
+        })
+        .await?;
+    Ok(progress)
+}
+
+pub(crate) fn progress(state: &ClusterState) -> Option<RollingRestart> {
+    let mut progress = RollingRestart::deserialize(state.settings().get(PROGRESS_KEY)?).ok()?;
+    if progress.status == RestartStatus::Running
+        && clock::now().duration_since(progress.updated_at).as_secs() > PROGRESS_TIMEOUT_SECONDS
+    {
+        progress.status = RestartStatus::Failed;
+        progress.message = format!("interrupted while {}", progress.message);
+    }
+    Some(progress)
 }
 
 /// File with the IDs of handled requests, newest last. An ID is written to disk before the restart.

@@ -301,20 +301,9 @@ pub(crate) async fn start_node(
         workdirs,
         work_dir: work_dir.clone(),
     });
-    let state = Arc::new(RestParts {
-        resource_service: conclave_services::ResourceService::new(
-            store.clone(),
-            files.clone(),
-            secrets.clone(),
-            work_dir.clone(),
-        ),
-        metrics,
+    let service_layer = conclave_services::Services {
         agent_manager,
-        authenticator,
         ldap,
-        admission: conclave_rest::Admission::default(),
-        bodies: conclave_rest::BodyBudget::default(),
-        list_cache: conclave_rest::ListCache::default(),
         store: store.clone(),
         secrets,
         executor,
@@ -332,14 +321,24 @@ pub(crate) async fn start_node(
                 .transpose()?,
             authorities: identity.ca_bundle.clone(),
             tasks: services.clone(),
+            program: program.to_owned(),
+            config_file: preflight.config_file.clone(),
         }),
         workflows: config.workflows.clone(),
         work_dir,
+    };
+    let state = Arc::new(RestParts {
+        services: service_layer.into(),
+        metrics,
+        authenticator,
+        admission: conclave_rest::Admission::default(),
+        bodies: conclave_rest::BodyBudget::default(),
+        list_cache: conclave_rest::ListCache::default(),
         allowed_addresses: config.uploads.allowed_addresses.as_slice().into(),
         active_only: config.status_contract == StatusContract::ActiveOnly,
         shutdown: services.shutdown(),
     });
-    let rest = conclave_rest::router(state.clone()).merge(file_server);
+    let rest = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));
     let local = |port| std::net::SocketAddr::new(config.loopback(), port);
     let influxdb = conclave_rest::influxdb_router(state.clone());
     services.spawn(

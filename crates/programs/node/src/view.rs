@@ -10,12 +10,15 @@ use conclave_consul_api::{ClusterEventFeed, NodeStatus, collect};
 use conclave_executor::Resources;
 use conclave_filesync::{FileSync, FileSyncError};
 use conclave_messaging::BrokerAddress;
+use conclave_model::{Backup, ClusterLogLine, NodeChecks, RestartStatus, RollingRestart};
 use conclave_net::CaBundle;
 use conclave_operations::ServiceError;
-use conclave_rest::{BrokerView, ClusterError, ClusterView, Invitation, LogLine, NodeChecks, NodeView};
 use conclave_runtime::Tasks;
-use serde_json::{Value, json};
+use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
+
 use tokio::sync::watch;
+
+use crate::restart;
 
 /// Lifetime of a join token. It is the same as for tokens created on the command line.
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -30,6 +33,9 @@ pub(crate) struct RaftView {
     pub(crate) authorities: CaBundle,
     /// Task group for work that must continue after the requesting client has disconnected.
     pub(crate) tasks: Tasks,
+    pub(crate) program: std::path::PathBuf,
+    /// It is absent if the manager is embedded in another program.
+    pub(crate) config_file: Option<std::path::PathBuf>,
 }
 
 impl RaftView {
@@ -93,7 +99,7 @@ fn node_view(node: NodeStatus, is_leader: bool) -> NodeView {
 
 #[async_trait::async_trait]
 impl ClusterView for RaftView {
-    async fn backups(&self) -> Result<Vec<Value>, ClusterError> {
+    async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {
         let database = self.consensus.state().borrow().database().system_id.clone();
         let Some((repository, database)) = self.repository.as_ref().zip(database) else {
             return Ok(Vec::new());
@@ -104,10 +110,14 @@ impl ClusterView for RaftView {
             .map_err(|error| ClusterError::Unavailable(error.to_string()))?;
         let mut backups: Vec<_> = contents.inventory.backups.values().collect();
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.ended_at));
-        Ok(backups.into_iter().map(|backup| json!({
-    "id": backup.id, "created_at": backup.ended_at, "bytes": backup.bytes, "archived_at": contents.archived_at,
-    "verified_at": contents.verified.get(&backup.id).map(|verified| verified.at),
-})).collect())
+        let backups = backups.into_iter().map(|backup| Backup {
+            id: backup.id.clone(),
+            created_at: backup.ended_at,
+            bytes: backup.bytes,
+            archived_at: contents.archived_at,
+            verified_at: contents.verified.get(&backup.id).map(|verified| verified.at),
+        });
+        Ok(backups.collect())
     }
 
     async fn nodes(&self) -> Vec<NodeView> {
@@ -145,13 +155,13 @@ impl ClusterView for RaftView {
         self.peer_address(leader)
     }
 
-    fn log(&self, since: Option<&str>) -> Vec<LogLine> {
+    fn log(&self, since: Option<&str>) -> Vec<ClusterLogLine> {
         let events = self.events.history(since).into_iter();
         events
-            .map(|(cursor, event)| LogLine {
+            .map(|(cursor, event)| ClusterLogLine {
                 cursor,
-                at: event.at.as_microsecond(),
-                text: event.text.clone(),
+                timestamp: event.at.as_microsecond(),
+                message: event.text.clone(),
             })
             .collect()
     }
@@ -165,6 +175,50 @@ impl ClusterView for RaftView {
         result
             .map_err(|error| ClusterError::Unavailable(error.to_string()))?
             .map_err(to_cluster_error)
+    }
+
+    async fn set_drained(&self, name: &str, is_drained: bool) -> Result<(), ClusterError> {
+        let id = self.node_record(name)?.id;
+        self.admin.set_drained(id, is_drained).await.map_err(to_cluster_error)?;
+        let inspection = self.admin.inspect().await.map_err(to_cluster_error)?;
+        let is_active = inspection.leader == Some(id) || inspection.is_primary(id);
+        match inspection.successor(id).filter(|_| is_drained && is_active) {
+            Some(successor) => self.make_active(&successor.name).await,
+            None => Ok(()),
+        }
+    }
+
+    fn rolling_restart(&self) -> Option<RollingRestart> {
+        restart::progress(&self.consensus.state().borrow())
+    }
+
+    async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError> {
+        if let Some(running) = self
+            .rolling_restart()
+            .filter(|latest| latest.status == RestartStatus::Running)
+        {
+            return Err(ClusterError::Rejected(format!(
+                "a rolling restart is already running: {}",
+                running.message
+            )));
+        }
+        let embedded = || ClusterError::Rejected("an embedded manager cannot restart".into());
+        let config_file = self.config_file.as_ref().ok_or_else(embedded)?;
+        let started = restart::record_progress(&self.admin, RestartStatus::Running, "starting")
+            .await
+            .map_err(to_cluster_error)?;
+        // The shell exits at once, so the command is not a child of this manager, which it restarts.
+        let mut command = tokio::process::Command::new("sh");
+        command
+            .args(["-c", r#""$0" cluster restart --rolling --config "$1" >&2 &"#])
+            .args([&self.program, config_file]);
+        let spawned = command
+            .stdin(std::process::Stdio::null())
+            .process_group(0)
+            .status()
+            .await;
+        spawned.map_err(|error| ClusterError::Unavailable(format!("failed to start the rolling restart: {error}")))?;
+        Ok(started)
     }
 
     async fn remove(&self, name: &str) -> Result<(), ClusterError> {

@@ -81,7 +81,9 @@ async fn authorization_matches_the_documentation() {
         let is_route = |line: &Route| line.method == route.method.as_str() && line.path == route.path;
         assert!(
             doc.routes.iter().any(is_route),
-            "docs/permissions.md has no line for {route:?}"
+            "docs/permissions.md has no line for {} {}",
+            route.method,
+            route.path
         );
     }
     let test = TestCluster::in_process(1).await;
@@ -252,11 +254,11 @@ fn harmless_body(route: &Route) -> Option<Value> {
         ("PATCH", "/plugins/{id}") => json!({"labels": {}}),
         ("PUT", "/plugins/{id}") => json!({"manager": "elsewhere", "state": "installed"}),
         ("PUT", "/deployments/{id}/inter-deployment-dependencies") => json!({"inter_deployment_dependencies": []}),
-        ("POST" | "PUT", "/deployment-updates/{id}/update/initiate") => json!({"preview": "perhaps"}),
+        ("POST" | "PUT", "/deployment-updates/{id}/update/initiate") => json!({"preview": true}),
         ("POST", "/plugins-updates/{id}/update/initiate") => json!({"plugin_names": ["nothing"]}),
         ("POST", "/sites/{name}" | "/deployments/{id}/set-site") => json!({}),
         ("POST", _) if path.ends_with("/update/finalize") => json!({}),
-        ("POST", "/executions/{id}" | "/execution-groups/{id}") => json!({"action": "nothing"}),
+        ("POST", "/executions/{id}" | "/execution-groups/{id}") => json!({"action": "cancel"}),
         // These routes create a resource.
         (
             "PUT",

@@ -116,8 +116,13 @@ impl Ldap {
             return Ok(None);
         };
         let settings = serde_json::from_str(&self.secrets.decrypt(&settings_location(), &ciphertext).await?);
-        let settings =
-            settings.map_err(|_| LdapError::Settings("failed to read the LDAP settings: set them again".into()))?;
+        // The parser's message could quote the password.
+        let settings = settings.map_err(|error| {
+            LdapError::Settings(format!(
+                "the LDAP settings are damaged at column {}: set them again",
+                error.column()
+            ))
+        })?;
         let Some(groups) = self
             .with_permit_and_timeout(Session::log_in(&settings, username, password))
             .await?

@@ -73,7 +73,7 @@ async fn last_used_updates_are_rate_limited() {
     let token = create_token(&store, None).await;
     let fetch_token = async || {
         store
-            .resource_get(Resource::TOKENS, &TenantScope::All, token.id())
+            .resource_get::<serde_json::Value>(Resource::TOKENS, &TenantScope::All, token.id())
             .await
             .unwrap()
     };

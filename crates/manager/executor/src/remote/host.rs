@@ -7,7 +7,7 @@ use conclave_agent_protocol::STOP_OPERATION;
 use conclave_auth::{Principal, new_secret, secret_hash};
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::{Backoff, Shutdown};
-use conclave_store::{AgentRow, Resource, StoreError, TenantScope, TenantUser, retry_on_unavailable};
+use conclave_store::{AgentRow, StoreError, TenantScope, TenantUser, retry_on_unavailable};
 use serde_json::{Value, json};
 
 use super::watchdog::{AgentObservation, WatchdogDecision, decide};
@@ -36,16 +36,14 @@ impl Executor {
             tenants: vec![reader.tenant.clone()],
             user: reader.user.clone(),
         };
-        let row = options
-            .store
-            .resource_get(Resource::NODE_INSTANCES, &scope, instance)
-            .await?;
+        let row: conclave_model::NodeInstance = options.store.get(&scope, instance).await?;
         let missing = || StoreError::NotFound(format!("a host of {instance} in tenant {}", reader.tenant));
-        let host = row["host_id"]
-            .as_str()
-            .filter(|_| row["tenant_name"] == reader.tenant)
+        let host = row
+            .host_id
+            .as_deref()
+            .filter(|_| row.owner.tenant_name.0 == reader.tenant)
             .ok_or_else(missing)?;
-        let deployment = row["deployment_id"].as_str().unwrap_or_default();
+        let deployment = &*row.deployment_id;
         let data = DeploymentData::load(&options.store, &options.secrets, reader.clone(), deployment).await?;
         let host = data
             .instances_with_nodes(&[host.to_owned()])

@@ -2,14 +2,16 @@
 
 mod plan;
 mod plugins;
+mod preview;
 
 use std::collections::BTreeSet;
 
 use conclave_auth::{new_secret, secret_hash};
+use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, StartUpdate};
 use conclave_store::{NewExecution, NewUpdate, SideEffects, StoreError, TenantUser};
 use conclave_types::ExecutionId;
 use conclave_workflow::{Effect, GraphOutcome, Phase, UpdateDiff};
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
 pub use plan::UpdatePlan;
@@ -18,9 +20,6 @@ use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
 use crate::handle::Executor;
 use crate::run::{Run, StopReason, UPDATE};
-
-/// Seconds for which independent operations continue after a failure.
-const WAIT_AFTER_FAIL: i32 = 600;
 
 /// A request to update a deployment.
 #[derive(Debug, Clone)]
@@ -32,14 +31,21 @@ pub struct UpdateDeploymentRequest {
     /// The deployment's ID.
     pub deployment: String,
     /// The workflow's parameters. If `blueprint_id` is null, the deployment keeps its blueprint.
-    pub parameters: Value,
+    pub parameters: StartUpdate,
+    /// The update of plugins that this update is part of. It provides the new plan.
+    pub plugins_update: Option<Uuid>,
     /// The execution group in which the update is queued.
     pub group: Option<Uuid>,
 }
 
-/// Returns the ID of the plugins update that a deployment update belongs to, if any.
-fn plugins_update(parameters: &Value) -> Option<Uuid> {
-    parameters["plugins_update_id"].as_str()?.parse().ok()
+/// The parameters of an update's execution.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct UpdateParameters {
+    #[serde(flatten)]
+    settings: StartUpdate,
+    update_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plugins_update_id: Option<Uuid>,
 }
 
 impl Executor {
@@ -50,11 +56,12 @@ impl Executor {
     pub async fn plan_update(&self, request: &UpdateDeploymentRequest) -> Result<UpdatePlan, UpdateError> {
         let (store, reader) = (self.store(), &request.reader);
         let rows = store.deployment_rows_get(&reader.tenant, &request.deployment).await?;
-        let blueprint = request.parameters["blueprint_id"].as_str();
-        let blueprint = blueprint
-            .or(rows.deployment["blueprint_id"].as_str())
-            .unwrap_or_default();
-        let declared = match plugins_update(&request.parameters) {
+        let blueprint = request
+            .parameters
+            .blueprint_id
+            .as_ref()
+            .unwrap_or(&rows.deployment.blueprint_id);
+        let declared = match request.plugins_update {
             Some(id) => store.plugins_update_plan_get(id).await?,
             None => store.blueprint_plan_get(&reader.tenant, blueprint).await?,
         };
@@ -77,27 +84,32 @@ impl Executor {
     ) -> Result<String, StoreError> {
         let (tenant, deployment) = (&request.reader.tenant, &request.deployment);
         let current = self.store().deployment_get(tenant, deployment).await?;
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let flag = |name: &str| request.parameters[name] == Value::Bool(true);
-        let old_blueprint = text(&current["blueprint_id"]);
-        let new_blueprint = request.parameters["blueprint_id"].as_str().map(str::to_owned);
+        let mut settings = request.parameters.clone();
+        settings.update_plugins.get_or_insert(true);
         let new = NewUpdate {
             id: format!("{deployment}-{}", Uuid::new_v4()),
             tenant: tenant.clone(),
             deployment: deployment.clone(),
             creator: request.creator,
-            new_blueprint: new_blueprint.unwrap_or_else(|| old_blueprint.clone()),
-            old_blueprint,
-            old_inputs: current["inputs"].clone(),
+            new_blueprint: settings
+                .blueprint_id
+                .get_or_insert(current.blueprint_id.clone())
+                .to_string(),
+            old_blueprint: current.blueprint_id.0,
+            old_inputs: current.inputs,
             new_inputs: plan.inputs,
-            runtime_only_evaluation: flag("runtime_only_evaluation"),
+            runtime_only_evaluation: *settings
+                .runtime_only_evaluation
+                .get_or_insert(current.runtime_only_evaluation),
             side_effects,
-            plugins_update: plugins_update(&request.parameters),
+            plugins_update: request.plugins_update,
             planned: plan.start.planned,
         };
-        let mut parameters = request.parameters.clone();
-        parameters["update_id"] = json!(new.id);
-        parameters["blueprint_id"] = json!(new.new_blueprint);
+        let parameters = json!(UpdateParameters {
+            settings,
+            update_id: new.id.clone(),
+            plugins_update_id: request.plugins_update
+        });
         let execution = NewExecution {
             id: ExecutionId(Uuid::new_v4()),
             tenant: tenant.clone(),
@@ -108,14 +120,14 @@ impl Executor {
             is_dry_run: false,
             allow_custom_parameters: true,
             force: false,
-            ignore_dependents: flag("force"),
+            ignore_dependents: request.parameters.force,
             queue: false,
             scheduled_for: None,
             group: request.group,
-            wait_after_fail: WAIT_AFTER_FAIL,
+            wait_after_fail: DEFAULT_WAIT_AFTER_FAIL,
             token_hash: secret_hash(&new_secret(32)),
         };
-        let execution = (!flag("preview")).then_some(&execution);
+        let execution = (!request.parameters.preview).then_some(&execution);
         self.store().update_create(&new, execution).await?;
         Ok(new.id)
     }
@@ -146,6 +158,8 @@ impl Run {
         };
         match effect {
             Effect::StartUpdate if self.retry(stored).await?.difference.is_none() => {
+                let stored: UpdateParameters = serde_json::from_value(claim.parameters.clone())
+                    .map_err(|error| StopReason::Fatal(error.to_string()))?;
                 let request = UpdateDeploymentRequest {
                     reader: TenantUser {
                         tenant: claim.tenant.clone(),
@@ -153,7 +167,8 @@ impl Run {
                     },
                     creator: 0,
                     deployment: claim.deployment.clone(),
-                    parameters: claim.parameters.clone(),
+                    parameters: stored.settings,
+                    plugins_update: stored.plugins_update_id,
                     group: None,
                 };
                 let plan = self.plan_update_with_retry(&request).await?;

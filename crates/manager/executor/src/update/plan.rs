@@ -11,13 +11,14 @@ use conclave_blueprint::plan::Node;
 use conclave_blueprint::topology::{Instance, InstanceRelationship};
 use conclave_blueprint::update::{Deployed, EntityIdSegment, EntityType, Step, Update};
 use conclave_blueprint::{Map, Plan, Value as PlanValue};
+use conclave_model::StartUpdate;
 use conclave_store::{DeploymentRows, NewNode, PlannedChanges, UpdateEnd, UpdateStart};
 use conclave_workflow::{Link, UpdateDiff};
 use serde_json::{Value, json};
 
 use crate::assumptions::{Assumptions, InputReference};
 use crate::error::{UpdateError, internal_error};
-use crate::modification::added_instance_rows;
+use crate::modification::{added_instance_rows, plan_instances, plan_map};
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
 
 /// The changes that an update would make.
@@ -27,6 +28,7 @@ pub struct UpdatePlan {
     pub inputs: Value,
     /// The resources that the inputs reference. The caller must verify that they exist.
     pub references: Vec<InputReference>,
+    pub affected: Vec<conclave_model::AffectedInstances>,
     pub(super) start: UpdateStart,
 }
 
@@ -42,16 +44,20 @@ impl UpdatePlan {
 pub(super) fn build_update_plan(
     rows: &DeploymentRows,
     declared: &Value,
-    parameters: &Value,
+    parameters: &StartUpdate,
     assumed: Assumptions,
 ) -> Result<UpdatePlan, UpdateError> {
     let deployment = &rows.deployment;
     let before = stored_nodes(rows)?;
     let plan = new_plan(rows, &before, declared, parameters, &assumed)?;
-    let section = |name: &str| PlanValue::from(&deployment[name]);
-    let map = |name: &str| section(name).as_map().cloned().unwrap_or_default();
-    let (description, outputs, workflows, groups) =
-        (section("description"), map("outputs"), map("workflows"), map("groups"));
+    let description = PlanValue::from(&json!(deployment.description));
+    let [outputs, workflows, groups, scaling_groups] = [
+        &deployment.outputs,
+        &rows.workflows,
+        &deployment.groups,
+        &deployment.scaling_groups,
+    ]
+    .map(plan_map);
     let deployed = Deployed {
         nodes: &before,
         description: &description,
@@ -70,14 +76,7 @@ pub(super) fn build_update_plan(
                 .join(", "),
         ));
     }
-    let instances: Vec<Instance> = rows
-        .instances
-        .iter()
-        .cloned()
-        .map(serde_json::from_value)
-        .collect::<Result<_, _>>()
-        .map_err(internal_error)?;
-    let scaling_groups = map("scaling_groups");
+    let instances = plan_instances(rows)?;
     let situation = ModificationInput {
         nodes: &plan.nodes,
         previous_nodes: &before,
@@ -87,27 +86,34 @@ pub(super) fn build_update_plan(
     let modification = modify(&situation, &rescaled(rows, &plan), &mut RandomSuffix)?;
     let changes = InstanceChanges::new(&plan, &instances, &modification);
     let dependencies = deployment_dependencies(&plan, &changes.instances(&modification))?;
-    let old_relationships: HashMap<&str, &Value> = rows
-        .nodes
-        .iter()
-        .filter_map(|row| Some((row["id"].as_str()?, &row["relationships"])))
-        .collect();
+    let old_relationships: HashMap<&str, &Value> =
+        rows.nodes.iter().map(|row| (&*row.id, &row.relationships)).collect();
     let nodes: Vec<NewNode> = plan
         .nodes
         .iter()
         .map(|node| interim_node(node, &old_relationships))
         .collect();
     let plan_json = plan.to_json();
+    let difference = changes.difference(rows, &update.steps);
+    let added = modification
+        .added_and_related
+        .iter()
+        .filter(|modified| modified.kind.is_some());
+    let all: Vec<_> = instances
+        .iter()
+        .chain(added.map(|modified| &modified.instance))
+        .collect();
     Ok(UpdatePlan {
+        affected: super::preview::affected_instances(&plan, &all, &difference, parameters),
         references: assumed.into_references(),
         inputs: plan_json["inputs"].clone(),
         start: UpdateStart {
-            difference: serde_json::to_value(changes.difference(rows, &update.steps)).map_err(internal_error)?,
+            difference: serde_json::to_value(difference).map_err(internal_error)?,
             sections: json!({
                 "description": plan_json["description"], "inputs": plan_json["inputs"], "outputs": plan_json["outputs"],
                 "capabilities": plan_json["capabilities"], "workflows": plan_json["workflows"], "groups": plan_json["groups"], "resource_tags": plan_json["resource_tags"],
                 "scaling_groups": with_current_counts(&plan.scaling_groups, &scaling_groups).to_json(),
-                "runtime_only_evaluation": parameters["runtime_only_evaluation"] == Value::Bool(true),
+                "runtime_only_evaluation": parameters.runtime_only_evaluation.unwrap_or(deployment.runtime_only_evaluation),
             }),
             added: added_instance_rows(rows, &modification),
             relationships: changes.interim_relationships()?,
@@ -125,14 +131,14 @@ pub(super) fn build_update_plan(
 
 /// Converts the stored node rows to plan nodes.
 fn stored_nodes(rows: &DeploymentRows) -> Result<Vec<Node>, UpdateError> {
-    let node = |row: &Value| {
-        let mut node = row.clone();
-        node["name"] = row["id"].clone();
+    let node = |row: &conclave_model::Node| {
+        let mut node = json!(row);
+        node["name"] = json!(row.id);
         node["deployment_plugins_to_install"] = json!([]);
         node["capabilities"] = json!({"scalable": {"properties": {
-            "current_instances": row["number_of_instances"], "planned_instances": row["planned_number_of_instances"],
-            "default_instances": row["deploy_number_of_instances"], "min_instances": row["min_number_of_instances"],
-            "max_instances": row["max_number_of_instances"],
+            "current_instances": row.number_of_instances, "planned_instances": row.planned_number_of_instances,
+            "default_instances": row.deploy_number_of_instances, "min_instances": row.min_number_of_instances,
+            "max_instances": row.max_number_of_instances,
         }}});
         serde_json::from_value(node).map_err(internal_error)
     };
@@ -144,25 +150,27 @@ fn new_plan(
     rows: &DeploymentRows,
     before: &[Node],
     declared: &Value,
-    parameters: &Value,
+    parameters: &StartUpdate,
     surroundings: &dyn ManagerLookup,
 ) -> Result<Plan, UpdateError> {
     let declared = Plan::from_json(declared).map_err(internal_error)?;
-    let values = |inputs: &Value| PlanValue::from(inputs).as_map().cloned().unwrap_or_default();
+
     // Existing inputs that the new blueprint no longer declares are dropped. Inputs that the request supplies must be
     // declared.
-    let mut inputs: Map = values(&rows.deployment["inputs"])
+    let mut inputs: Map = plan_map(&rows.deployment.inputs)
         .iter()
         .filter(|(name, _)| declared.inputs.contains_key(*name))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
-    for (name, value) in values(&parameters["inputs"]).iter() {
-        inputs.insert(name.clone(), value.clone());
+    for (name, value) in &parameters.inputs {
+        inputs.insert(name.as_str(), PlanValue::from(value));
     }
     let request = DeploymentRequest {
         inputs,
-        runtime_only: parameters["runtime_only_evaluation"] == Value::Bool(true),
-        auto_correct: parameters["auto_correct_types"] == Value::Bool(true),
+        runtime_only: parameters
+            .runtime_only_evaluation
+            .unwrap_or(rows.deployment.runtime_only_evaluation),
+        auto_correct: parameters.auto_correct_types,
         taken_ids: Vec::new(),
     };
     let created = deployment_plan(&declared, &request, surroundings, &mut RandomSuffix)?;
@@ -177,7 +185,7 @@ fn new_plan(
         let numbers = &mut node.capabilities.scalable.properties;
         numbers.insert("current_instances", current);
         numbers.insert("planned_instances", fixed_count.unwrap_or(planned));
-        if parameters["update_plugins"] == Value::Bool(false) {
+        if parameters.update_plugins == Some(false) {
             node.plugins = std::sync::Arc::clone(&old.plugins);
             node.plugins_to_install.clone_from(&old.plugins_to_install);
         }
@@ -187,14 +195,14 @@ fn new_plan(
 
 /// Returns the nodes for which the new blueprint specifies a different instance count.
 fn rescaled(rows: &DeploymentRows, plan: &Plan) -> Changes {
-    let existing: HashMap<&str, &Value> = rows
+    let existing: HashMap<&str, i32> = rows
         .nodes
         .iter()
-        .filter_map(|row| Some((row["id"].as_str()?, &row["planned_number_of_instances"])))
+        .map(|row| (&*row.id, row.planned_number_of_instances))
         .collect();
     let changes = plan.nodes.iter().filter_map(|node| {
         let planned = node.scalable().get("planned_instances")?.as_i64()?;
-        let existing = existing.get(&*node.name)?.as_i64()?;
+        let existing = i64::from(*existing.get(&*node.name)?);
         let change = Change {
             instances: u64::try_from(planned).unwrap_or(0),
             ..Change::default()
@@ -317,14 +325,11 @@ impl<'i> InstanceChanges<'i> {
             });
         let changed: HashSet<&str> = changed.collect();
         let text = |id: &&str| (*id).to_owned();
-        let started = rows.instances.iter().filter(|row| row["state"] == "started");
+        let started = rows.instances.iter().filter(|row| row.state == "started");
         let mut difference = UpdateDiff {
             added: self.added.iter().map(text).collect(),
             removed: self.removed.iter().map(text).collect(),
-            started: started
-                .filter_map(|row| row["id"].as_str())
-                .map(str::to_owned)
-                .collect(),
+            started: started.map(|row| row.id.to_string()).collect(),
             ..UpdateDiff::default()
         };
         for KeptInstance { current, relationships } in &self.kept {
@@ -381,11 +386,7 @@ impl<'i> InstanceChanges<'i> {
             Ok((kept.current.id.to_string(), relationships))
         };
         let known: HashSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
-        let removed = rows
-            .nodes
-            .iter()
-            .filter_map(|row| row["id"].as_str())
-            .filter(|id| !known.contains(id));
+        let removed = rows.nodes.iter().map(|row| &*row.id).filter(|id| !known.contains(id));
         let both = plan.nodes.iter().zip(nodes);
         let relationships = both.filter_map(|(node, interim)| {
             let count = interim.relationships.as_array().map_or(0, Vec::len);

@@ -4,10 +4,10 @@
 //! No manager owns a plugin update. Every manager polls for the next action. If two managers take the same action
 //! concurrently, the database accepts only one.
 
+use conclave_model::StartUpdate;
 use conclave_runtime::Shutdown;
 use conclave_store::{ActivePluginsUpdate, DeploymentPluginsState, StoreError, Transient};
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
-use serde_json::json;
 use uuid::Uuid;
 
 use super::{UpdateDeploymentRequest, UpdateError};
@@ -128,11 +128,16 @@ impl Executor {
             creator: update.creator,
             deployment: deployment.to_owned(),
             // A plugin update does not install or uninstall any instance.
-            parameters: json!({
-                "plugins_update_id": update.id, "blueprint_id": update.blueprint, "inputs": {}, "skip_install": true,
-                "skip_uninstall": true, "skip_reinstall": true, "force": update.is_forced,
-                "auto_correct_types": update.auto_correct_types,
-            }),
+            parameters: StartUpdate {
+                blueprint_id: Some(update.blueprint.clone().into()),
+                skip_install: true,
+                skip_uninstall: true,
+                skip_reinstall: true,
+                force: update.is_forced,
+                auto_correct_types: update.auto_correct_types,
+                ..StartUpdate::default()
+            },
+            plugins_update: Some(update.id),
             group: None,
         };
         let started = match self.plan_update(&request).await {

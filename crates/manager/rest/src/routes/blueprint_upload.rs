@@ -1,199 +1,174 @@
-//! Routes for uploading and validating blueprints.
+//! Routes for uploading and validating blueprints (docs/reference/rest-api.md#uploading-a-blueprint).
 
-use std::path::Path as FilePath;
-
-use axum::Json;
 use axum::body::HttpBody as _;
-use axum::extract::{FromRequest, Multipart, Path, Request, State};
-use axum::http::{StatusCode, header};
+use axum::extract::multipart::MultipartError;
+use axum::extract::{FromRequest, Multipart, Request};
+use axum::http::StatusCode;
+use conclave_model::{Blueprint, BlueprintId, ErrorCode, New, Strictness, UploadBlueprint, non_empty};
 use conclave_net::ReadAhead;
-use conclave_services::labels::Labels;
-use conclave_services::{BlueprintUpload, check_id_starts_with_letter};
-use conclave_store::Resource;
+use conclave_runtime::TempWorkDir;
+use conclave_services::{Error, Result, Session};
 use futures::StreamExt;
-use serde_json::{Map, Value};
 
-use super::{UPLOAD_BUDGET, UPLOAD_BYTES_MAX, create_upload_dir};
-use crate::body::{parse_bool, reject_unknown_fields};
-use crate::caller::Caller;
-use crate::error::ApiError;
-use crate::fetch::fetch;
-use crate::list::{get_resource, query_pairs};
-use crate::request_schema::BodyKind;
-use crate::route_table::Routes;
-use crate::state::{Object, RestState};
-use crate::visibility;
+use crate::input::{Incoming, Input, Parsed, header_str};
+use crate::openapi::OperationDescription;
+use crate::reply::Rendered;
+use crate::route_table::Route;
+use crate::state::RestState;
+use crate::upload::{UPLOAD_BYTES_MAX, UPLOAD_LIMITS, create_upload_dir, fetch, receive};
 
 const PARAMS_BYTES_MAX: usize = 1 << 20;
+/// The name of the received file in its directory.
+const ARCHIVE: &str = "upload";
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .put("/blueprints/{id}", "blueprint_upload", upload)
-        .body_kind(BodyKind::File)
-        .query(&PARAMETERS)
-        .put("/blueprints/{id}/validate", "blueprint_upload", validate)
-        .body_kind(BodyKind::File)
-        .query(&PARAMETERS)
-        .body_limit(UPLOAD_BYTES_MAX)
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Uploads a blueprint. The body is a zip or tar archive, or a multipart form with the archive in
+        /// `blueprint_archive` and the parameters as JSON in `params`.
+        PUT "/blueprints/{id}", "blueprint_upload" =>
+            upload(id: Path, options: Raw, state: Raw, request: Raw)
+                .created().expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
+                    ErrorCode::InvalidBlueprint, ErrorCode::UploadMissingFile, ErrorCode::UrlNotFound,
+                ]);
+        /// Validates a blueprint without storing it. The request is like an upload. A multipart or asynchronous one
+        /// gets a blueprint with the validation's execution; any other gets 204.
+        PUT "/blueprints/{id}/validate", "blueprint_upload" =>
+            validate(id: Path, options: Raw, state: Raw, request: Raw)
+                .created().or_status(&[204]).expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
+                    ErrorCode::InvalidBlueprint, ErrorCode::UploadMissingFile, ErrorCode::UrlNotFound,
+                ]);
+    }
 }
 
-/// The parameters of an upload. The blueprint is parsed before the response is sent, even with `async_upload`, so the
-/// upload's execution has finished by then.
-const PARAMETERS: [&str; 7] = [
-    "visibility",
-    "private_resource",
-    "async_upload",
-    "application_file_name",
-    ARCHIVE_URL_PARAMETER,
-    "labels",
-    "skip_execution",
-];
-/// The parameter with the URL of an archive that the manager downloads.
-const ARCHIVE_URL_PARAMETER: &str = "blueprint_archive_url";
+/// The options in the query string.
+struct QueryOptions(UploadBlueprint);
 
-async fn validate(
-    State(state): State<RestState>,
-    caller: Caller,
-    Path(id): Path<String>,
-    request: Request,
-) -> Result<StatusCode, ApiError> {
-    let creator = caller.creator()?;
-    check_id_starts_with_letter("blueprint_id", &id)?;
-    let upload_dir = create_upload_dir(&state, request.headers())?;
-    let upload = read_upload(&state, &caller, id, request, upload_dir.path()).await?;
-    state.resource_service.validate_blueprint(&creator, &upload).await?;
-    Ok(StatusCode::NO_CONTENT)
+impl Input for QueryOptions {
+    async fn extract(request: &mut Incoming) -> Result<Self> {
+        // Labels are JSON-encoded, as they are in multipart forms.
+        let labels = request.query.extract_if(.., |(name, _)| name == "labels").last();
+        let mut options: UploadBlueprint = request.take_query()?;
+        if let Some((name, text)) = labels {
+            options.labels = parse_json(&name, &text)?;
+        }
+        Ok(Self(options))
+    }
+
+    fn describe(operation: &mut OperationDescription<'_>) {
+        operation.query::<UploadBlueprint>();
+    }
+}
+
+fn parse_json<T: Parsed>(name: &str, text: &str) -> Result<T> {
+    let value = serde_json::from_str(text).map_err(|error| Error::bad_request(format!("{name}: {error}")))?;
+    Ok(conclave_model::parse(name, value, Strictness::Strict)?)
 }
 
 async fn upload(
-    State(state): State<RestState>,
-    caller: Caller,
-    Path(id): Path<String>,
+    session: &Session,
+    id: New<BlueprintId>,
+    options: QueryOptions,
+    state: RestState,
     request: Request,
-) -> Result<(StatusCode, Json<Object>), ApiError> {
-    let creator = caller.creator()?;
-    state
-        .resource_service
-        .check_blueprint_id(&creator.reader.tenant, &id)
+) -> Result<Blueprint> {
+    session.blueprint_check_id(&id).await?;
+    let (dir, options) = receive_upload(&state, request, options.0).await?;
+    session.blueprint_upload(&id, options, &dir.path().join(ARCHIVE)).await
+}
+
+async fn validate(
+    session: &Session,
+    id: New<BlueprintId>,
+    options: QueryOptions,
+    state: RestState,
+    request: Request,
+) -> Result<Rendered<Blueprint>> {
+    session.tenant()?;
+    let is_recorded = is_multipart(&request) || options.0.async_upload;
+    let (dir, options) = receive_upload(&state, request, options.0).await?;
+    let validated = session
+        .blueprint_validate(&id, options, &dir.path().join(ARCHIVE), is_recorded)
         .await?;
-    let upload_dir = create_upload_dir(&state, request.headers())?;
-    let upload = read_upload(&state, &caller, id, request, upload_dir.path()).await?;
-    state.resource_service.upload_blueprint(&creator, &upload).await?;
-    let object = get_resource(&state, &caller, Resource::BLUEPRINTS, &upload.id, None).await?;
-    Ok((StatusCode::CREATED, object))
+    Ok(Rendered::or_empty(
+        StatusCode::CREATED,
+        validated,
+        StatusCode::NO_CONTENT,
+    ))
 }
 
-/// Receives and validates an upload. The archive is stored in `upload_dir`.
-async fn read_upload(
+fn is_multipart(request: &Request) -> bool {
+    header_str(request.headers(), "content-type").starts_with("multipart/")
+}
+
+/// Writes the archive to a temporary directory, and returns the options. Those of a form replace those of the query.
+async fn receive_upload(
     state: &RestState,
-    caller: &Caller,
-    id: String,
     request: Request,
-    upload_dir: &FilePath,
-) -> Result<BlueprintUpload, ApiError> {
-    let archive = upload_dir.join("upload");
-    let parameters = Value::Object(receive(state, request, &archive).await?);
-    reject_unknown_fields(&parameters, &PARAMETERS)?;
-    if parse_bool(&parameters, "skip_execution")? {
-        return Err(ApiError::bad_request(
-            "skip_execution is not supported: this manager parses every uploaded blueprint",
-        ));
+    mut options: UploadBlueprint,
+) -> Result<(TempWorkDir, UploadBlueprint)> {
+    let dir = create_upload_dir(state, &request)?;
+    let archive = dir.path().join(ARCHIVE);
+    let has_archive = if is_multipart(&request) {
+        receive_form(state, request, &archive, &mut options).await?
+    } else if non_empty(options.blueprint_archive_url.as_deref()).is_some() {
+        request.body().size_hint().lower() > 0
+    } else {
+        receive(state, request, None, &archive, UPLOAD_LIMITS)
+            .await
+            .map(|()| true)?
+    };
+    match (has_archive, non_empty(options.blueprint_archive_url.as_deref())) {
+        (true, None) => {}
+        (false, Some(url)) => fetch(state, url, &archive, UPLOAD_LIMITS.max_bytes).await?,
+        (true, Some(_)) => {
+            return Err(Error::bad_request(
+                "an archive and blueprint_archive_url are mutually exclusive",
+            ));
+        }
+        (false, None) => {
+            return Err(Error::new(
+                ErrorCode::UploadMissingFile,
+                "the form has no field blueprint_archive",
+            ));
+        }
     }
-    let is_private = parse_bool(&parameters, "private_resource")?.then_some(true);
-    let main = parameters["application_file_name"]
-        .as_str()
-        .filter(|name| !name.is_empty());
-    let main = percent_encoding::percent_decode_str(main.unwrap_or("blueprint.yaml"));
-    Ok(BlueprintUpload {
-        id,
-        archive,
-        main: main.decode_utf8_lossy().into_owned(),
-        visibility: visibility::parse(caller, parameters["visibility"].as_str(), is_private)?.unwrap_or_default(),
-        labels: Labels::from_request(&parameters["labels"])?,
-    })
+    if let Some(name) = &mut options.application_file_name {
+        *name = percent_encoding::percent_decode_str(name)
+            .decode_utf8_lossy()
+            .into_owned();
+    }
+    Ok((dir, options))
 }
 
-/// Writes the archive to a file and returns the parameters. The request is either multipart, or a raw body with the
-/// parameters in the query string (docs/reference/rest-api.md#uploading-a-blueprint).
-async fn receive(state: &RestState, request: Request, archive: &FilePath) -> Result<Map<String, Value>, ApiError> {
-    let is_multipart = request
-        .headers()
-        .get(header::CONTENT_TYPE)
-        .and_then(|value| value.to_str().ok())
-        .is_some_and(|value| value.starts_with("multipart/"));
-    if !is_multipart {
-        let parameters = query_pairs(request.uri().query())
-            .into_iter()
-            .map(|(key, value)| {
-                // Labels are JSON-encoded, as they are in multipart forms.
-                let json = (key == "labels").then(|| serde_json::from_str(&value).ok()).flatten();
-                (key, json.unwrap_or(Value::String(value)))
-            })
-            .collect::<Map<String, Value>>();
-        match archive_url(&parameters) {
-            Some(_) if request.body().size_hint().lower() > 0 => return Err(archive_and_url_error()),
-            Some(url) => fetch(state, url, archive, UPLOAD_BUDGET.max_bytes).await?,
-            None => {
-                let body = request.into_body().into_data_stream();
-                state.files.receive(body, archive, UPLOAD_BUDGET).await?;
-            }
-        }
-        return Ok(parameters);
-    }
-    let multipart_error = |error: axum::extract::multipart::MultipartError| ApiError::bad_request(error.body_text());
+/// Returns whether the form had an archive.
+async fn receive_form(
+    state: &RestState,
+    request: Request,
+    archive: &std::path::Path,
+    options: &mut UploadBlueprint,
+) -> Result<bool> {
+    let invalid = |error: MultipartError| Error::bad_request(error.body_text());
     let (request, read_ahead) = ReadAhead::limit(request);
-    let mut form = Multipart::from_request(request, &())
-        .await
-        .map_err(|error| ApiError::bad_request(error.body_text()))?;
-    let (mut parameters, mut received) = (Map::new(), false);
-    while let Some(field) = form.next_field().await.map_err(multipart_error)? {
+    let form = Multipart::from_request(request, &()).await;
+    let (mut form, mut has_archive) = (form.map_err(|error| Error::bad_request(error.body_text()))?, false);
+    while let Some(field) = form.next_field().await.map_err(invalid)? {
         match field.name() {
             Some("params") => {
-                let text = field.text().await.map_err(multipart_error)?;
+                let text = field.text().await.map_err(invalid)?;
                 if text.len() > PARAMS_BYTES_MAX {
-                    return Err(ApiError::bad_request(format!(
+                    return Err(Error::bad_request(format!(
                         "params: it is larger than {PARAMS_BYTES_MAX} bytes"
                     )));
                 }
-                parameters =
-                    serde_json::from_str(&text).map_err(|error| ApiError::bad_request(format!("params: {error}")))?;
+                *options = parse_json("params", &text)?;
             }
             Some("blueprint_archive") => {
-                state
-                    .files
-                    .receive(field.inspect(|_| read_ahead.progress()), archive, UPLOAD_BUDGET)
-                    .await?;
-                received = true;
+                let chunks = field.inspect(|_| read_ahead.progress());
+                state.files.receive(chunks, archive, UPLOAD_LIMITS).await?;
+                has_archive = true;
             }
             _ => {}
         }
     }
-    match archive_url(&parameters) {
-        Some(_) if received => return Err(archive_and_url_error()),
-        Some(url) => {
-            fetch(state, url, archive, UPLOAD_BUDGET.max_bytes).await?;
-            received = true;
-        }
-        None => {}
-    }
-    if !received {
-        return Err(ApiError::new(
-            StatusCode::BAD_REQUEST,
-            "upload_missing_file",
-            "the form has no field blueprint_archive",
-        ));
-    }
-    Ok(parameters)
-}
-
-fn archive_and_url_error() -> ApiError {
-    ApiError::bad_request(format!("an archive and {ARCHIVE_URL_PARAMETER} are mutually exclusive"))
-}
-
-/// Returns the URL of the archive, if the request specifies one.
-fn archive_url(parameters: &Map<String, Value>) -> Option<&str> {
-    parameters
-        .get(ARCHIVE_URL_PARAMETER)
-        .and_then(Value::as_str)
-        .filter(|url| !url.is_empty())
+    Ok(has_archive)
 }

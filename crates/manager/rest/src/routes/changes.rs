@@ -1,19 +1,16 @@
 //! Streams resource changes as server-sent events (docs/reference/rest-api.md#changes).
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
-use axum::extract::State;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use conclave_model::{ErrorCode, FollowChanges, Strictness};
+use conclave_services::{Error, Result, Session};
 use conclave_store::TrackedList;
 
-use crate::caller::Caller;
-use crate::error::ApiError;
-use crate::list::query_pairs;
-use crate::route_table::Routes;
+use crate::authentication::authenticate;
+use crate::input::header_str;
+use crate::reply::EventStream;
+use crate::route_table::Route;
 use crate::state::RestState;
 
 const PERMISSION: &str = "event_list";
@@ -22,10 +19,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const BATCH_SIZE: i64 = 1000;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().get("/changes/stream", PERMISSION, stream)
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Streams the changes of deployments, executions, node instances, operations and events.
+        GET "/changes/stream", PERMISSION =>
+            stream(options: StrictQuery, state: Raw, request: Raw).errors(&[ErrorCode::CursorExpired]);
+    }
 }
-
 struct Subscription {
     state: RestState,
     request: Parts,
@@ -33,83 +33,52 @@ struct Subscription {
     cursor: i64,
 }
 
-fn expired(cursor: i64) -> ApiError {
-    ApiError::new(
-        StatusCode::GONE,
-        "cursor_expired",
+fn expired(cursor: i64) -> Error {
+    Error::new(
+        ErrorCode::CursorExpired,
         format!(
             "the changes after {cursor} are no longer available: reconnect without a cursor, then reload the lists"
         ),
     )
 }
 
-async fn stream(State(state): State<RestState>, request: Parts) -> Result<Response, ApiError> {
-    let mut cursor = request
-        .headers
-        .get("last-event-id")
-        .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
-    let (mut names, all) = (Vec::new(), TrackedList::ALL.map(|kind| kind.name));
-    for (name, value) in query_pairs(request.uri.query()) {
-        match name.as_str() {
-            "cursor" => cursor = cursor.or(Some(value)),
-            "kind" if all.contains(&value.as_str()) => names.push(value),
-            "kind" => {
-                return Err(ApiError::bad_request(format!(
-                    "kind: one of {} is expected",
-                    all.join(", ")
-                )));
-            }
-            "_all_tenants" => {}
-            _ => {
-                return Err(ApiError::bad_request(format!(
-                    "this manager does not support {name} here"
-                )));
-            }
-        }
+async fn stream(session: &Session, options: FollowChanges, state: RestState, request: Parts) -> Result<EventStream> {
+    let all = TrackedList::ALL.map(|kind| kind.name);
+    if options.kind.iter().any(|name| !all.contains(&name.as_str())) {
+        return Err(Error::bad_request(format!(
+            "kind: one of {} is expected",
+            all.join(", ")
+        )));
     }
-    let cursor = match cursor {
-        Some(text) => text
-            .parse()
-            .map_err(|_| ApiError::bad_request("cursor: the id of an event is expected"))?,
-        None => tokio::time::timeout(6 * HEARTBEAT_INTERVAL, state.store.changes_begin())
-            .await
-            .map_err(|_| ApiError::unavailable("a long transaction is in progress; try again"))??,
+    let cursor = match (header_str(&request.headers, "last-event-id"), options.cursor) {
+        ("", Some(cursor)) => cursor,
+        ("", None) => match tokio::time::timeout(6 * HEARTBEAT_INTERVAL, session.store.changes_begin()).await {
+            Ok(cursor) => cursor?,
+            Err(_elapsed) => return Err(Error::unavailable("a long transaction is in progress; try again")),
+        },
+        (id, _) => conclave_model::parse("cursor", id.into(), Strictness::Strict)?,
     };
-    if !state.store.changes_follow().await?.contains(&cursor) {
+    if !session.store.changes_follow().await?.contains(&cursor) {
         return Err(expired(cursor));
     }
-    let kinds = TrackedList::ALL
-        .into_iter()
-        .filter(|kind| names.is_empty() || names.iter().any(|name| name == kind.name))
-        .collect();
+    let is_requested =
+        |kind: &TrackedList| options.kind.is_empty() || options.kind.iter().any(|name| name == kind.name);
+    let kinds = TrackedList::ALL.into_iter().filter(is_requested).collect();
+    let subscription = Subscription {
+        state,
+        request,
+        kinds,
+        cursor,
+    };
     let chunks = futures::stream::unfold(
-        (
-            Subscription {
-                state,
-                request,
-                kinds,
-                cursor,
-            },
-            Duration::ZERO,
-        ),
+        (subscription, Duration::ZERO),
         |(mut subscription, idle_timeout)| async move {
-            let text = subscription
-                .state
-                .shutdown
-                .clone()
-                .run_until(subscription.next_events(idle_timeout))
-                .await??;
-            Some((Ok::<_, Infallible>(text), (subscription, HEARTBEAT_INTERVAL)))
+            let shutdown = subscription.state.shutdown.clone();
+            let text = shutdown.run_until(subscription.next_events(idle_timeout)).await??;
+            Some((text, (subscription, HEARTBEAT_INTERVAL)))
         },
     );
-    Ok((
-        [
-            (header::CONTENT_TYPE, "text/event-stream"),
-            (header::CACHE_CONTROL, "no-store"),
-        ],
-        Body::from_stream(chunks),
-    )
-        .into_response())
+    Ok(EventStream::new(chunks))
 }
 
 impl Subscription {
@@ -129,14 +98,14 @@ impl Subscription {
         }
     }
 
-    async fn poll(&mut self, is_heartbeat_due: bool) -> Result<Option<String>, ApiError> {
+    async fn poll(&mut self, is_heartbeat_due: bool) -> Result<Option<String>> {
         let store = &self.state.store;
         let positions = self.cursor + 1..=(self.cursor + BATCH_SIZE).min(*store.changes_follow().await?.end());
         if positions.is_empty() && !is_heartbeat_due {
             return Ok(None);
         }
         let (caller, mut events) = (
-            Caller::authenticate(&self.request, &self.state, PERMISSION.into()).await?,
+            authenticate(&self.request, &self.state, PERMISSION.into()).await?,
             Vec::new(),
         );
         for kind in self.kinds.iter().filter(|_| !positions.is_empty()) {

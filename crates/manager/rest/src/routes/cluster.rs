@@ -1,204 +1,163 @@
-//! Routes for the status of the manager and the cluster (docs/reference/rest-api.md#status).
+//! Routes for the status and the members of the cluster (docs/reference/rest-api.md#status).
 
 use axum::Json;
-use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use conclave_store::Resource;
-use serde_json::{Map, Value, json};
+use axum::http::request::Parts;
+use conclave_model::{
+    Backup, ClusterService, ClusterState, ClusterStateOptions, ErrorCode, Health, List, LocalService, RollingRestart,
+    SetTls, Status, StatusOptions, Switch, UpdateCluster, Version, non_empty,
+};
+use conclave_services::{Error, Result, Session};
+use serde::Serialize;
 
-use crate::body::Body;
-use crate::caller::Caller;
-use crate::error::ApiError;
-use crate::list::{list_resources, paginate, query_flag, query_pairs, select_fields, unpaginated};
-use crate::request_schema::JsonKind::{Boolean, Text};
-use crate::route_table::{Access, Routes};
-use crate::state::{NodeView, Object, RestState};
+use crate::authentication::authenticate;
+use crate::list::{Paging, list};
+use crate::reply::{Include, Rendered};
+use crate::route_table::{Access, Route};
+use crate::state::RestState;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .get("/version", Access::Open, version)
-        .get(
-            "/status",
-            Access::Handler("status_get", "a node that does not lead may say so first"),
-            status,
-        )
-        .get("/ok", Access::Open, ok)
-        .get("/snapshot-status", Access::Open, snapshot_status)
-        .get("/ssl", "ssl_get", async || Json(TLS_ENABLED))
-        .post("/ssl", "ssl_set", set_ssl)
-        .fields(Boolean, &["state"])
-        .post("/db-nodes", "cluster_node_config_update", refresh_db_nodes)
-        .fields(Text, &["action"])
-        .get("/managers", "manager_get", managers)
-        .delete("/managers/{name}", "manager_manage", remove)
-        .get("/cluster/switches", "cluster_status_get", primary_changes)
-        .lists(Resource::SWITCHES)
-        .get("/backups", "snapshot_list", backups)
-        .get("/brokers", "broker_get", brokers)
-        .get("/db-nodes", "db_nodes_get", db_nodes)
-        .get("/cluster-status", "cluster_status_get", cluster_status)
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Returns the versions of Conclave and of the API.
+        GET "/version", Access::Open => version();
+        /// Reports whether this node can serve requests. With `status_contract: active_only`, all nodes except the
+        /// leader respond with 400.
+        GET "/status", Access::Handler("status_get", "a node that does not lead may say so first") =>
+            status(options: Query, request: Raw).or_status(&[503]).errors(&[ErrorCode::NotClusterMaster]);
+        /// Responds with `"OK"` if this node can use the database, for load balancers.
+        GET "/ok", Access::Open => ok().or_status(&[500]);
+        /// Reports that TLS is enabled.
+        GET "/ssl", "ssl_get" => tls();
+        /// Confirms that TLS is enabled. It cannot be disabled.
+        POST "/ssl", "ssl_set" => set_tls(request: Body);
+        /// Lists the nodes as managers.
+        GET "/managers", "manager_get" => Session::managers(filters: Query);
+        /// Removes a node from the cluster.
+        DELETE "/managers/{name}", "manager_manage" => Session::manager_remove(name: Path);
+        /// Lists the nodes as message brokers.
+        GET "/brokers", "broker_get" => Session::brokers();
+        /// Lists the nodes as database servers.
+        GET "/db-nodes", "db_nodes_get" => Session::database_nodes();
+        /// Lists the nodes as database servers. The list needs no refresh.
+        POST "/db-nodes", "cluster_node_config_update" =>
+            Session::database_nodes_refresh(request: Body).errors(&[ErrorCode::UnknownAction]);
+        /// Returns the health of all nodes. With `summary`, a failed cluster responds with 500.
+        GET "/cluster-status", "cluster_status_get" => cluster_status(options: Query).or_status(&[500]);
+        /// Lists the failovers and switchovers of the database.
+        GET "/cluster/switches", "cluster_status_get" => list<Switch>(selection: Raw);
+        /// Lists the backups, newest first.
+        GET "/backups", "snapshot_list" => backups(paging: StrictQuery);
+        /// Returns the state of the cluster, as Cloudify 4.x does.
+        GET "/cluster", "cluster_status_get" => cluster_state(options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
+        /// Responds with 409, because every manager already belongs to a cluster.
+        PUT "/cluster", "cluster_start_or_join" => Session::cluster_bootstrap(request: LenientBody);
+        /// Makes another node the active one.
+        PATCH "/cluster", "cluster_config_update" => cluster_update(request: LenientBody);
+        /// Lists the nodes, as Cloudify 4.x does.
+        GET "/cluster/nodes", "cluster_node_list" => Session::cluster_nodes();
+        /// Returns a node, as Cloudify 4.x does.
+        GET "/cluster/nodes/{name}", "cluster_node_get" => Session::cluster_node_get(name: Path);
+        /// Creates a token with which a new node can join.
+        PUT "/cluster/nodes/{name}", "cluster_node_validate" =>
+            Session::cluster_node_invite(name: Path, request: LenientBody);
+        /// Rejects every option of a node, because nodes read their configuration files.
+        PATCH "/cluster/nodes/{name}", "cluster_node_config_update" =>
+            Session::cluster_node_update(name: Path, options: LenientBody);
+        /// Removes a node other than the active one.
+        DELETE "/cluster/nodes/{name}", "cluster_node_remove" => Session::cluster_node_remove(name: Path);
+        /// Drains a node. It hands over its roles and executions, and takes no new work. Running operations continue.
+        PUT "/cluster/nodes/{name}/drain", "cluster_node_config_update" => set_drained[true](name: Path);
+        /// Lets a drained node take work again.
+        DELETE "/cluster/nodes/{name}/drain", "cluster_node_config_update" => set_drained[false](name: Path);
+        /// Returns the state of the latest rolling restart.
+        GET "/cluster/restart", "cluster_status_get" => rolling_restart().errors(&[ErrorCode::NotFound]);
+        /// Starts to restart the nodes, one at a time.
+        POST "/cluster/restart", "cluster_config_update" => start_rolling_restart();
+    }
 }
 
-/// The Cloudify version that is reported to clients.
-const CLOUDIFY_VERSION: &str = "7.0.5";
-
-pub(super) async fn version() -> Json<Object> {
-    Json(json!({
-        "edition": "community", "version": CLOUDIFY_VERSION, "build": env!("CARGO_PKG_VERSION"), "date": null, "commit": null,
-        "distribution": "debian", "distro_release": "bookworm",
-    }))
+pub(super) async fn version(_: &RestState) -> Result<Version> {
+    Ok(conclave_services::version())
 }
 
-/// Returns 200 on every node that can serve requests. With `active_only` (the Cloudify 4.x behaviour), all nodes except
-/// the leader return 400.
-async fn status(State(state): State<RestState>, caller: Result<Caller, ApiError>) -> Result<Response, ApiError> {
+async fn status(state: &RestState, options: StatusOptions, request: Parts) -> Result<Rendered<Status<LocalService>>> {
     if state.active_only && !state.cluster.is_leader() {
-        let message = "This node is not the active manager of the cluster";
-        return Err(ApiError::new(StatusCode::BAD_REQUEST, "not_cluster_master", message));
+        return Err(Error::new(
+            ErrorCode::NotClusterMaster,
+            "This node is not the active manager of the cluster",
+        ));
     }
-    caller?.authorize("status_get")?;
-    let ready = state.store.is_ready().await;
-    let (code, status_text) = if ready {
-        (StatusCode::OK, "OK")
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "Fail")
-    };
-    let service = |healthy: bool| json!({"status": if healthy { "Active" } else { "Inactive" }, "is_remote": false, "extra_info": {}});
-    let services = json!({"Manager": service(true), "PostgreSQL": service(ready)});
-    Ok((code, Json(json!({"status": status_text, "services": services}))).into_response())
-}
-
-async fn ok(State(state): State<RestState>) -> Response {
-    if state.store.is_ready().await {
-        Json("OK").into_response()
-    } else {
-        (StatusCode::INTERNAL_SERVER_ERROR, Json("FAIL")).into_response()
-    }
-}
-
-/// Reports whether a snapshot is being restored.
-async fn snapshot_status(State(state): State<RestState>) -> Result<Json<Object>, ApiError> {
-    let status = if state.store.is_restoring().await? {
-        "running"
-    } else {
-        "not-running"
-    };
-    Ok(Json(json!({"status": status})))
-}
-
-const TLS_ENABLED: &str = "SSL enabled";
-
-async fn set_ssl(body: Body) -> Result<Json<&'static str>, ApiError> {
-    match body.flag("state")? {
-        Some(true) => Ok(Json(TLS_ENABLED)),
-        _ => Err(ApiError::illegal_action("state: TLS cannot be disabled")),
-    }
-}
-
-/// Returns the database nodes. There is nothing to refresh, because the list is always up to date.
-async fn refresh_db_nodes(state: State<RestState>, body: Body) -> Result<Json<Object>, ApiError> {
-    if body.string("action")? != Some("update") {
-        return Err(ApiError::bad_request_as("unknown_action", "action: update is expected"));
-    }
-    Ok(db_nodes(state).await)
-}
-
-fn render_manager(node: &NodeView, ca: &str) -> Value {
-    json!({
-        "id": node.id, "hostname": node.name, "private_ip": node.address, "public_ip": node.address,
-        "version": CLOUDIFY_VERSION, "edition": "community", "distribution": "debian", "distro_release": "bookworm",
-        "fs_sync_node_id": node.name, "networks": {"default": node.address}, "last_seen": null,
-        "status_report_frequency": null, "ca_cert_content": ca,
-    })
-}
-
-async fn managers(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
-    let (ca, mut nodes) = (state.cluster.ca_certificate(), state.cluster.nodes().await);
-    if let Some((_, hostname)) = query_pairs(query.as_deref())
-        .iter()
-        .find(|(name, _)| name == "hostname")
-    {
-        nodes.retain(|node| node.name == *hostname);
-    }
-    Ok(unpaginated(
-        nodes
-            .iter()
-            .map(|node| select_fields(query.as_deref(), render_manager(node, &ca)))
-            .collect::<Result<_, _>>()?,
+    let status = authenticate(&request, state, "status_get".into())
+        .await?
+        .status(options)
+        .await;
+    Ok(with_health(
+        status.status == Health::Fail,
+        StatusCode::SERVICE_UNAVAILABLE,
+        status,
     ))
 }
 
-async fn remove(State(state): State<RestState>, Path(name): Path<String>) -> Result<Json<Object>, ApiError> {
-    Ok(Json(render_manager(
-        &super::cluster_v4::remove_node(&state, &name).await?,
-        &state.cluster.ca_certificate(),
-    )))
+async fn ok(state: &RestState) -> Result<Rendered<&'static str>> {
+    let is_ready = state.store.is_ready().await;
+    Ok(with_health(
+        !is_ready,
+        StatusCode::INTERNAL_SERVER_ERROR,
+        if is_ready { "OK" } else { "FAIL" },
+    ))
 }
 
-async fn primary_changes(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Response, ApiError> {
-    list_resources(&state, &caller, Resource::SWITCHES, query.as_deref()).await
+async fn cluster_status(session: &Session, options: StatusOptions) -> Result<Rendered<Status<ClusterService>>> {
+    let status = session.cluster_status(&options).await;
+    Ok(with_health(
+        options.summary && status.status == Health::Fail,
+        StatusCode::INTERNAL_SERVER_ERROR,
+        status,
+    ))
 }
 
-async fn backups(State(state): State<RestState>, RawQuery(query): RawQuery) -> Result<Json<Object>, ApiError> {
-    paginate(state.cluster.backups().await?, "id", query.as_deref())
+fn with_health<T: Serialize>(has_failed: bool, failure: StatusCode, body: T) -> Rendered<T> {
+    Rendered::from_response((if has_failed { failure } else { StatusCode::OK }, Json(body)))
 }
 
-async fn brokers(State(state): State<RestState>) -> Json<Object> {
-    let ca = state.cluster.ca_certificate();
-    let broker = |view: crate::BrokerView| {
-        json!({
-            "name": view.name, "host": view.address, "management_host": view.address, "port": view.port, "username": null,
-            "password": null, "params": {}, "networks": {"default": view.address}, "is_external": false,
-            "ca_cert_content": ca,
-        })
-    };
-    unpaginated(state.cluster.brokers().into_iter().map(broker).collect())
+async fn tls(_: &Session) -> Result<&'static str> {
+    Ok("SSL enabled")
 }
 
-async fn db_nodes(State(state): State<RestState>) -> Json<Object> {
-    let render = |node: &NodeView| json!({"name": node.name, "host": node.address, "is_external": false});
-    unpaginated(state.cluster.nodes().await.iter().map(render).collect())
-}
-
-async fn cluster_status(State(state): State<RestState>, RawQuery(query): RawQuery) -> Response {
-    let nodes = state.cluster.nodes().await;
-    let service = service_status(&nodes);
-    let status = service["status"].clone();
-    if query_flag(query.as_deref(), "summary") {
-        let code = if status == "Fail" {
-            StatusCode::INTERNAL_SERVER_ERROR
-        } else {
-            StatusCode::OK
-        };
-        return (code, Json(json!({"status": status, "services": {}}))).into_response();
+async fn set_tls(session: &Session, request: SetTls) -> Result<&'static str> {
+    match request.state {
+        true => tls(session).await,
+        false => Err(Error::illegal_action("state: TLS cannot be disabled")),
     }
-    let services = json!({"manager": service, "db": service, "broker": service});
-    Json(json!({"status": status, "services": services})).into_response()
 }
 
-/// Returns the status of a service. Every node runs all three services, so their health is the health of the nodes.
-fn service_status(nodes: &[NodeView]) -> Value {
-    let healthy = nodes.iter().filter(|node| node.failures.is_empty()).count();
-    let status = match healthy {
-        all if all == nodes.len() => "OK",
-        some if some > nodes.len() / 2 => "Degraded",
-        _ => "Fail",
-    };
-    let rendered: Map<String, Value> = nodes
-        .iter()
-        .map(|node| {
-            let state = if node.failures.is_empty() { "OK" } else { "Fail" };
-            let view = json!({
-                "status": state, "private_ip": node.address, "public_ip": node.address, "version": CLOUDIFY_VERSION,
-                "failures": node.failures, "services": {}, "metrics": [],
-            });
-            (node.name.clone(), view)
-        })
-        .collect();
-    json!({"status": status, "is_external": false, "nodes": rendered})
+async fn backups(session: &Session, paging: Paging) -> Result<List<Backup>> {
+    Ok(paging.apply(session.cluster.backups().await?, |backup| &backup.id))
+}
+
+async fn cluster_state(session: &Session, options: ClusterStateOptions) -> Result<Rendered<ClusterState>> {
+    let include = Include::of::<ClusterState>(non_empty(options._include.as_deref()).or(Some("initialized,consul")))?;
+    include
+        .render(&session.cluster_state(options.since.as_deref()))
+        .map(Rendered::from_json)
+}
+
+async fn cluster_update(session: &Session, request: UpdateCluster) -> Result<Rendered<ClusterState>> {
+    session.cluster_update(request).await?;
+    cluster_state(session, ClusterStateOptions::default()).await
+}
+
+async fn set_drained(session: &Session, is_drained: bool, name: String) -> Result<()> {
+    Ok(session.cluster.set_drained(&name, is_drained).await?)
+}
+
+async fn rolling_restart(session: &Session) -> Result<RollingRestart> {
+    session
+        .cluster
+        .rolling_restart()
+        .ok_or_else(|| Error::new(ErrorCode::NotFound, "there has been no rolling restart"))
+}
+
+async fn start_rolling_restart(session: &Session) -> Result<RollingRestart> {
+    Ok(session.cluster.start_rolling_restart().await?)
 }

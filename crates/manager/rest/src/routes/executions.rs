@@ -1,265 +1,106 @@
-//! Routes for executions.
+//! Routes for executions, their groups and their schedules.
 
-use axum::Json;
-use axum::extract::{Path, RawQuery, State};
-use axum::http::StatusCode;
-use axum::response::Response;
-use conclave_executor::{StartError, StartExecutionRequest};
-use conclave_runtime::clock;
-use conclave_store::{ListQuery, NewExecution, Resource, StoreError};
-use conclave_types::ExecutionId;
-use jiff::Timestamp;
-use serde_json::{Value, json};
+use conclave_model::{
+    DeleteExecutions, DeletedExecutions, Deployment, ErrorCode, Execution, ExecutionFilters, ExecutionGroup, List,
+    Schedule,
+};
+use conclave_services::{Result, Session, with_next_occurrences};
 
-use crate::body::{Body, parse_bool};
-use crate::caller::Caller;
-use crate::error::ApiError;
-use crate::list::{ListParams, get_resource, query_flag, query_pairs, unpaginated};
-use crate::request_schema::JsonKind::{Boolean, Mapping, Number, Text};
-use crate::route_table::Routes;
-use crate::state::{Object, RestState};
+use crate::list::{Listed, Selection, list};
+use crate::route_table::Route;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .get("/executions", "execution_list", list)
-        .lists(Resource::EXECUTIONS)
-        .post("/executions", "execution_start", create)
-        .fields(Text, &["id", "deployment_id", "workflow_id", "scheduled_time"])
-        .fields(Mapping, &["parameters"])
-        .fields(Boolean, &["allow_custom_parameters", "force", "dry_run", "queue"])
-        .fields(Number, &["wait_after_fail"])
-        .delete("/executions", "execution_delete", delete)
-        .lists(Resource::EXECUTIONS)
-        .fields(Number, &["keep_last"])
-        .fields(Text, &["to_datetime"])
-        .get("/executions/{id}", "execution_get", get)
-        .post("/executions/{id}", "execution_cancel", cancel_or_resume)
-        .fields(Text, &["action"])
-        .get("/executions/{id}/should-start", "execution_should_start", should_start)
+const START_ERRORS: &[ErrorCode] = &[
+    ErrorCode::NonexistentWorkflow,
+    ErrorCode::UnavailableWorkflow,
+    ErrorCode::IllegalExecutionParameters,
+    ErrorCode::ExistingRunningExecution,
+    ErrorCode::DependentExists,
+    ErrorCode::EnteringMaintenance,
+];
+
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Lists executions.
+        GET "/executions", "execution_list" =>
+            executions(filters: Query, selection: Raw).errors(&[ErrorCode::NotFound]);
+        /// Starts, queues or schedules a workflow on a deployment.
+        POST "/executions", "execution_start" => Session::execution_start(request: Body).created().errors(START_ERRORS);
+        /// Deletes finished executions with their events.
+        DELETE "/executions", "execution_delete" => delete(filters: Query, selection: Raw, request: Body);
+        /// Returns an execution, and what it is waiting for.
+        GET "/executions/{id}", "execution_get" => Session::execution_get(id: Path);
+        /// Cancels or resumes an execution.
+        POST "/executions/{id}", "execution_cancel" => Session::execution_control(id: Path, request: Body);
+        /// Returns whether an execution has left the queue.
+        GET "/executions/{id}/should-start", "execution_should_start" => Session::execution_should_start(id: Path);
+        /// Lists execution groups.
+        GET "/execution-groups", "execution_group_list" => list<ExecutionGroup>(selection: Raw);
+        /// Starts a workflow on several deployments.
+        POST "/execution-groups", "execution_group_create" =>
+            Session::execution_group_start(request: Body).errors(START_ERRORS);
+        /// Returns an execution group.
+        GET "/execution-groups/{id}", "execution_group_get" => Session::get<ExecutionGroup>(id: Path);
+        /// Cancels or resumes the executions of a group.
+        POST "/execution-groups/{id}", "execution_group_cancel" =>
+            Session::execution_group_control(id: Path, request: Body);
+        /// Changes the concurrency or the outcome groups of an execution group.
+        PATCH "/execution-groups/{id}", "execution_group_update" =>
+            Session::execution_group_update(id: Path, request: Body);
+        /// Lists schedules.
+        GET "/execution-schedules", "execution_schedule_list" => schedules(selection: Raw);
+        /// Returns a schedule with its next occurrences.
+        GET "/execution-schedules/{id}", "execution_schedule_get" => Session::schedule_get(id: Path, of: Query);
+        /// Creates a schedule, which runs with the caller's permissions.
+        PUT "/execution-schedules/{id}", "execution_schedule_create" =>
+            Session::schedule_create(id: Path, of: Query, request: Body).created().errors(START_ERRORS);
+        /// Changes a schedule.
+        PATCH "/execution-schedules/{id}", "execution_schedule_create" =>
+            Session::schedule_update(id: Path, of: Query, request: Body).created().errors(START_ERRORS);
+        /// Deletes a schedule.
+        DELETE "/execution-schedules/{id}", "execution_schedule_create" =>
+            Session::schedule_delete(id: Path, of: Query);
+    }
 }
 
-async fn list(State(state): State<RestState>, caller: Caller, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    let mut params = ListParams::parse(Resource::EXECUTIONS, caller.scope(), query.as_deref())?;
-    if !query_flag(query.as_deref(), "_include_system_workflows") {
-        params
-            .query
-            .equal
-            .push(("is_system_workflow".into(), vec!["false".into()]));
+async fn executions(
+    session: &Session,
+    filters: ExecutionFilters,
+    mut selection: Selection<Execution>,
+) -> Listed<Execution> {
+    if !filters._include_system_workflows {
+        selection.require("is_system_workflow", &["false"]);
     }
-    apply_group_filter(&mut params.query, query.as_deref());
-    let page = state.store.list_unparsed(Resource::EXECUTIONS, &params.query).await?;
+    if let Some(group) = &filters._group_id {
+        selection.require("execution_group_id", &[group]);
+    }
+    let page = selection.fetch_unparsed(session).await?;
     // After deleting a deployment, a client polls its executions until the deployment is gone. An empty list therefore
     // returns 404 if the deployment does not exist.
-    let deployment_filter = params.query.equal.iter().find(|(name, _)| name == "deployment_id");
-    if let Some((_, ids)) = deployment_filter.filter(|_| page.items.is_empty()) {
-        for id in ids {
-            state
-                .store
-                .resource_get(Resource::DEPLOYMENTS, &params.query.scope, id)
-                .await?;
-        }
+    for id in selection
+        .values_of("deployment_id")
+        .filter(|_| page.items.is_empty())
+        .unwrap_or_default()
+    {
+        session.get::<Deployment>(id.clone().into()).await?;
     }
-    params.serialize_page(page, None).await
+    selection.respond_unparsed(page, None).await
 }
 
-/// Translates the `_group_id` parameter that clients send into a filter on `execution_group_id`.
-fn apply_group_filter(list_query: &mut ListQuery, query: Option<&str>) {
-    let group = query_pairs(query).into_iter().find(|(name, _)| name == "_group_id");
-    list_query
-        .equal
-        .extend(group.map(|(_, id)| ("execution_group_id".to_owned(), vec![id])));
-}
-
-/// Deletes finished executions: all of them, those before `to_datetime`, or all except the last `keep_last`.
 async fn delete(
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-    body: Body,
-) -> Result<Json<Object>, ApiError> {
-    let mut params = ListParams::parse(Resource::EXECUTIONS, caller.scope(), query.as_deref())?;
-    apply_group_filter(&mut params.query, query.as_deref());
-    let keep = body.number("keep_last")?;
-    let until = body
-        .string("to_datetime")?
-        .map(|text| conclave_schedules::parse_schedule_time(text, clock::now()));
-    if keep == Some(0) || keep.is_some() && until.is_some() {
-        return Err(ApiError::bad_request(
-            "either `to_datetime` or a positive `keep_last` is required",
-        ));
+    session: &Session,
+    filters: ExecutionFilters,
+    mut selection: Selection<Execution>,
+    request: DeleteExecutions,
+) -> Result<List<DeletedExecutions>> {
+    if let Some(group) = &filters._group_id {
+        selection.require("execution_group_id", &[group]);
     }
-    let (until, keep) = (until.transpose()?, keep.unwrap_or_default());
-    let count = state.store.executions_delete(&params.query, until, keep).await?;
-    Ok(unpaginated(vec![json!({"count": count})]))
+    Ok(List::complete(vec![
+        session.executions_delete(&selection.query, request).await?,
+    ]))
 }
 
-async fn get(
-    State(state): State<RestState>,
-    caller: Caller,
-    Path(id): Path<String>,
-    RawQuery(query): RawQuery,
-) -> Result<Json<Object>, ApiError> {
-    let params = ListParams::parse(Resource::EXECUTIONS, caller.scope(), query.as_deref())?;
-    let mut object = state
-        .store
-        .resource_get(Resource::EXECUTIONS, &params.query.scope, &id)
-        .await?;
-    // The execution exists, so its ID is valid.
-    if let (true, Ok(id)) = (params.includes("waits_for"), id.parse()) {
-        object["waits_for"] = state.store.execution_waits_for(id).await?;
-    }
-    Ok(Json(params.select_fields(object)?))
-}
-
-/// Returns whether the execution has left the queue. The managers decide this and start it themselves.
-async fn should_start(
-    State(state): State<RestState>,
-    caller: Caller,
-    Path(id): Path<String>,
-) -> Result<Json<bool>, ApiError> {
-    let Json(execution) = get_resource(&state, &caller, Resource::EXECUTIONS, &id, None).await?;
-    Ok(Json(matches!(
-        execution["status"].as_str(),
-        Some("pending" | "started")
-    )))
-}
-
-/// Parses `scheduled_time`, which clients send as `YYYYMMDDHHMM+HHMM`.
-fn scheduled_time(body: &Value) -> Result<Option<Timestamp>, ApiError> {
-    let Some(text) = body["scheduled_time"].as_str().filter(|text| !text.is_empty()) else {
-        return Ok(None);
-    };
-    let parsed = jiff::fmt::strtime::parse("%Y%m%d%H%M%z", text).and_then(|time| time.to_timestamp());
-    let invalid = |error| {
-        ApiError::bad_request(format!(
-            "scheduled_time: {text:?} is not a time of the form YYYYMMDDHHMM+HHMM: {error}"
-        ))
-    };
-    parsed.map(Some).map_err(invalid)
-}
-
-async fn create(
-    State(state): State<RestState>,
-    caller: Caller,
-    Json(body): Json<Value>,
-) -> Result<(StatusCode, Json<Object>), ApiError> {
-    let text = |key: &str| {
-        let found = body[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-        found.ok_or_else(|| ApiError::bad_request(format!("{key} is missing from json request body")))
-    };
-    let parameters = match &body["parameters"] {
-        Value::Null => serde_json::Map::new(),
-        Value::Object(parameters) => parameters.clone(),
-        other => {
-            return Err(ApiError::bad_request(format!(
-                "parameters: expected a dict, got {other}"
-            )));
-        }
-    };
-    caller.authorize_operation_inputs(&parameters)?;
-    let deployment = caller
-        .modifiable(&state, Resource::DEPLOYMENTS, &text("deployment_id")?)
-        .await?;
-    let request = StartExecutionRequest {
-        tenant: deployment.tenant().to_owned(),
-        deployment: deployment.id().to_owned(),
-        workflow: text("workflow_id")?,
-        parameters,
-        creator: caller.principal.user.id,
-        username: caller.principal.user.username.clone(),
-        is_dry_run: parse_bool(&body, "dry_run")?,
-        allow_custom_parameters: parse_bool(&body, "allow_custom_parameters")?,
-        force: parse_bool(&body, "force")?,
-        queue: parse_bool(&body, "queue")?,
-        scheduled_for: scheduled_time(&body)?,
-        wait_after_fail: body["wait_after_fail"]
-            .as_i64()
-            .and_then(|value| i32::try_from(value).ok())
-            .unwrap_or(600),
-    };
-    let id = match &body["id"] {
-        Value::Null => state.executor.create(request).await?,
-        id => create_idempotent(&state, &caller, id, request).await?,
-    };
-    let object = get_resource(&state, &caller, Resource::EXECUTIONS, &id.to_string(), None).await?;
-    Ok((StatusCode::CREATED, object))
-}
-
-/// Creates an execution with a client-generated ID, so that the client can safely retry a request whose response was
-/// lost.
-async fn create_idempotent(
-    state: &RestState,
-    caller: &Caller,
-    id: &Value,
-    request: StartExecutionRequest,
-) -> Result<ExecutionId, ApiError> {
-    let parsed: Option<ExecutionId> = id.as_str().and_then(|id| id.parse().ok());
-    let id = parsed.ok_or_else(|| ApiError::bad_request(format!("id: {id} is not a UUID")))?;
-    let duplicate_query = ListQuery::all(caller.scope())
-        .with("id", &id.to_string())
-        .with("deployment_id", &request.deployment)
-        .with("workflow_id", &request.workflow)
-        .with("created_by", &request.username);
-    let created = async {
-        let new = NewExecution {
-            id,
-            ..state.executor.prepare(request).await?
-        };
-        state.store.execution_create(&new).await.map_err(StartError::from)
-    };
-    match created.await {
-        Err(error)
-            if state
-                .store
-                .list(Resource::EXECUTIONS, &duplicate_query)
-                .await?
-                .items
-                .is_empty() =>
-        {
-            Err(error.into())
-        }
-        _ => Ok(id),
-    }
-}
-
-async fn cancel_or_resume(
-    State(state): State<RestState>,
-    caller: Caller,
-    Path(id): Path<String>,
-    Json(body): Json<Value>,
-) -> Result<Json<Object>, ApiError> {
-    let execution = caller.modifiable(&state, Resource::EXECUTIONS, &id).await?;
-    let tenant = execution.tenant();
-    let parsed: ExecutionId = id.parse().map_err(|_| StoreError::not_found("Execution", &id))?;
-    match body["action"].as_str().unwrap_or_default() {
-        action @ ("cancel" | "force-cancel" | "kill") => state.executor.cancel(tenant, parsed, action).await?,
-        "resume" => state.executor.resume(tenant, parsed, false).await?,
-        "force-resume" => state.executor.resume(tenant, parsed, true).await?,
-        other => {
-            let message = format!(
-                "Invalid action: {other}, Valid action values are: cancel, force-cancel, kill, resume, force-resume"
-            );
-            return Err(ApiError::bad_request(message));
-        }
-    }
-    get_resource(&state, &caller, Resource::EXECUTIONS, &id, None).await
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn scheduled_time_requires_a_utc_offset() {
-        let parse = |text: &str| scheduled_time(&json!({"scheduled_time": text}));
-        assert_eq!(
-            parse("202612171930+0200").unwrap().unwrap().to_string(),
-            "2026-12-17T17:30:00Z"
-        );
-        assert_eq!(parse("").unwrap(), None);
-        assert!(parse("202612171930").is_err());
-        assert!(parse("tomorrow").is_err());
-    }
+async fn schedules(session: &Session, selection: Selection<Schedule>) -> Listed<Schedule> {
+    let page = selection.fetch_unparsed(session).await?;
+    selection.respond_unparsed(page, Some(with_next_occurrences)).await
 }

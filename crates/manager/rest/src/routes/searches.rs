@@ -1,186 +1,170 @@
 //! Search routes, which list resources by filter rules or constraints.
 
-use axum::Json;
-use axum::extract::{RawQuery, State};
-use conclave_services::rules::{
-    BLUEPRINTS, CAPABILITIES, DEPLOYMENTS, NODE_INSTANCES, NODE_TYPES, NODES, SCALING_GROUPS, SECRETS, SearchCriteria,
-    SearchTarget,
+use conclave_model::{
+    Blueprint, DeclaredCapabilities, Deployment, ErrorCode, Evaluation, Node, NodeInstance, NodeType, ScalingGroup,
+    Search, Secret, Workflow,
 };
-use conclave_store::{NestedItem, Resource};
+use conclave_services::rules::SearchTarget;
+use conclave_services::{Result, Session, rules};
+use conclave_store::{NestedItem, Operator, Page, View};
+use serde::de::DeserializeOwned;
 
-use super::deployments::{render_workflow, with_workflow_list};
-use super::nodes::evaluate_list;
-use crate::body::Body;
-use crate::caller::Caller;
-use crate::error::ApiError;
-use crate::list::ListParams;
+use crate::list::{Listed, Selection, list};
 use crate::list_filter::StoredFilter;
-use crate::request_schema::JsonKind::{List, Mapping};
-use crate::route_table::Routes;
-use crate::state::{Object, RestState};
+use crate::reply::Model;
+use crate::route_table::Route;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .post(
-            "/searches/blueprints",
-            "blueprint_list",
-            |state, caller, query, body| search(&BLUEPRINTS, state, caller, query, body),
-        )
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists(Resource::BLUEPRINTS)
-        .post(
-            "/searches/deployments",
-            "deployment_list",
-            |state, caller, query, body| search(&DEPLOYMENTS, state, caller, query, body),
-        )
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists(Resource::DEPLOYMENTS)
-        .post("/searches/nodes", "node_list", |state, caller, query, body| {
-            search(&NODES, state, caller, query, body)
-        })
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists(Resource::NODES)
-        .post(
-            "/searches/node-instances",
-            "node_instance_list",
-            |state, caller, query, body| search(&NODE_INSTANCES, state, caller, query, body),
-        )
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists(Resource::NODE_INSTANCES)
-        .post("/searches/secrets", "secret_list", |state, caller, query, body| {
-            search(&SECRETS, state, caller, query, body)
-        })
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists(Resource::SECRETS)
-        .post("/searches/node-types", "node_list", |state, caller, query, body| {
-            search_nested(&NODE_TYPES, NestedItem::NodeTypes, state, caller, query, Some(body))
-        })
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists_nested(Resource::NODES)
-        .post(
-            "/searches/scaling-groups",
-            "deployment_get",
-            |state, caller, query, body| {
-                search_nested(
-                    &SCALING_GROUPS,
-                    NestedItem::ScalingGroups,
-                    state,
-                    caller,
-                    query,
-                    Some(body),
-                )
-            },
-        )
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists_nested(Resource::DEPLOYMENTS)
-        .post(
-            "/searches/capabilities",
-            "deployment_capabilities",
-            |state, caller, query, body| {
-                search_nested(
-                    &CAPABILITIES,
-                    NestedItem::Capabilities,
-                    state,
-                    caller,
-                    query,
-                    Some(body),
-                )
-            },
-        )
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists_nested(Resource::DEPLOYMENTS)
-        .post(
-            "/searches/workflows",
-            "deployment_list",
-            |state, caller, query, body| {
-                search_nested(&DEPLOYMENTS, NestedItem::Workflows, state, caller, query, Some(body))
-            },
-        )
-        .fields(List, &["filter_rules"])
-        .fields(Mapping, &["constraints"])
-        .lists_nested(Resource::DEPLOYMENTS)
-        .get("/workflows", "deployment_list", |state, caller, query| {
-            search_nested(&DEPLOYMENTS, NestedItem::Workflows, state, caller, query, None)
-        })
-}
-
-/// Parses the query string and the body of a search.
-fn parse_search(
-    subject: &'static SearchTarget,
-    caller: &Caller,
-    query: Option<&str>,
-    body: Option<&Body>,
-) -> Result<(ListParams, SearchCriteria), ApiError> {
-    let mut params = ListParams::parse(subject.resource(), caller.scope(), query)?;
-    let Some(body) = body else {
-        return Ok((params, SearchCriteria::default()));
-    };
-    let mut criteria = subject.parse_search(body)?;
-    params.query.equal.append(&mut criteria.equal);
-    subject.check_parent(body, &params.query.equal)?;
-    let filter = criteria.filter.take().map(|id| StoredFilter::Filter(subject, id));
-    params.filters.extend(filter);
-    Ok((params, criteria))
-}
-
-async fn search(
-    subject: &'static SearchTarget,
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-    body: Body,
-) -> Result<Json<Object>, ApiError> {
-    let (resource, query) = (subject.resource(), query.as_deref());
-    let (mut params, criteria) = parse_search(subject, &caller, query, Some(&body))?;
-    params.query.rules.extend(criteria.rules);
-    match resource {
-        _ if resource == Resource::DEPLOYMENTS => {
-            params.fetch_page_as(&state.store, resource, with_workflow_list).await
-        }
-        _ if resource == Resource::NODES => {
-            let page = params.fetch_page(&state.store, resource).await?;
-            evaluate_list(&state, &caller, "properties", query, page).await
-        }
-        _ if resource == Resource::NODE_INSTANCES => {
-            let page = params.fetch_page(&state.store, resource).await?;
-            evaluate_list(&state, &caller, "runtime_properties", query, page).await
-        }
-        _ => params.fetch_page(&state.store, resource).await,
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Searches blueprints.
+        POST "/searches/blueprints", "blueprint_list" =>
+            plain<Blueprint>[&rules::BLUEPRINTS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+        /// Searches deployments.
+        POST "/searches/deployments", "deployment_list" =>
+            deployments(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+        /// Searches nodes.
+        POST "/searches/nodes", "node_list" =>
+            nodes(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+        /// Searches node instances.
+        POST "/searches/node-instances", "node_instance_list" =>
+            node_instances(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+        /// Searches secrets.
+        POST "/searches/secrets", "secret_list" =>
+            plain<Secret>[&rules::SECRETS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+        /// Searches the types of nodes.
+        POST "/searches/node-types", "node_list" =>
+            node_types(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+        /// Searches the scaling groups of deployments.
+        POST "/searches/scaling-groups", "deployment_get" => scaling_groups(selection: Raw, search: Body);
+        /// Searches the capabilities that deployments declare.
+        POST "/searches/capabilities", "deployment_capabilities" => capabilities(selection: Raw, search: Body);
+        /// Lists the workflows of the matching deployments, each name once.
+        POST "/searches/workflows", "deployment_list" =>
+            workflows(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+        /// Lists the workflows of deployments, each name once.
+        GET "/workflows", "deployment_list" => all_workflows(selection: Raw).errors(&[ErrorCode::NotFound]);
     }
 }
 
-/// Searches for items nested inside the matching objects, such as workflows or capabilities.
-async fn search_nested(
+/// The rules on the names of nested items.
+type NameRules = Vec<(Operator, Vec<String>)>;
+
+/// Adds the criteria of a search to a selection.
+fn narrow<T: View>(selection: &mut Selection<T>, subject: &'static SearchTarget, search: &Search) -> Result<NameRules> {
+    let mut criteria = subject.parse_search(search)?;
+    selection.query.equal.append(&mut criteria.equal);
+    subject.check_parent(search, &selection.query.equal)?;
+    let names = criteria.take_name_rules();
+    selection
+        .filters
+        .extend(criteria.filter.map(|id| StoredFilter::Filter(subject, id)));
+    selection.query.rules.extend(criteria.rules);
+    Ok(names)
+}
+
+async fn plain<T: View + Model>(
+    session: &Session,
+    subject: &'static SearchTarget,
+    mut selection: Selection<T>,
+    search: Search,
+) -> Listed<T> {
+    narrow(&mut selection, subject, &search)?;
+    list(session, selection).await
+}
+
+async fn deployments(session: &Session, mut selection: Selection<Deployment>, search: Search) -> Listed<Deployment> {
+    narrow(&mut selection, &rules::DEPLOYMENTS, &search)?;
+    super::deployments::deployments(session, selection).await
+}
+
+async fn nodes(session: &Session, options: Evaluation, mut selection: Selection<Node>, search: Search) -> Listed<Node> {
+    narrow(&mut selection, &rules::NODES, &search)?;
+    super::deployment_changes::nodes(session, options, selection).await
+}
+
+async fn node_instances(
+    session: &Session,
+    options: Evaluation,
+    mut selection: Selection<NodeInstance>,
+    search: Search,
+) -> Listed<NodeInstance> {
+    narrow(&mut selection, &rules::NODE_INSTANCES, &search)?;
+    super::deployment_changes::node_instances(session, options, selection).await
+}
+
+async fn node_types(session: &Session, mut selection: Selection<Node>, search: Search) -> Listed<NodeType> {
+    let names = narrow(&mut selection, &rules::NODE_TYPES, &search)?;
+    selection
+        .respond(selection.fetch_nested(session, &NestedItem::NodeTypes, &names).await?)
+        .await
+}
+
+/// Searches for items inside the matching deployments.
+async fn nested<I: DeserializeOwned>(
+    session: &Session,
+    selection: &mut Selection<Deployment>,
     subject: &'static SearchTarget,
     part: NestedItem,
-    State(state): State<RestState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-    body: Option<Body>,
-) -> Result<Json<Object>, ApiError> {
-    let resource = subject.resource();
-    let (mut params, mut criteria) = parse_search(subject, &caller, query.as_deref(), body.as_ref())?;
-    let names = criteria.take_name_rules();
-    params.query.rules.extend(criteria.rules);
-    for (field, _) in &mut params.query.equal {
-        // On a deployment itself, the field is called `id`.
-        if resource == Resource::DEPLOYMENTS && field == "deployment_id" {
-            "id".clone_into(field);
-        }
+    search: &Search,
+) -> Result<Page<I>> {
+    let names = narrow(selection, subject, search)?;
+    for (field, _) in selection
+        .query
+        .equal
+        .iter_mut()
+        .filter(|(field, _)| field == "deployment_id")
+    {
+        "id".clone_into(field);
     }
-    let render = |found| match part {
-        NestedItem::Workflows => render_workflow(found),
-        _ => found,
-    };
-    params
-        .fetch_nested_page(&state.store, resource, &part, &names, render)
-        .await
+    selection.fetch_nested(session, &part, &names).await
+}
+
+async fn scaling_groups(
+    session: &Session,
+    mut selection: Selection<Deployment>,
+    search: Search,
+) -> Listed<ScalingGroup> {
+    let page = nested(
+        session,
+        &mut selection,
+        &rules::SCALING_GROUPS,
+        NestedItem::ScalingGroups,
+        &search,
+    )
+    .await?;
+    selection.respond(page).await
+}
+
+async fn capabilities(
+    session: &Session,
+    mut selection: Selection<Deployment>,
+    search: Search,
+) -> Listed<DeclaredCapabilities> {
+    let page = nested(
+        session,
+        &mut selection,
+        &rules::CAPABILITIES,
+        NestedItem::Capabilities,
+        &search,
+    )
+    .await?;
+    selection.respond(page).await
+}
+
+async fn workflows(session: &Session, mut selection: Selection<Deployment>, search: Search) -> Listed<Workflow> {
+    let mut page = nested(
+        session,
+        &mut selection,
+        &rules::DEPLOYMENTS,
+        NestedItem::Workflows,
+        &search,
+    )
+    .await?;
+    let complete = |workflow: Workflow| workflow.clone().named(workflow.name);
+    page.items = page.items.into_iter().map(complete).collect();
+    selection.respond(page).await
+}
+
+async fn all_workflows(session: &Session, selection: Selection<Deployment>) -> Listed<Workflow> {
+    workflows(session, selection, Search::default()).await
 }

@@ -60,9 +60,8 @@ impl Store {
         let feed = self
             .client()
             .await?
-            .query_one("SELECT oldest, latest FROM follow_changes()", &[])
-            .await
-            .map_err(StoreError::from_read)?;
+            .read_one("SELECT oldest, latest FROM follow_changes()", &[])
+            .await?;
         Ok(feed.get(0)..=feed.get(1))
     }
 
@@ -73,16 +72,8 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn changes_begin(&self) -> Result<i64, StoreError> {
         self.changes_follow().await?;
-        let transaction = async |sql: &str| {
-            Ok::<i64, StoreError>(
-                self.client()
-                    .await?
-                    .query_one(sql, &[])
-                    .await
-                    .map_err(StoreError::from_read)?
-                    .get(0),
-            )
-        };
+        let transaction =
+            async |sql: &str| Ok::<i64, StoreError>(self.client().await?.read_one(sql, &[]).await?.get(0));
         let next = transaction("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint").await?;
         while transaction("SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint").await? < next {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -122,12 +113,7 @@ impl Store {
             ) {}{deployment})",
             object.where_clause(), Resource::DEPLOYMENTS.view()
         );
-        let rows = self
-            .client()
-            .await?
-            .query(&sql, &object.parameters())
-            .await
-            .map_err(StoreError::from_read)?;
+        let rows = self.client().await?.read(&sql, &object.parameters()).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 }

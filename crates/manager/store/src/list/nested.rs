@@ -1,7 +1,7 @@
 //! Lists of items that are nested in objects, such as labels and workflows. The items are deduplicated and sorted by
 //! name.
 
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::{Conditions, ListQuery, Operator, Page, Resource, classify_query_error, conditions, escape_like};
 use crate::{Store, StoreError};
@@ -63,13 +63,13 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::BadQuery`] if the query uses an unsupported field.
-    pub async fn list_nested(
+    pub async fn list_nested<T: DeserializeOwned>(
         &self,
         resource: Resource,
         kind: &NestedItem,
         names: &[(Operator, Vec<String>)],
         query: &ListQuery,
-    ) -> Result<Page, StoreError> {
+    ) -> Result<Page<T>, StoreError> {
         let objects = ListQuery {
             search: None,
             ..query.clone()
@@ -108,11 +108,12 @@ impl Store {
             .query_one(&sql, &conditions.parameters())
             .await
             .map_err(classify_query_error)?;
-        let items: Vec<Value> = row.get(0);
-        Ok(Page {
+        let (items, total) = (row.get(0), row.get(1));
+        Page {
             items,
-            total: row.get(1),
+            total,
             filtered: None,
-        })
+        }
+        .decode()
     }
 }

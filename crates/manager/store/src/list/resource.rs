@@ -1,5 +1,8 @@
 //! The resource types that can be listed.
 
+use conclave_model::*;
+use serde::de::DeserializeOwned;
+
 use crate::StoreError;
 use crate::access::VisibilitySource;
 
@@ -24,6 +27,63 @@ impl PartialEq for Resource {
     fn eq(&self, other: &Self) -> bool {
         (self.name, self.view) == (other.name, other.view)
     }
+}
+
+/// A type of the model that a view decodes into.
+pub trait View: DeserializeOwned + Send + 'static {
+    const RESOURCE: Resource;
+    type Id: std::fmt::Display + Send;
+}
+
+macro_rules! views {
+    ($($model:ident $resource:ident $id:ident,)*) => {
+        $(impl View for $model {
+            const RESOURCE: Resource = Resource::$resource;
+            type Id = $id;
+        })*
+
+        /// Decodes an object of a view into its type, and encodes it again.
+        #[cfg(test)]
+        pub(super) fn round_trip(resource: Resource, object: serde_json::Value) -> serde_json::Result<serde_json::Value> {
+            // Both kinds of filters have one type, and so have a resource and its form with data.
+            match resource.name.replace("BlueprintsFilter", "DeploymentsFilter") {
+                $(name if name == Resource::$resource.name => serde_json::to_value(serde_json::from_value::<$model>(object)?),)*
+                name => panic!("{name} has no type"),
+            }
+        }
+    };
+}
+
+views! {
+    Agent AGENTS AgentName,
+    AuditEntry AUDIT_LOG String,
+    Blueprint BLUEPRINTS BlueprintId,
+    Dependency DEPENDENCIES DependencyId,
+    Deployment DEPLOYMENTS DeploymentId,
+    DeploymentGroup DEPLOYMENT_GROUPS DeploymentGroupId,
+    DeploymentUpdate UPDATES UpdateId,
+    Event EVENTS String,
+    Execution EXECUTIONS ExecutionId,
+    ExecutionGroup EXECUTION_GROUPS ExecutionGroupId,
+    Filter DEPLOYMENTS_FILTERS FilterId,
+    LogBundle LOG_BUNDLES LogBundleId,
+    Modification MODIFICATIONS ModificationId,
+    Node NODES NodeId,
+    NodeInstance NODE_INSTANCES NodeInstanceId,
+    Operation OPERATIONS OperationId,
+    Plugin PLUGINS PluginId,
+    PluginsUpdate PLUGINS_UPDATES PluginsUpdateId,
+    Schedule SCHEDULES ScheduleId,
+    Secret SECRETS SecretKey,
+    SecretsProvider SECRETS_PROVIDERS ProviderName,
+    Site SITES SiteName,
+    Snapshot SNAPSHOTS SnapshotId,
+    Switch SWITCHES String,
+    TasksGraph TASKS_GRAPHS GraphId,
+    Tenant TENANTS TenantName,
+    Token TOKENS TokenId,
+    User USERS Username,
+    UserGroup USER_GROUPS GroupName,
 }
 
 macro_rules! resource {
@@ -90,7 +150,7 @@ impl Resource {
         EXECUTIONS, "Execution", "api_executions", search "id", order "created_at, id", seen by VisibilitySource::Execution("id"),
         ["id", "tenant_name", "workflow_id", "status", "status_display", "created_at", "started_at", "ended_at",
          "scheduled_for", "is_system_workflow", "visibility", "deployment_id", "blueprint_id", "created_by", "error",
-         "is_dry_run", "execution_group_id"],
+         "is_dry_run", "execution_group_id", "is_retrying"],
         large Some(&["id", "execution_group_id"])
     );
     resource!(
@@ -112,7 +172,7 @@ impl Resource {
         seen by VisibilitySource::Execution("execution_id"),
         ["_storage_id", "timestamp", "reported_timestamp", "type", "event_type", "logger", "level", "message", "operation",
          "node_instance_id", "node_id", "node_name", "source_id", "target_id", "manager_name", "agent_name", "execution_id",
-         "execution_group_id", "deployment_id", "blueprint_id", "workflow_id"],
+         "execution_group_id", "deployment_id", "blueprint_id", "workflow_id", "severity"],
         large Some(&["execution_id", "execution_group_id"])
     );
     resource!(
@@ -245,6 +305,20 @@ impl Resource {
         seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "created_by"]
     );
+
+    /// If `has_data` is set, returns the form of this resource that has its related objects instead of their number.
+    #[must_use]
+    pub fn with_data(self, has_data: bool) -> Self {
+        let forms = [
+            Self::TENANTS_WITH_DATA,
+            Self::USERS_WITH_DATA,
+            Self::USER_GROUPS_WITH_DATA,
+        ];
+        forms
+            .into_iter()
+            .find(|form| has_data && form.name == self.name)
+            .unwrap_or(self)
+    }
 
     /// Returns the type name that the API uses.
     pub fn name(self) -> &'static str {

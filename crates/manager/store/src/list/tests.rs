@@ -1,6 +1,6 @@
 //! Checks that no list query scans a whole table, using 100,000 rows per resource and PostgreSQL's buffer counts.
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use conclave_testkit::TestPostgres;
@@ -12,7 +12,7 @@ use crate::StoreOptions;
 /// Maximum number of 8 KiB pages that a list of ten items may read. The smallest table has more than a thousand.
 const MAX_PAGES_READ: i64 = 700;
 
-async fn populated_store(server: &TestPostgres) -> Store {
+async fn empty_store(server: &TestPostgres) -> Store {
     let store = Store::open(&StoreOptions {
         host: "127.0.0.1".into(),
         port: server.port,
@@ -25,6 +25,11 @@ async fn populated_store(server: &TestPostgres) -> Store {
     })
     .unwrap();
     store.migrate().await.unwrap();
+    store
+}
+
+async fn populated_store(server: &TestPostgres) -> Store {
+    let store = empty_store(server).await;
     let client = store.client().await.unwrap();
     // Autovacuum would update the statistics in the middle of the test.
     for statement in ["ALTER SYSTEM SET autovacuum = off", "SELECT pg_reload_conf()"] {
@@ -38,7 +43,7 @@ async fn populated_store(server: &TestPostgres) -> Store {
 async fn cost(store: &Store, resource: Resource, query: &ListQuery) -> (i64, String) {
     let is_counted = totals::is_precounted(resource, query);
     let found = store
-        .list(
+        .list::<Value>(
             resource,
             &ListQuery {
                 is_counted,
@@ -137,7 +142,7 @@ async fn no_list_reads_all_rows() {
         (
             Resource::EVENTS,
             &format!(
-                "execution_id={execution} deployment_id=dep77 node_instance_id=rare level=error sort=reported_timestamp"
+                "execution_id={execution} deployment_id=dep77 node_instance_id=rare level=error severity=error sort=reported_timestamp"
             ),
         ),
         (Resource::TASKS_GRAPHS, &format!("id={graph} execution_id={execution}")),
@@ -195,9 +200,17 @@ async fn no_list_reads_all_rows() {
             user: "ada".into(),
         },
     ];
+    for resource in [
+        Resource::TENANTS_WITH_DATA,
+        Resource::USERS_WITH_DATA,
+        Resource::USER_GROUPS_WITH_DATA,
+        Resource::DEPLOYMENTS_FILTERS,
+    ] {
+        objects_match_their_type(&store, resource).await;
+    }
     let mut too_expensive = Vec::new();
     for (resource, entries) in lists {
-        objects_match_declared_fields(&store, resource).await;
+        objects_match_their_type(&store, resource).await;
         for scope in &scopes {
             let all = ListQuery {
                 size: Some(10),
@@ -229,7 +242,9 @@ async fn level_filter_is_replanned_each_time(store: &Store) {
     let _other = store.client().await.unwrap();
     for (field, value, cached_statements) in [("level", "error", 0), ("node_instance_id", "rare", 1)] {
         store.client().await.unwrap().0.statement_cache.clear();
-        let page = store.list(Resource::EVENTS, &ten_from(0).with(field, value)).await;
+        let page = store
+            .list::<Value>(Resource::EVENTS, &ten_from(0).with(field, value))
+            .await;
         assert_eq!(page.unwrap().total, 1);
         assert_eq!(
             store.client().await.unwrap().0.statement_cache.size(),
@@ -256,7 +271,7 @@ async fn a_workflow_is_listed_once(store: &Store) {
     let mut query = ten_from(0);
     query.equal.push(("id".into(), vec!["dep77".into(), "dep78".into()]));
     let listed = store
-        .list_nested(Resource::DEPLOYMENTS, &crate::NestedItem::Workflows, &[], &query)
+        .list_nested::<Value>(Resource::DEPLOYMENTS, &crate::NestedItem::Workflows, &[], &query)
         .await
         .unwrap();
     assert_eq!((listed.total, &listed.items[0]["name"]), (1, &"greet".into()));
@@ -270,32 +285,36 @@ fn ten_from(offset: i64) -> ListQuery {
     }
 }
 
-async fn objects_match_declared_fields(store: &Store, resource: Resource) {
+/// Checks that a view's objects decode into their type, and that neither has a field that the other lacks.
+async fn objects_match_their_type(store: &Store, resource: Resource) {
     let mut query = ten_from(0);
     query.is_counted = false;
-    let object = store.list(resource, &query).await.unwrap().items.remove(0);
-    let described: HashMap<&str, JsonKind> = resource.object_fields().collect();
-    for (name, value) in object.as_object().unwrap() {
-        let kind = match value {
-            Value::Null => None,
-            Value::Bool(_) => Some(JsonKind::Boolean),
-            Value::Number(_) => Some(JsonKind::Number),
-            Value::String(_) => Some(JsonKind::Text),
-            Value::Array(_) => Some(JsonKind::List),
-            Value::Object(_) => Some(JsonKind::Mapping),
-        };
-        let fits = |declared: &JsonKind| *declared == JsonKind::Any || kind.is_none_or(|kind| kind == *declared);
-        let declared = described.get(name.as_str());
-        assert!(
-            declared.is_some_and(fits),
-            "{}.{name} is {value}, not {declared:?}",
-            resource.name()
-        );
-    }
-    // The test's events are log lines, which have no `event_type`.
-    let is_missing = |name: &&&str| object.get(name).is_none() && **name != "event_type";
-    let missing: Vec<_> = described.keys().filter(is_missing).collect();
-    assert!(missing.is_empty(), "{} has no {missing:?}", resource.name());
+    let object = store.list::<Value>(resource, &query).await.unwrap().items.pop();
+    let object = object.unwrap_or_else(|| panic!("{} has no rows", resource.view()));
+    let typed = resource::round_trip(resource, object.clone());
+    let typed = typed.unwrap_or_else(|error| panic!("{}: {error} in {object}", resource.view()));
+    let names = |object: &Value| BTreeSet::from_iter(object.as_object().unwrap().keys().cloned());
+    let (stored, typed) = (names(&object), names(&typed));
+    // The service layer computes this field.
+    let different = stored
+        .symmetric_difference(&typed)
+        .filter(|name| *name != "all_next_occurrences")
+        // An event has either these two fields or `event_type`, so its type omits them when they are null.
+        .filter(|name| resource != Resource::EVENTS || !["level", "logger"].contains(&name.as_str()));
+    assert_eq!(different.collect::<Vec<_>>(), [""; 0], "{}", resource.view());
+}
+
+#[tokio::test]
+async fn every_view_has_one_definition_that_startup_restores() {
+    let server = TestPostgres::start().await;
+    let store = empty_store(&server).await;
+    let client = store.client().await.unwrap();
+    client.batch_execute("DROP VIEW api_users CASCADE").await.unwrap();
+    store.migrate().await.unwrap();
+    let sql = "SELECT viewname::text FROM pg_views WHERE schemaname = 'public'";
+    let views = client.read(sql, &[]).await.unwrap();
+    let views: BTreeSet<String> = views.iter().map(|row| row.get(0)).collect();
+    assert_eq!(views, crate::views::names());
 }
 
 async fn deployments_are_sorted_by_a_label(store: &Store) {
@@ -304,7 +323,7 @@ async fn deployments_are_sorted_by_a_label(store: &Store) {
     query
         .equal
         .push(("id".into(), ["dep10", "dep9", "dep200"].map(String::from).into()));
-    let page = store.list(Resource::DEPLOYMENTS, &query).await.unwrap();
+    let page = store.list::<Value>(Resource::DEPLOYMENTS, &query).await.unwrap();
     let ids: Vec<&Value> = page.items.iter().map(|item| &item["id"]).collect();
     assert_eq!(ids, ["dep9", "dep200", "dep10"]);
 }
@@ -330,12 +349,12 @@ async fn event_pages_at_large_offsets_are_correct_and_cheap(store: &Store) {
         for is_down in [false, true] {
             let mut query = ten_from(offset);
             query.sort.push(("reported_timestamp".into(), is_down));
-            let precounted = store.list(Resource::EVENTS, &query).await.unwrap();
+            let precounted = store.list::<Value>(Resource::EVENTS, &query).await.unwrap();
             // This search matches the same events, but forces them to be read and counted.
             query.search = Some("line".into());
             assert_eq!(
                 precounted,
-                store.list(Resource::EVENTS, &query).await.unwrap(),
+                store.list::<Value>(Resource::EVENTS, &query).await.unwrap(),
                 "{offset}"
             );
             assert_eq!(precounted.total, total);
@@ -346,10 +365,17 @@ async fn event_pages_at_large_offsets_are_correct_and_cheap(store: &Store) {
 }
 
 async fn last_page_reports_exact_total(store: &Store) {
-    let before = store.list(Resource::BLUEPRINTS, &ten_from(0)).await.unwrap().total;
+    let before = store
+        .list::<Value>(Resource::BLUEPRINTS, &ten_from(0))
+        .await
+        .unwrap()
+        .total;
     let more = "INSERT INTO blueprints (tenant_name, id, created_by, state) VALUES ('other', 'last', 7, 'uploaded')";
     store.client().await.unwrap().batch_execute(more).await.unwrap();
-    let page = store.list(Resource::BLUEPRINTS, &ten_from(before - 10)).await.unwrap();
+    let page = store
+        .list::<Value>(Resource::BLUEPRINTS, &ten_from(before - 10))
+        .await
+        .unwrap();
     assert_eq!(page.total, before + 1);
 }
 

@@ -35,8 +35,8 @@ async fn rules_filter_by_labels_and_fields() {
             creator: 0,
             main_file_name: "blueprint.yaml".into(),
             description: None,
-            plan: json!({}),
-            labels,
+            plan: Ok(json!({})),
+            labels: serde_json::from_value(labels).unwrap(),
             upload_execution: ExecutionId(Uuid::now_v7()),
         };
         store.blueprint_create(&blueprint).await.unwrap();
@@ -67,7 +67,10 @@ async fn rules_filter_by_labels_and_fields() {
             rules: vec![rule],
             ..ListQuery::all(TenantScope::from(&admin()))
         };
-        let page = store.list(Resource::BLUEPRINTS, &query).await.unwrap();
+        let page = store
+            .list::<serde_json::Value>(Resource::BLUEPRINTS, &query)
+            .await
+            .unwrap();
         let ids: Vec<&str> = page.items.iter().filter_map(|item| item["id"].as_str()).collect();
         assert_eq!(ids, expected, "{:?}", query.rules);
         assert_eq!(page.filtered, Some(3 - expected.len() as i64));
@@ -101,7 +104,7 @@ async fn filter_update_replaces_only_rules_of_the_same_type() {
         .await
         .unwrap();
     let now = store
-        .resource_get(kind, &TenantScope::from(&admin()), "mine")
+        .resource_get::<serde_json::Value>(kind, &TenantScope::from(&admin()), "mine")
         .await
         .unwrap();
     assert_eq!(

@@ -27,8 +27,8 @@ async fn blueprint(store: &Store, id: &str) {
         creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: Some("a\tb\\c\nd".into()),
-        plan: json!({"nodes": []}),
-        labels: json!([]),
+        plan: Ok(json!({"nodes": []})),
+        labels: Vec::new(),
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&new).await.unwrap();
@@ -50,7 +50,7 @@ async fn deployment(store: &Store) {
         groups: json!({}),
         scaling_groups: json!({}),
         site: None,
-        labels: json!([]),
+        labels: Vec::new(),
         resource_tags: json!({}),
         runtime_only_evaluation: false,
         create_execution: ExecutionId(Uuid::now_v7()),
@@ -134,7 +134,7 @@ async fn replace(store: &Store, job: &SnapshotJob, (schema, tables): Dump) -> Re
 
 async fn ids(store: &Store) -> Vec<String> {
     let page = store
-        .list(Resource::BLUEPRINTS, &ListQuery::all(TenantScope::All))
+        .list::<serde_json::Value>(Resource::BLUEPRINTS, &ListQuery::all(TenantScope::All))
         .await;
     let ids = page.unwrap().items.into_iter();
     ids.map(|item| item["id"].as_str().unwrap().to_owned()).collect()
@@ -244,7 +244,7 @@ async fn snapshot_is_created_by_one_manager() {
         .await
         .unwrap();
     let snapshot = store
-        .resource_get(Resource::SNAPSHOTS, &(&admin()).into(), "s")
+        .resource_get::<serde_json::Value>(Resource::SNAPSHOTS, &(&admin()).into(), "s")
         .await
         .unwrap();
     assert_eq!(

@@ -60,8 +60,8 @@ fn blueprint(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> Ne
         creator,
         main_file_name: "blueprint.yaml".into(),
         description: None,
-        plan: json!({"nodes": []}),
-        labels: json!([]),
+        plan: Ok(json!({"nodes": []})),
+        labels: Vec::new(),
         upload_execution: ExecutionId(Uuid::now_v7()),
     }
 }
@@ -102,7 +102,7 @@ fn deployment(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> N
         groups: json!({}),
         scaling_groups: json!({}),
         site: None,
-        labels: json!([{"key": "for", "value": visibility.as_str()}]),
+        labels: serde_json::from_value(json!([{"key": "for", "value": visibility.as_str()}])).unwrap(),
         resource_tags: json!({}),
         runtime_only_evaluation: false,
         create_execution: ExecutionId(Uuid::now_v7()),
@@ -205,10 +205,10 @@ async fn visible_names(store: &Store, resource: Resource, scope: &TenantScope) -
         _ => "id",
     };
     let mut query = ListQuery::all(scope.clone());
-    if resource == Resource::EXECUTIONS {
+    if [Resource::EXECUTIONS, Resource::EVENTS].contains(&resource) {
         query = query.with("workflow_id", "install");
     }
-    let items = store.list(resource, &query).await.unwrap().items;
+    let items = store.list::<Value>(resource, &query).await.unwrap().items;
     let name = |item: &Value| item[field].as_str().unwrap().to_owned();
     let mut names: Vec<String> = items.iter().map(name).collect();
     names.sort();
@@ -217,7 +217,7 @@ async fn visible_names(store: &Store, resource: Resource, scope: &TenantScope) -
 
 async fn labels(store: &Store, part: NestedItem, query: &ListQuery) -> (Vec<String>, i64) {
     let page = store
-        .list_nested(Resource::DEPLOYMENTS, &part, &[], query)
+        .list_nested::<Value>(Resource::DEPLOYMENTS, &part, &[], query)
         .await
         .unwrap();
     let strings = page.items.iter().map(|item| item.as_str().unwrap().to_owned());
@@ -276,7 +276,7 @@ async fn users_see_exactly_the_permitted_resources() {
             (vec!["for".to_owned()], 1)
         );
         for id in all {
-            let one = store.resource_get(Resource::BLUEPRINTS, &scope, id).await;
+            let one = store.resource_get::<Value>(Resource::BLUEPRINTS, &scope, id).await;
             assert_eq!(one.is_ok(), expected_objects.contains(id), "{user}: {id}");
             let own = store
                 .writable_resource(&reader(tenant, user), Resource::DEPLOYMENTS, id)
@@ -301,7 +301,10 @@ async fn users_see_exactly_the_permitted_resources() {
     assert_eq!(values, (vec!["tenant".to_owned()], 2));
     // A blueprint's upload execution is hidden together with the blueprint.
     let uploads = ListQuery::all((&reader(NORTH, "ben")).into()).with("workflow_id", "upload_blueprint");
-    assert_eq!(store.list(Resource::EXECUTIONS, &uploads).await.unwrap().total, 2);
+    assert_eq!(
+        store.list::<Value>(Resource::EXECUTIONS, &uploads).await.unwrap().total,
+        2
+    );
     let from_south = store
         .writable_resource(&reader(SOUTH, "sue"), Resource::BLUEPRINTS, "global")
         .await;
@@ -374,7 +377,12 @@ async fn global_resource_id_is_reserved_in_all_tenants() {
         .unwrap();
     store.visibility_set(&c, Visibility::TENANT).await.unwrap();
     let ben = TenantScope::from(&reader(NORTH, "ben"));
-    assert!(store.resource_get(Resource::DEPLOYMENTS, &ben, "c").await.is_ok());
+    assert!(
+        store
+            .resource_get::<Value>(Resource::DEPLOYMENTS, &ben, "c")
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -410,7 +418,7 @@ async fn deployment_needs_visible_site_and_follows_site_changes() {
         .unwrap();
     let site_now = async || {
         let now = store
-            .resource_get(Resource::DEPLOYMENTS, &TenantScope::All, "d")
+            .resource_get::<Value>(Resource::DEPLOYMENTS, &TenantScope::All, "d")
             .await
             .unwrap();
         now["site_name"].as_str().map(str::to_owned)
@@ -442,12 +450,12 @@ async fn deployment_needs_visible_site_and_follows_site_changes() {
         .unwrap();
     assert_eq!(site_now().await.as_deref(), Some("valley"));
     let valley = store
-        .resource_get(Resource::SITES, &TenantScope::All, "valley")
+        .resource_get::<Value>(Resource::SITES, &TenantScope::All, "valley")
         .await
         .unwrap();
     assert_eq!(valley["location"], Value::Null);
     let hill = store
-        .resource_get(Resource::SITES, &TenantScope::All, "hill")
+        .resource_get::<Value>(Resource::SITES, &TenantScope::All, "hill")
         .await
         .unwrap();
     assert_eq!(hill["location"], "32.5, 34.0");

@@ -60,7 +60,10 @@ fn execution(deployment: &str) -> NewExecution {
 /// Returns the sorted statuses of a group's executions.
 async fn statuses(store: &Store, group: Uuid) -> Vec<String> {
     let query = ListQuery::all(TenantScope::All).with("execution_group_id", &group.to_string());
-    let found = store.list(Resource::EXECUTIONS, &query).await.unwrap();
+    let found = store
+        .list::<serde_json::Value>(Resource::EXECUTIONS, &query)
+        .await
+        .unwrap();
     let statuses = found.items.iter().map(|one| one["status"].as_str().unwrap().to_owned());
     let mut statuses: Vec<String> = statuses.collect();
     statuses.sort_unstable();
@@ -214,7 +217,7 @@ async fn group_concurrency_limit_holds_under_concurrent_changes() {
         }
     }
     let good = store
-        .resource_get(Resource::DEPLOYMENT_GROUPS, &TenantScope::All, "good")
+        .resource_get::<serde_json::Value>(Resource::DEPLOYMENT_GROUPS, &TenantScope::All, "good")
         .await
         .unwrap();
     assert_eq!(good["deployment_ids"], json!(["d0", "d1", "d2"]));

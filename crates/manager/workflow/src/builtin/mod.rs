@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, HashSet};
 use serde_json::Value;
 
 pub use scale::Scaling;
-pub use update::{Link, UpdateDiff};
+pub use update::{Link, UPDATE_OPERATIONS, UpdateDiff};
 
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};

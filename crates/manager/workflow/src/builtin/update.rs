@@ -16,7 +16,7 @@ use crate::lifecycle::{InstanceAction, StepBuilder, build_lifecycle_graph, build
 use crate::topology::Topology;
 
 /// Operations that let an instance apply a new configuration without being reinstalled.
-const UPDATE_OPERATIONS: [&str; 3] = [
+pub const UPDATE_OPERATIONS: [&str; 3] = [
     "cloudify.interfaces.lifecycle.update",
     "cloudify.interfaces.lifecycle.update_config",
     "cloudify.interfaces.lifecycle.update_apply",

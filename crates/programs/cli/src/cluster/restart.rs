@@ -7,7 +7,8 @@ use anyhow::{Result, bail};
 use conclave_cluster_state::{Command, NodeRecord};
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Inspection};
-use conclave_node::restart::{RestartRequest, setting_key};
+use conclave_model::RestartStatus;
+use conclave_node::restart::{RestartRequest, record_progress, setting_key};
 use serde_json::{Value, json};
 
 use super::NodeArgs;
@@ -24,6 +25,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Restarts the standbys one at a time, each only when the cluster is healthy. Then switches over to another node and
 /// restarts the former active node. With `postgres_only`, the managers keep running.
 pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool) -> Result<()> {
+    let result = restart_all(node, postgres_only).await;
+    let admin = node.connect()?.1;
+    match &result {
+        Ok(summary) => report(&admin, RestartStatus::Finished, summary).await,
+        Err(error) => report(&admin, RestartStatus::Failed, &format!("{error:#}")).await,
+    }
+    result.map(drop)
+}
+
+/// Stores the progress for the console. The restart does not depend on it.
+async fn report(admin: &AdminClient, status: RestartStatus, message: &str) {
+    if let Err(error) = record_progress(admin, status, message).await {
+        eprintln!("failed to record the progress of the restart: {error}");
+    }
+}
+
+/// Returns a summary.
+async fn restart_all(node: &NodeArgs, postgres_only: bool) -> Result<String> {
     let (config, admin) = node.connect()?;
     let started = Instant::now();
     let status = fetch_status(&config).await?;
@@ -96,7 +115,7 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool) -> Result<()> 
     );
     let value = json!({"restarted": done, "postgres_only": postgres_only, "milliseconds": elapsed.as_millis() as u64});
     node.print_result(&value, &text);
-    Ok(())
+    Ok(text)
 }
 
 /// Builds the JSON output for one restarted node.
@@ -133,7 +152,8 @@ impl RollingRestart<'_> {
                 record.name
             );
         };
-        self.print_progress(&format!("making {} the active node", successor.name));
+        self.print_progress(&format!("making {} the active node", successor.name))
+            .await;
         self.admin.make_active(&successor).await?;
         self.wait_healthy(&format!("{} to become the active node", successor.name), |_| true)
             .await
@@ -141,7 +161,7 @@ impl RollingRestart<'_> {
 
     /// Restarts one node and waits until the cluster is healthy again.
     async fn restart(&self, record: &NodeRecord, postgres_only: bool) -> Result<()> {
-        self.print_progress(&format!("restarting {}", record.name));
+        self.print_progress(&format!("restarting {}", record.name)).await;
         let status = fetch_status(&self.config).await?;
         let before = incarnation(&status, &record.name, postgres_only);
         let request = RestartRequest::new(postgres_only);
@@ -222,7 +242,8 @@ impl RollingRestart<'_> {
         }
     }
 
-    fn print_progress(&self, text: &str) {
+    async fn print_progress(&self, text: &str) {
+        report(&self.admin, RestartStatus::Running, text).await;
         if !self.node.is_json() {
             eprintln!("{text} …");
         }

@@ -1,23 +1,23 @@
 //! A read-only subset of the InfluxDB HTTP API.
 
 use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::sync::LazyLock;
 
 use axum::Router;
-use axum::extract::{RawQuery, Request, State};
+use axum::extract::{RawQuery, Request};
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use conclave_metrics::MetricsScope;
-use conclave_store::{ListQuery, Resource, TenantScope};
+use conclave_model::{JsonObject, Tenant};
+use conclave_services::{Error, Result, Session};
+use conclave_store::{ListQuery, TenantScope};
 use serde_json::json;
 
-use super::Form;
-use crate::caller::Caller;
-use crate::error::ApiError;
-use crate::list::query_pairs;
-use crate::request_schema::BodyKind;
-use crate::request_schema::JsonKind::Text;
-use crate::route_table::{Access, Routes};
+use super::{Form, Parameters, metrics_error, with_error_field};
+use crate::input::query_pairs;
+use crate::reply::Rendered;
+use crate::route_table::{Access, Route, into_router};
 use crate::state::RestState;
 
 const PERMISSION: &str = "event_list";
@@ -27,19 +27,36 @@ const MANAGERS_DATABASE: &str = "_managers";
 /// The name of Cloudify's single database. Here it refers to the database of the request's tenant.
 const DEFAULT_DATABASE: &str = "cloudify";
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .get("/metrics/ping", Access::Open, ping)
-        .get("/metrics/query", DATABASE_ACCESS, query)
-        .post("/metrics/query", DATABASE_ACCESS, query)
-        .fields(Text, &["q", "db"])
-        .body_kind(BodyKind::Form)
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Confirms that the InfluxDB API is available.
+        GET "/metrics/ping", Access::Open => ping().or_status(&[204]);
+        /// Runs a query in InfluxQL.
+        GET "/metrics/query", DATABASE_ACCESS => query(state: Raw, form: Raw);
+        /// Runs a query in InfluxQL, given as a form.
+        POST "/metrics/query", DATABASE_ACCESS => query(state: Raw, form: Raw);
+    }
+}
+
+struct InfluxQuery;
+
+impl Parameters for InfluxQuery {
+    const FIELDS: &[(&str, &str)] = &[
+        ("q", "The query."),
+        ("db", "A tenant, or `_managers`."),
+        ("rp", "The retention policy."),
+        ("epoch", "The unit of numeric times."),
+        ("pretty", "Whether the response is indented."),
+        ("params", "Bound parameters, as JSON."),
+        ("chunked", "Whether the response has several parts."),
+        ("chunk_size", "The number of points in each part."),
+    ];
 }
 
 /// Returns the router for the InfluxDB port, which also accepts credentials in the `u` and `p` parameters.
 pub fn influxdb_router(state: RestState) -> Router {
     let credentials = async |RawQuery(query): RawQuery, mut request: Request| {
-        let form = Form(query_pairs(query.as_deref()));
+        let form = Form::<InfluxQuery>(query_pairs(query.as_deref()), PhantomData);
         let pair = form
             .get("u")
             .zip(form.get("p"))
@@ -54,33 +71,33 @@ pub fn influxdb_router(state: RestState) -> Router {
             .extend(basic.map(|basic: header::HeaderValue| (header::AUTHORIZATION, basic)));
         request
     };
-    let routes = Routes::default()
-        .get("/ping", Access::Open, ping)
-        .get("/query", DATABASE_ACCESS, query)
-        .post("/query", DATABASE_ACCESS, query)
-        .body_kind(BodyKind::Form);
-    routes
-        .into_router()
+    static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
+        let mut routes = routes();
+        routes
+            .iter_mut()
+            .for_each(|route| route.path = route.path.trim_start_matches("/metrics"));
+        routes
+    });
+    let routes = into_router(&ROUTES)
         .layer(axum::middleware::map_request(credentials))
-        .with_state(state)
+        .with_state(state);
+    crate::traced(routes)
 }
 
 const HEADERS: [(&str, &str); 2] = [("content-type", "application/json"), ("x-influxdb-version", "1.6")];
 
-async fn ping() -> Response {
-    (StatusCode::NO_CONTENT, HEADERS).into_response()
+async fn ping(_: &RestState) -> Result<Rendered<JsonObject>> {
+    Ok(Rendered::from_response((StatusCode::NO_CONTENT, HEADERS)))
 }
 
-async fn query(State(state): State<RestState>, caller: Caller, mut form: Form) -> Result<Response, ApiError> {
+async fn query(caller: &Session, state: RestState, mut form: Form<InfluxQuery>) -> Result<Rendered<JsonObject>> {
     form.0.retain(|(name, _)| name != "u" && name != "p");
-    let (status, body) = run_query(&state, &caller, &form)
-        .await
-        .map_err(ApiError::with_error_field)?;
+    let (status, body) = run_query(&state, caller, &form).await.map_err(with_error_field)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-    Ok((status, HEADERS, body).into_response())
+    Ok(Rendered::from_response((status, HEADERS, body)))
 }
 
-async fn run_query(state: &RestState, caller: &Caller, form: &Form) -> Result<(u16, String), ApiError> {
+async fn run_query(state: &RestState, caller: &Session, form: &Form<InfluxQuery>) -> Result<(u16, String)> {
     let query = form.get("q").unwrap_or_default();
     let words = query.trim_end().trim_end_matches(';').split_whitespace();
     let lists_databases = words.map(str::to_lowercase).eq(["show", "databases"]);
@@ -92,9 +109,9 @@ async fn run_query(state: &RestState, caller: &Caller, form: &Form) -> Result<(u
     if let (MetricsScope::Tenant(tenant), false) = (owner, lists_databases) {
         caller.principal.authorize(PERMISSION, Some(tenant))?;
     }
-    form.reject_unknown(&["q", "db", "rp", "epoch", "pretty", "params", "chunked", "chunk_size"])?;
+    form.reject_unknown()?;
     if query.is_empty() {
-        return Err(ApiError::bad_request("q: a query in InfluxQL is expected"));
+        return Err(Error::bad_request("q: a query in InfluxQL is expected"));
     }
     if lists_databases {
         let rows: Vec<_> = databases(state, caller).await?.into_iter().map(|name| [name]).collect();
@@ -108,25 +125,21 @@ async fn run_query(state: &RestState, caller: &Caller, form: &Form) -> Result<(u
     for (_, query) in form.0.iter().filter(|(name, _)| name == "q") {
         super::statements::check(query)?;
     }
-    Ok(state.metrics.query(owner, &form.0).await?)
+    state.metrics.query(owner, &form.0).await.map_err(metrics_error)
 }
 
-fn request_tenant(caller: &Caller) -> &str {
-    caller.optional_tenant().unwrap_or("default_tenant")
+fn request_tenant(caller: &Session) -> &str {
+    caller.tenant.as_deref().unwrap_or("default_tenant")
 }
 
 /// Returns the databases that the caller may read. InfluxDB itself would list only one per account, and its shell
 /// cannot use a database that is not listed.
-async fn databases(state: &RestState, caller: &Caller) -> Result<BTreeSet<String>, ApiError> {
+async fn databases(state: &RestState, caller: &Session) -> Result<BTreeSet<String>> {
     let tenants = match caller.principal.visible_scope(PERMISSION) {
         TenantScope::VisibleTo { tenants, .. } => tenants,
         TenantScope::All => {
-            let all = state
-                .store
-                .list(Resource::TENANTS, &ListQuery::all(TenantScope::All))
-                .await?;
-            let names = all.items.iter().filter_map(|tenant| tenant["name"].as_str());
-            names.map(str::to_owned).collect()
+            let all = state.store.find::<Tenant>(&ListQuery::all(TenantScope::All)).await?;
+            all.into_iter().map(|tenant| tenant.name.0).collect()
         }
     };
     let default_database = tenants

@@ -4,59 +4,70 @@ mod influxdb;
 mod prometheus;
 mod statements;
 
-use axum::extract::{FromRequest, Request};
-use conclave_metrics::MetricsError;
+use std::marker::PhantomData;
 
-use crate::error::ApiError;
-use crate::list::query_pairs;
-use crate::route_table::Routes;
-use crate::state::RestState;
+use conclave_metrics::MetricsError;
+use conclave_model::unsupported;
+use conclave_services::{Error, Result};
+
+use crate::input::{Incoming, Input, query_pairs};
+use crate::openapi::OperationDescription;
+use crate::route_table::Route;
 
 pub use influxdb::influxdb_router;
 
-pub(super) fn routes() -> Routes {
-    influxdb::routes().merge(prometheus::routes())
+pub(super) fn routes() -> Vec<Route> {
+    influxdb::routes().into_iter().chain(prometheus::routes()).collect()
 }
 
-impl From<MetricsError> for ApiError {
-    fn from(error: MetricsError) -> Self {
-        match error {
-            MetricsError::Store(error) => error.into(),
-            other => Self::unavailable(other.to_string()),
-        }
+fn metrics_error(error: MetricsError) -> Error {
+    match error {
+        MetricsError::Store(error) => error.into(),
+        other => Error::unavailable(other.to_string()),
     }
+}
+
+/// Copies the message to the `error` field, where InfluxDB and Prometheus clients expect it.
+fn with_error_field(error: Error) -> Error {
+    let message = error.message.clone();
+    error.with_field("error", message)
+}
+
+/// The names and descriptions of the parameters of a query.
+trait Parameters: Send + Sync + 'static {
+    const FIELDS: &[(&str, &str)];
 }
 
 /// The parameters from the query string and the form body.
-struct Form(Vec<(String, String)>);
+struct Form<P>(Vec<(String, String)>, PhantomData<P>);
 
-impl FromRequest<RestState> for Form {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, state: &RestState) -> Result<Self, ApiError> {
-        let query_parameters = query_pairs(request.uri().query());
-        let body = String::from_request(request, state)
-            .await
-            .map_err(|rejection| ApiError::bad_request(rejection.body_text()))?;
+impl<P: Parameters> Input for Form<P> {
+    async fn extract(request: &mut Incoming) -> Result<Self> {
+        let body = query_pairs(Some(&String::from_utf8_lossy(&request.bytes().await?)));
+        let pairs = std::mem::take(&mut request.query).into_iter().chain(body);
         Ok(Self(
-            query_parameters
-                .into_iter()
-                .chain(query_pairs(Some(&body)))
-                .filter(|(_, value)| !value.is_empty())
-                .collect(),
+            pairs.filter(|(_, value)| !value.is_empty()).collect(),
+            PhantomData,
         ))
+    }
+
+    fn describe(operation: &mut OperationDescription<'_>) {
+        operation.form(P::FIELDS);
     }
 }
 
-impl Form {
+impl<P: Parameters> Form<P> {
     fn get(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
-            .find(|(key, _)| key == name)
-            .map(|(_, value)| value.as_str())
+            .find_map(|(key, value)| (key == name).then_some(value.as_str()))
     }
 
-    fn reject_unknown(&self, known: &[&str]) -> Result<(), ApiError> {
-        crate::body::reject_unknown_fields(&self.0.iter().cloned().collect(), known)
+    fn reject_unknown(&self) -> Result<()> {
+        let known = || P::FIELDS.iter().map(|(name, _)| *name);
+        match self.0.iter().find(|(name, _)| known().all(|known| known != name)) {
+            Some((name, _)) => Err(unsupported(name, known()).into()),
+            None => Ok(()),
+        }
     }
 }

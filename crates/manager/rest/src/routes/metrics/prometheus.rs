@@ -3,115 +3,136 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use serde_json::Value;
+
 use conclave_metrics::MetricsError;
 use conclave_promql::{Labels, PromqlError, Query, Selection, Steps};
 use conclave_runtime::{clock, compute};
+use conclave_services::{Error, Result};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::Form;
-use crate::error::ApiError;
-use crate::request_schema::BodyKind;
-use crate::request_schema::JsonKind::Text;
-use crate::route_table::Routes;
+use super::{Form, Parameters, metrics_error, with_error_field};
+use crate::route_table::Route;
 use crate::state::RestState;
 
-const INSTANT_PARAMETERS: [&str; 3] = ["query", "time", "timeout"];
-const RANGE_PARAMETERS: [&str; 5] = ["query", "start", "end", "step", "timeout"];
-const MATCH_PARAMETERS: [&str; 4] = ["match[]", "start", "end", "limit"];
+struct Instant;
+struct Range;
+struct Match;
+
+impl Parameters for Instant {
+    const FIELDS: &[(&str, &str)] = &[
+        QUERY,
+        ("time", "The time of the evaluation. The default is now."),
+        TIMEOUT,
+    ];
+}
+
+impl Parameters for Range {
+    const FIELDS: &[(&str, &str)] = &[
+        QUERY,
+        START,
+        END,
+        ("step", "The interval between evaluations."),
+        TIMEOUT,
+    ];
+}
+
+impl Parameters for Match {
+    const FIELDS: &[(&str, &str)] = &[
+        ("match[]", "A series selector."),
+        START,
+        END,
+        ("limit", "The maximum number of items."),
+    ];
+}
+
+const QUERY: (&str, &str) = ("query", "The expression in PromQL.");
+const TIMEOUT: (&str, &str) = ("timeout", "The timeout of the evaluation.");
+const START: (&str, &str) = ("start", "The start, in RFC 3339 or Unix time.");
+const END: (&str, &str) = ("end", "The end, in RFC 3339 or Unix time.");
 /// Maximum number of `match[]` selectors. Each one runs a separate query.
 const SELECTORS_MAX: usize = 20;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .get("/metrics/api/v1/query", "status_get", instant)
-        .post("/metrics/api/v1/query", "status_get", instant)
-        .fields(Text, &INSTANT_PARAMETERS)
-        .body_kind(BodyKind::Form)
-        .get("/metrics/api/v1/query_range", "status_get", range)
-        .post("/metrics/api/v1/query_range", "status_get", range)
-        .fields(Text, &RANGE_PARAMETERS)
-        .body_kind(BodyKind::Form)
-        .get("/metrics/api/v1/series", "status_get", series)
-        .post("/metrics/api/v1/series", "status_get", series)
-        .fields(Text, &MATCH_PARAMETERS)
-        .body_kind(BodyKind::Form)
-        .get("/metrics/api/v1/labels", "status_get", labels)
-        .post("/metrics/api/v1/labels", "status_get", labels)
-        .fields(Text, &MATCH_PARAMETERS)
-        .body_kind(BodyKind::Form)
-        .get("/metrics/api/v1/label/{name}/values", "status_get", values)
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Evaluates a PromQL expression at one time.
+        GET "/metrics/api/v1/query", "status_get" => instant(form: Raw).or_status(&[422]);
+        /// Evaluates a PromQL expression at one time, given as a form.
+        POST "/metrics/api/v1/query", "status_get" => instant(form: Raw).or_status(&[422]);
+        /// Evaluates a PromQL expression over a range of time.
+        GET "/metrics/api/v1/query_range", "status_get" => range(form: Raw).or_status(&[422]);
+        /// Evaluates a PromQL expression over a range of time, given as a form.
+        POST "/metrics/api/v1/query_range", "status_get" => range(form: Raw).or_status(&[422]);
+        /// Lists the series that match selectors.
+        GET "/metrics/api/v1/series", "status_get" => series(form: Raw).or_status(&[422]);
+        /// Lists the series that match selectors, given as a form.
+        POST "/metrics/api/v1/series", "status_get" => series(form: Raw).or_status(&[422]);
+        /// Lists the label names of the series that match selectors.
+        GET "/metrics/api/v1/labels", "status_get" => labels(form: Raw).or_status(&[422]);
+        /// Lists the label names of the series that match selectors, given as a form.
+        POST "/metrics/api/v1/labels", "status_get" => labels(form: Raw).or_status(&[422]);
+        /// Lists the values of a label.
+        GET "/metrics/api/v1/label/{name}/values", "status_get" => values(name: Path, form: Raw).or_status(&[422]);
+    }
 }
 
-type PrometheusResult = Result<Json<SuccessResponse>, ApiError>;
+type PrometheusResult = Result<PrometheusResponse>;
 
-#[derive(Serialize)]
-struct SuccessResponse {
+#[derive(Serialize, JsonSchema)]
+struct PrometheusResponse {
     status: &'static str,
     /// The result, serialized in advance on the blocking pool because it can have millions of values.
+    #[schemars(with = "Value", description = "The result, in the format of Prometheus.")]
     data: Box<RawValue>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     infos: Vec<String>,
 }
 
 /// Adds the error fields that Prometheus clients read.
-fn prometheus_error(error: ApiError, kind: &'static str) -> ApiError {
-    error
-        .with_field("status", "error")
-        .with_field("errorType", kind)
-        .with_error_field()
+fn prometheus_error(error: Error, kind: &'static str) -> Error {
+    with_error_field(error.with_field("status", "error").with_field("errorType", kind))
 }
 
-fn bad_data(reason: impl ToString) -> ApiError {
-    prometheus_error(ApiError::bad_request(reason.to_string()), "bad_data")
+fn bad_data(reason: impl ToString) -> Error {
+    prometheus_error(Error::bad_request(reason.to_string()), "bad_data")
 }
 
-impl From<PromqlError> for ApiError {
-    fn from(error: PromqlError) -> Self {
-        match error {
-            PromqlError::Invalid(_) | PromqlError::Unsupported(_) => bad_data(error),
-            PromqlError::Ambiguous(_) | PromqlError::TooLarge(..) => execution_error(error),
-        }
+fn promql_error(error: PromqlError) -> Error {
+    match error {
+        PromqlError::Invalid(_) | PromqlError::Unsupported(_) => bad_data(error),
+        PromqlError::Ambiguous(_) | PromqlError::TooLarge(..) => execution_error(error),
     }
 }
 
-fn execution_error(reason: impl ToString) -> ApiError {
-    prometheus_error(
-        ApiError::new(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "bad_parameters_error",
-            reason.to_string(),
-        ),
-        "execution",
-    )
+fn execution_error(reason: impl ToString) -> Error {
+    prometheus_error(Error::bad_request(reason.to_string()).with_status(422), "execution")
 }
 
-fn read_error(error: MetricsError) -> ApiError {
+fn read_error(error: MetricsError) -> Error {
     match error {
         MetricsError::Rejected(_) | MetricsError::TooManyRows => execution_error(error),
-        _ => prometheus_error(error.into(), "unavailable"),
+        _ => prometheus_error(metrics_error(error), "unavailable"),
     }
 }
 
 fn success(data: impl Serialize, infos: Vec<String>) -> PrometheusResult {
-    let data = to_raw_value(&data).map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(Json(SuccessResponse {
+    let data = to_raw_value(&data)?;
+    Ok(PrometheusResponse {
         status: "success",
         data,
         infos,
-    }))
+    })
 }
 
 fn now() -> i64 {
     clock::now().as_millisecond()
 }
 
-impl Form {
+impl<P: Parameters> Form<P> {
     /// Parses a parameter into milliseconds. The value may be a number of seconds, a timestamp or a duration.
-    fn milliseconds(&self, name: &str) -> Result<Option<i64>, ApiError> {
+    fn milliseconds(&self, name: &str) -> Result<Option<i64>> {
         let Some(text) = self.get(name) else { return Ok(None) };
         let parse_duration = || {
             text.parse()
@@ -129,13 +150,15 @@ impl Form {
     }
 }
 
-async fn evaluate(state: &RestState, form: &Form, steps: Steps) -> PrometheusResult {
+async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps) -> PrometheusResult {
     let text = form
         .get("query")
         .ok_or_else(|| bad_data("query is missing"))?
         .to_owned();
     let evaluating = async {
-        let query = compute(move || Query::parse(&text, steps)).await??;
+        let query = compute(move || Query::parse(&text, steps))
+            .await?
+            .map_err(promql_error)?;
         let samples = state.metrics.samples(query.selections()).await.map_err(read_error)?;
         let interval = query
             .selections()
@@ -148,37 +171,37 @@ async fn evaluate(state: &RestState, form: &Form, steps: Steps) -> PrometheusRes
                 interval / 1000
             )
         });
-        compute(move || success(query.evaluate(&samples)?, Vec::from_iter(infos))).await?
+        compute(move || success(query.evaluate(&samples).map_err(promql_error)?, Vec::from_iter(infos))).await?
     };
     let timeout = form
         .milliseconds("timeout")?
         .map_or(Duration::MAX, |timeout| Duration::from_millis(timeout.unsigned_abs()));
-    let timed_out = |_| prometheus_error(ApiError::unavailable("the query timed out"), "timeout");
+    let timed_out = |_| prometheus_error(Error::unavailable("the query timed out"), "timeout");
     tokio::time::timeout(timeout, evaluating).await.map_err(timed_out)?
 }
 
-async fn instant(State(state): State<RestState>, form: Form) -> PrometheusResult {
-    form.reject_unknown(&INSTANT_PARAMETERS)?;
-    evaluate(&state, &form, Steps::at(form.milliseconds("time")?.unwrap_or_else(now))).await
+async fn instant(state: &RestState, form: Form<Instant>) -> PrometheusResult {
+    form.reject_unknown()?;
+    evaluate(state, &form, Steps::at(form.milliseconds("time")?.unwrap_or_else(now))).await
 }
 
-async fn range(State(state): State<RestState>, form: Form) -> PrometheusResult {
-    form.reject_unknown(&RANGE_PARAMETERS)?;
+async fn range(state: &RestState, form: Form<Range>) -> PrometheusResult {
+    form.reject_unknown()?;
     let required = |name| {
         form.milliseconds(name)?
             .ok_or_else(|| bad_data(format!("{name} is missing")))
     };
     evaluate(
-        &state,
+        state,
         &form,
-        Steps::between(required("start")?, required("end")?, required("step")?)?,
+        Steps::between(required("start")?, required("end")?, required("step")?).map_err(promql_error)?,
     )
     .await
 }
 
 /// Returns the series that match any `match[]` selector, or all series if there is none.
-async fn matching_series(state: &RestState, form: &Form) -> Result<Vec<Labels>, ApiError> {
-    form.reject_unknown(&MATCH_PARAMETERS)?;
+async fn matching_series(state: &RestState, form: &Form<Match>) -> Result<Vec<Labels>> {
+    form.reject_unknown()?;
     let (start, end) = (
         form.milliseconds("start")?.unwrap_or(0),
         form.milliseconds("end")?.unwrap_or_else(now),
@@ -196,14 +219,16 @@ async fn matching_series(state: &RestState, form: &Form) -> Result<Vec<Labels>, 
     }
     let mut found = Vec::new();
     for selector in selectors {
-        let selection = compute(move || Selection::parse(&selector, start - 1, end)).await??;
+        let selection = compute(move || Selection::parse(&selector, start - 1, end))
+            .await?
+            .map_err(promql_error)?;
         found.extend(state.metrics.labels(&selection).await.map_err(read_error)?);
     }
     Ok(found)
 }
 
 /// Responds with the items sorted, deduplicated and truncated to `limit`. A limit of 0 means no limit.
-fn list_response(form: &Form, items: impl Iterator<Item = impl Ord + Serialize>) -> PrometheusResult {
+fn list_response(form: &Form<Match>, items: impl Iterator<Item = impl Ord + Serialize>) -> PrometheusResult {
     let limit = match form.get("limit").map(str::parse) {
         None | Some(Ok(0)) => usize::MAX,
         Some(Ok(limit)) => limit,
@@ -215,21 +240,21 @@ fn list_response(form: &Form, items: impl Iterator<Item = impl Ord + Serialize>)
     )
 }
 
-async fn series(State(state): State<RestState>, form: Form) -> PrometheusResult {
-    list_response(&form, matching_series(&state, &form).await?.into_iter())
+async fn series(state: &RestState, form: Form<Match>) -> PrometheusResult {
+    list_response(&form, matching_series(state, &form).await?.into_iter())
 }
 
-async fn labels(State(state): State<RestState>, form: Form) -> PrometheusResult {
+async fn labels(state: &RestState, form: Form<Match>) -> PrometheusResult {
     list_response(
         &form,
-        matching_series(&state, &form)
+        matching_series(state, &form)
             .await?
             .into_iter()
             .flat_map(Labels::into_keys),
     )
 }
 
-async fn values(State(state): State<RestState>, Path(name): Path<String>, form: Form) -> PrometheusResult {
-    let found = matching_series(&state, &form).await?;
+async fn values(state: &RestState, name: String, form: Form<Match>) -> PrometheusResult {
+    let found = matching_series(state, &form).await?;
     list_response(&form, found.into_iter().filter_map(|mut labels| labels.remove(&name)))
 }

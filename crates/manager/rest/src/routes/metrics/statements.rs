@@ -4,9 +4,8 @@
 
 use std::sync::LazyLock;
 
+use conclave_services::{Error, Result};
 use regex::Regex;
-
-use crate::error::ApiError;
 
 const ALLOWED_STATEMENTS: [&str; 11] = [
     "SELECT",
@@ -31,9 +30,9 @@ static INTERNAL_DATABASE_NAME: LazyLock<Regex> =
 ///
 /// Every semicolon counts as the end of a statement, even in quotes, so that no difference from InfluxDB's lexer can
 /// hide a statement.
-pub(super) fn check(query: &str) -> Result<(), ApiError> {
+pub(super) fn check(query: &str) -> Result<()> {
     if let Some(name) = INTERNAL_DATABASE_NAME.find(query) {
-        return Err(ApiError::forbidden(format!(
+        return Err(Error::forbidden(format!(
             "q: the database {} cannot be queried: use the parameter `db`",
             name.as_str()
         )));
@@ -52,7 +51,7 @@ pub(super) fn check(query: &str) -> Result<(), ApiError> {
                 .all(|keyword| words.next().is_some_and(|word| word.eq_ignore_ascii_case(keyword)))
         };
         if !ALLOWED_STATEMENTS.iter().any(starts_with) {
-            return Err(ApiError::forbidden(format!(
+            return Err(Error::forbidden(format!(
                 "q: the statement {statement:.60} is not permitted; the permitted statements are {}",
                 ALLOWED_STATEMENTS.join(", ")
             )));

@@ -56,8 +56,8 @@ async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
         creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: None,
-        plan: json!({"nodes": []}),
-        labels: json!([]),
+        plan: Ok(json!({"nodes": []})),
+        labels: Vec::new(),
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();
@@ -104,7 +104,7 @@ async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
         groups: json!({}),
         scaling_groups: json!({}),
         site: None,
-        labels: json!([]),
+        labels: Vec::new(),
         resource_tags: json!({}),
         runtime_only_evaluation: false,
         create_execution: ExecutionId(Uuid::now_v7()),
@@ -154,7 +154,7 @@ async fn lists_filter_sort_and_page() {
     let store = store(&server).await;
     create_deployment(&store).await;
     let nodes = store
-        .list(Resource::NODES, &tenant_query().with("deployment_id", "dep"))
+        .list::<Value>(Resource::NODES, &tenant_query().with("deployment_id", "dep"))
         .await
         .unwrap();
     assert_eq!((nodes.total, nodes.items[0]["id"].as_str()), (2, Some("a")));
@@ -163,15 +163,21 @@ async fn lists_filter_sort_and_page() {
         size: Some(1),
         ..tenant_query()
     };
-    let last = store.list(Resource::NODE_INSTANCES, &query).await.unwrap();
+    let last = store.list::<Value>(Resource::NODE_INSTANCES, &query).await.unwrap();
     assert_eq!((last.total, last.items[0]["id"].as_str()), (2, Some("b_abc123")));
     let other = ListQuery::all((&admin_in("other")).into());
-    assert_eq!(store.list(Resource::DEPLOYMENTS, &other).await.unwrap().total, 0);
+    assert_eq!(
+        store.list::<Value>(Resource::DEPLOYMENTS, &other).await.unwrap().total,
+        0
+    );
     let wrong = store
-        .list(Resource::NODES, &tenant_query().with("id; DROP TABLE nodes", "x"))
+        .list::<Value>(Resource::NODES, &tenant_query().with("id; DROP TABLE nodes", "x"))
         .await;
     assert!(matches!(wrong, Err(StoreError::BadQuery(_))));
-    let blueprint = store.resource_get(Resource::BLUEPRINTS, &scope(), "bp").await.unwrap();
+    let blueprint = store
+        .resource_get::<Value>(Resource::BLUEPRINTS, &scope(), "bp")
+        .await
+        .unwrap();
     assert_eq!(
         (
             blueprint["state"].as_str(),
@@ -265,7 +271,7 @@ async fn deposed_owner_cannot_write() {
         store.progress_commit(&next, graph, &progress).await.unwrap();
     }
     let instance = store
-        .resource_get(Resource::NODE_INSTANCES, &scope(), "a_abc123")
+        .resource_get::<Value>(Resource::NODE_INSTANCES, &scope(), "a_abc123")
         .await
         .unwrap();
     assert_eq!(instance["system_properties"]["status"]["ok"], true);
@@ -280,7 +286,7 @@ async fn deposed_owner_cannot_write() {
         "an execution cannot be claimed after it has ended"
     );
     let events = store
-        .list(Resource::EVENTS, &tenant_query().with("execution_id", &id.to_string()))
+        .list::<Value>(Resource::EVENTS, &tenant_query().with("execution_id", &id.to_string()))
         .await
         .unwrap();
     let messages: Vec<_> = events
@@ -291,7 +297,7 @@ async fn deposed_owner_cannot_write() {
     assert_eq!(messages, ["start", "done", "end"]);
     assert_eq!(events.items[0]["reported_timestamp"], "2026-01-02T03:04:05.678Z");
     let execution = store
-        .resource_get(Resource::EXECUTIONS, &scope(), &id.to_string())
+        .resource_get::<Value>(Resource::EXECUTIONS, &scope(), &id.to_string())
         .await
         .unwrap();
     assert_eq!(
@@ -306,10 +312,14 @@ async fn deposed_owner_cannot_write() {
     let remaining = async || {
         let events = all.clone().with("execution_id", &id.to_string());
         let operations = all.clone().with("graph_id", &graph.to_string());
-        let events = store.list(Resource::EVENTS, &events).await.unwrap().total;
+        let events = store.list::<Value>(Resource::EVENTS, &events).await.unwrap().total;
         (
             events,
-            store.list(Resource::OPERATIONS, &operations).await.unwrap().total,
+            store
+                .list::<Value>(Resource::OPERATIONS, &operations)
+                .await
+                .unwrap()
+                .total,
         )
     };
     assert_eq!(remaining().await, (3, 1));
@@ -343,7 +353,7 @@ async fn deployment_state(store: &Store) -> Value {
         (Resource::NODE_INSTANCES, &["id", "state", "relationships"]),
         (Resource::DEPENDENCIES, &["dependency_creator", "target_deployment_id"]),
     ] {
-        let items = store.list(resource, &tenant_query()).await.unwrap().items;
+        let items = store.list::<Value>(resource, &tenant_query()).await.unwrap().items;
         let fields = |item: &Value| fields.iter().map(|field| item[field].clone()).collect::<Value>();
         all.push(items.iter().map(fields).collect::<Value>());
     }
@@ -420,7 +430,7 @@ async fn deployment_update_finishes_or_rolls_back() {
             new_inputs: json!({"i": 1}),
             runtime_only_evaluation: false,
             side_effects: conclave_store::SideEffects {
-                labels: vec![json!({"key": "k", "value": "v"})],
+                labels: serde_json::from_value(json!([{"key": "k", "value": "v"}])).unwrap(),
                 ..Default::default()
             },
             plugins_update: None,
@@ -448,8 +458,13 @@ async fn deployment_update_finishes_or_rolls_back() {
         claim
     };
     let end = async |claim: &ClaimedExecution, status| store.execution_finish(claim, status, None, &[]).await.unwrap();
-    let state =
-        async |name: &str| store.resource_get(Resource::UPDATES, &scope(), name).await.unwrap()["state"].clone();
+    let state = async |name: &str| {
+        store
+            .resource_get::<Value>(Resource::UPDATES, &scope(), name)
+            .await
+            .unwrap()["state"]
+            .clone()
+    };
 
     let claim = begin("first").await;
     end(&claim, ExecutionStatus::Cancelled).await;
@@ -672,7 +687,7 @@ async fn tokens_belong_to_users_and_expire() {
         "id": "long", "username": "guest", "value": "ctok-long-********", "role": "default",
         "expiration_date": "2121-02-03T04:05:06.000Z", "last_used": null, "description": "for long",
     });
-    assert_eq!(created, expected);
+    assert_eq!(json!(created), expected);
     let found = async |id: &str| store.token_find(id).await.unwrap();
     let long = found("long").await.unwrap();
     assert_eq!(

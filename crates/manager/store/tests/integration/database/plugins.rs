@@ -2,8 +2,7 @@
 
 use conclave_store::{NewBlueprint, NewPlugin, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility};
 use conclave_testkit::TestDatabase;
-use conclave_types::ExecutionId;
-use conclave_types::Package;
+use conclave_types::{ExecutionId, Package};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -84,7 +83,12 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
             .unwrap();
     }
     let listed = tenant_query().with("package_version", "1.0");
-    let listed = store.list(Resource::PLUGINS, &listed).await.unwrap().items.remove(0);
+    let listed = store
+        .list::<serde_json::Value>(Resource::PLUGINS, &listed)
+        .await
+        .unwrap()
+        .items
+        .remove(0);
     let state = json!([{"manager": "node1", "agent": null, "state": "error", "error": "no room"}]);
     assert_eq!(
         (&listed["installation_state"], &listed["yaml_url_path"]),
@@ -102,8 +106,10 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
         creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: None,
-        plan: json!({"deployment_plugins_to_install": [{"name": "p", "package_name": "pack", "package_version": "1.0"}]}),
-        labels: json!([]),
+        plan: Ok(
+            json!({"deployment_plugins_to_install": [{"name": "p", "package_name": "pack", "package_version": "1.0"}]}),
+        ),
+        labels: Vec::new(),
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();

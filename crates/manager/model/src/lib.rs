@@ -1,0 +1,53 @@
+//! The requests and responses of the REST API, with typed IDs and states. The database's views decode into the same
+//! types, and the OpenAPI document is derived from them, including their doc comments.
+//!
+//! `serde_json::Value` is for data whose shape users or blueprints decide. This crate does no I/O.
+
+#[macro_use]
+mod string_enum;
+
+mod administration;
+mod agent;
+mod blueprint;
+mod cluster;
+mod common;
+mod config;
+mod deployment;
+mod deployment_change;
+mod deployment_group;
+mod error;
+mod execution;
+mod health;
+mod identity;
+mod ids;
+mod node;
+mod parse;
+mod plugin;
+mod schedule;
+mod search;
+mod secret;
+mod task;
+
+pub use conclave_types::{ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
+
+pub use self::administration::*;
+pub use self::agent::*;
+pub use self::blueprint::*;
+pub use self::cluster::*;
+pub use self::common::*;
+pub use self::config::*;
+pub use self::deployment::*;
+pub use self::deployment_change::*;
+pub use self::deployment_group::*;
+pub use self::error::*;
+pub use self::execution::*;
+pub use self::health::*;
+pub use self::identity::*;
+pub use self::ids::*;
+pub use self::node::*;
+pub use self::parse::*;
+pub use self::plugin::*;
+pub use self::schedule::*;
+pub use self::search::*;
+pub use self::secret::*;
+pub use self::task::*;

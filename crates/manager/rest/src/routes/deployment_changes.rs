@@ -1,0 +1,90 @@
+//! Routes for updates and modifications of deployments, and for their nodes.
+
+use conclave_model::{DeploymentUpdate, ErrorCode, Evaluation, Modification, Node, NodeInstance};
+use conclave_services::Session;
+
+use crate::list::{Listed, Selection, list};
+use crate::route_table::Route;
+
+const UPDATE_ERRORS: &[ErrorCode] = &[
+    ErrorCode::MissingInput,
+    ErrorCode::UnknownInput,
+    ErrorCode::InputEvaluation,
+    ErrorCode::Constraint,
+    ErrorCode::UnknownSecret,
+    ErrorCode::DeploymentCreation,
+    ErrorCode::FunctionsEvaluation,
+    ErrorCode::InvalidBlueprint,
+    ErrorCode::ParentNotFound,
+    ErrorCode::UnsupportedChange,
+    ErrorCode::ExistingRunningExecution,
+    ErrorCode::DependentExists,
+];
+
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Lists deployment updates and previews, without their plans.
+        GET "/deployment-updates", "deployment_update_list" => list<DeploymentUpdate>(selection: Raw);
+        /// Returns a deployment update with its plan.
+        GET "/deployment-updates/{id}", "deployment_update_get" => Session::update_get(id: Path);
+        /// Updates a deployment, or previews the update. The ID is that of the deployment.
+        POST "/deployment-updates/{id}/update/initiate", "deployment_update_create" =>
+            Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS);
+        /// Updates a deployment, like POST.
+        PUT "/deployment-updates/{id}/update/initiate", "deployment_update_create" =>
+            Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS);
+        /// Returns a deployment update. It does nothing else, because the update's workflow finalizes it.
+        POST "/deployment-updates/{id}/update/finalize", "deployment_update_create" => Session::update_get(id: Path);
+        /// Lists the changes of the number of node instances.
+        GET "/deployment-modifications", "deployment_modification_list" => list<Modification>(selection: Raw);
+        /// Starts to add or remove node instances.
+        POST "/deployment-modifications", "deployment_modify" =>
+            Session::modification_start(request: Body)
+                .created().expensive().errors(&[ErrorCode::ExistingStartedModification]);
+        /// Returns a modification.
+        GET "/deployment-modifications/{id}", "deployment_modification_get" => Session::get<Modification>(id: Path);
+        /// Finishes a modification, which deletes the removed instances.
+        POST "/deployment-modifications/{id}/finish", "deployment_modification_finish" =>
+            Session::modification_end[true](id: Path).errors(&[ErrorCode::ModificationEnded]);
+        /// Rolls a modification back, which deletes the added instances.
+        POST "/deployment-modifications/{id}/rollback", "deployment_modification_rollback" =>
+            Session::modification_end[false](id: Path).errors(&[ErrorCode::ModificationEnded]);
+        /// Lists nodes.
+        GET "/nodes", "node_list" => nodes(options: Query, selection: Raw).errors(&[ErrorCode::FunctionsEvaluation]);
+        /// Lists node instances.
+        GET "/node-instances", "node_instance_list" =>
+            node_instances(options: Query, selection: Raw).errors(&[ErrorCode::FunctionsEvaluation]);
+        /// Returns a node instance.
+        GET "/node-instances/{id}", "node_instance_get" =>
+            Session::node_instance_get(id: Path, options: Query).errors(&[ErrorCode::FunctionsEvaluation]);
+        /// Changes the state or the properties of a node instance. With `force`, its version is not checked.
+        PATCH "/node-instances/{id}", "node_instance_update" =>
+            Session::node_instance_update(id: Path, options: Query, request: Body);
+    }
+}
+
+pub(super) async fn nodes(session: &Session, options: Evaluation, selection: Selection<Node>) -> Listed<Node> {
+    if !options._evaluate_functions {
+        return list(session, selection).await;
+    }
+    let mut page = selection.fetch(session).await?;
+    if selection.include::<Node>()?.names("properties") != Some(false) {
+        session.nodes_evaluate(&mut page.items, &options).await?;
+    }
+    selection.respond(page).await
+}
+
+pub(super) async fn node_instances(
+    session: &Session,
+    options: Evaluation,
+    selection: Selection<NodeInstance>,
+) -> Listed<NodeInstance> {
+    if !options._evaluate_functions {
+        return list(session, selection).await;
+    }
+    let mut page = selection.fetch(session).await?;
+    if selection.include::<NodeInstance>()?.names("runtime_properties") != Some(false) {
+        session.node_instances_evaluate(&mut page.items, &options).await?;
+    }
+    selection.respond(page).await
+}

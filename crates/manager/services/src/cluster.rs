@@ -1,0 +1,260 @@
+//! The status and the members of the cluster (docs/reference/rest-api.md#status).
+
+use conclave_model::{
+    Backup, Broker, ClusterLogLine, ClusterService, DatabaseNode, ErrorCode, Health, JsonObject, List, LocalService,
+    Manager, ManagerFilters, NodeChecks, RefreshDatabaseNodes, RollingRestart, ServiceNode, Status, StatusOptions,
+    Version,
+};
+
+use crate::{Error, Result, Session};
+
+/// The Cloudify version that is reported to clients.
+const CLOUDIFY_VERSION: &str = "7.0.5";
+
+/// A manager node as the API presents it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeView {
+    pub id: u64,
+    pub name: String,
+    pub address: String,
+    /// The reasons why the node is unhealthy. Empty if it is healthy.
+    pub failures: Vec<String>,
+    /// Whether the node is the leader.
+    pub is_leader: bool,
+    /// Whether the node is considered alive and responds.
+    pub online: bool,
+    /// The health of the node's components.
+    pub checks: NodeChecks,
+}
+
+/// The details that a new node needs to join the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Invitation {
+    /// A one-time token.
+    pub token: String,
+    /// The `host:port` at which the node presents the token.
+    pub peer: String,
+}
+
+/// The reason a cluster change failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterError {
+    /// The node does not exist.
+    #[error("{0}")]
+    UnknownNode(String),
+    /// The change is not allowed.
+    #[error("{0}")]
+    Rejected(String),
+    /// No node could be reached, or the change timed out.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// A broker as the API presents it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BrokerView {
+    /// The name of the broker's node.
+    pub name: String,
+    pub address: String,
+    pub port: u16,
+}
+
+/// The cluster information and operations that the API needs.
+#[async_trait::async_trait]
+pub trait ClusterView: Send + Sync {
+    /// Returns all nodes with their health.
+    async fn nodes(&self) -> Vec<NodeView>;
+    /// Returns all brokers.
+    fn brokers(&self) -> Vec<BrokerView>;
+    /// Returns the cluster's CA certificate in PEM format.
+    fn ca_certificate(&self) -> String;
+    /// Returns whether this node is the leader.
+    fn is_leader(&self) -> bool;
+    /// Returns the leader's Raft address as `host:port`, if a leader is known.
+    fn leader_address(&self) -> Option<String>;
+    /// Returns the events after this cursor, or all retained events if there is no cursor.
+    fn log(&self, since: Option<&str>) -> Vec<ClusterLogLine>;
+    /// Makes a node the active one: the Raft leader and the database primary.
+    async fn make_active(&self, name: &str) -> Result<(), ClusterError>;
+    /// Removes a node from the cluster.
+    async fn remove(&self, name: &str) -> Result<(), ClusterError>;
+    /// Drains a node and moves its roles to another one, or lets it take work again.
+    async fn set_drained(&self, name: &str, is_drained: bool) -> Result<(), ClusterError>;
+    /// Returns the state of the latest rolling restart.
+    fn rolling_restart(&self) -> Option<RollingRestart>;
+    /// Starts a rolling restart, which continues while this node restarts.
+    async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError>;
+    /// Returns the database backups, newest first.
+    async fn backups(&self) -> Result<Vec<Backup>, ClusterError>;
+    /// Creates an invitation that lets one node join.
+    async fn invite(&self) -> Result<Invitation, ClusterError>;
+}
+
+impl Session {
+    pub(crate) fn node_names(&self) -> Vec<String> {
+        self.cluster.brokers().into_iter().map(|node| node.name).collect()
+    }
+
+    /// Returns whether this node can serve requests.
+    pub async fn status(&self, options: StatusOptions) -> Status<LocalService> {
+        let is_ready = self.store.is_ready().await;
+        let service = |(name, is_active): (&str, bool)| {
+            let status = if is_active { "Active" } else { "Inactive" }.into();
+            (
+                name.to_owned(),
+                LocalService {
+                    status,
+                    is_remote: false,
+                    extra_info: JsonObject::new(),
+                },
+            )
+        };
+        let services = [("Manager", true), ("PostgreSQL", is_ready)]
+            .into_iter()
+            .filter(|_| !options.summary);
+        Status {
+            status: if is_ready { Health::Ok } else { Health::Fail },
+            services: services.map(service).collect(),
+        }
+    }
+
+    /// Every node runs all three services, so their health is the health of the nodes.
+    pub async fn cluster_status(&self, options: &StatusOptions) -> Status<ClusterService> {
+        let nodes = self.cluster.nodes().await;
+        let status = match nodes.iter().filter(|node| node.failures.is_empty()).count() {
+            all if all == nodes.len() => Health::Ok,
+            some if some > nodes.len() / 2 => Health::Degraded,
+            _ => Health::Fail,
+        };
+        let service_node = |node: NodeView| {
+            let view = ServiceNode {
+                status: if node.failures.is_empty() {
+                    Health::Ok
+                } else {
+                    Health::Fail
+                },
+                private_ip: node.address.clone(),
+                public_ip: node.address,
+                version: CLOUDIFY_VERSION.into(),
+                failures: node.failures,
+                services: JsonObject::new(),
+                metrics: Vec::new(),
+            };
+            (node.name, view)
+        };
+        let service = ClusterService {
+            status: status.clone(),
+            is_external: false,
+            nodes: nodes.into_iter().map(service_node).collect(),
+        };
+        let names = ["manager", "db", "broker"].into_iter().filter(|_| !options.summary);
+        Status {
+            status,
+            services: names.map(|name| (name.into(), service.clone())).collect(),
+        }
+    }
+
+    fn manager(&self, node: NodeView) -> Manager {
+        let Version {
+            edition,
+            version,
+            distribution,
+            distro_release,
+            ..
+        } = version();
+        Manager {
+            id: node.id,
+            hostname: node.name.clone(),
+            private_ip: node.address.clone(),
+            public_ip: node.address.clone(),
+            version,
+            edition,
+            distribution,
+            distro_release,
+            fs_sync_node_id: node.name,
+            networks: [("default".into(), node.address)].into(),
+            last_seen: None,
+            status_report_frequency: None,
+            ca_cert_content: self.cluster.ca_certificate(),
+        }
+    }
+
+    pub async fn managers(&self, filters: ManagerFilters) -> Result<List<Manager>> {
+        let mut nodes = self.cluster.nodes().await;
+        nodes.retain(|node| filters.hostname.as_ref().is_none_or(|name| *name == node.name));
+        Ok(List::complete(
+            nodes.into_iter().map(|node| self.manager(node)).collect(),
+        ))
+    }
+
+    pub async fn manager_remove(&self, name: String) -> Result<Manager> {
+        Ok(self.manager(self.remove_node(&name).await?))
+    }
+
+    pub async fn brokers(&self) -> Result<List<Broker>> {
+        let broker = |view: BrokerView| Broker {
+            name: view.name,
+            host: view.address.clone(),
+            management_host: view.address.clone(),
+            port: view.port,
+            username: None,
+            password: None,
+            params: JsonObject::new(),
+            networks: [("default".into(), view.address)].into(),
+            is_external: false,
+            ca_cert_content: self.cluster.ca_certificate(),
+        };
+        Ok(List::complete(self.cluster.brokers().into_iter().map(broker).collect()))
+    }
+
+    pub async fn database_nodes(&self) -> Result<List<DatabaseNode>> {
+        let node = |node: NodeView| DatabaseNode {
+            name: node.name,
+            host: node.address,
+            is_external: false,
+        };
+        Ok(List::complete(
+            self.cluster.nodes().await.into_iter().map(node).collect(),
+        ))
+    }
+
+    /// There is nothing to refresh, because the list is always up to date.
+    pub async fn database_nodes_refresh(&self, request: RefreshDatabaseNodes) -> Result<List<DatabaseNode>> {
+        if request.action != "update" {
+            return Err(Error::new(ErrorCode::UnknownAction, "action: update is expected"));
+        }
+        self.database_nodes().await
+    }
+
+    pub(crate) async fn find_node(&self, name: &str) -> Result<NodeView> {
+        let nodes = self.cluster.nodes().await;
+        nodes.iter().find(|node| node.name == name).cloned().ok_or_else(|| {
+            let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+            Error::not_found(format!("no node is named {name:?}; the nodes are {}", names.join(", ")))
+        })
+    }
+
+    pub(crate) async fn remove_node(&self, name: &str) -> Result<NodeView> {
+        let node = self.find_node(name).await?;
+        if node.is_leader {
+            return Err(Error::illegal_action(format!(
+                "{name} is the active node: make another one active first, with `cfy cluster set-active` or \
+                 `conclave cluster set-active`"
+            )));
+        }
+        self.cluster.remove(name).await?;
+        Ok(node)
+    }
+}
+
+pub fn version() -> Version {
+    Version {
+        edition: "community".into(),
+        version: CLOUDIFY_VERSION.into(),
+        build: env!("CARGO_PKG_VERSION").into(),
+        date: None,
+        commit: None,
+        distribution: "debian".into(),
+        distro_release: "bookworm".into(),
+    }
+}

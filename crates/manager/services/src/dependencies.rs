@@ -1,0 +1,104 @@
+//! Creates and deletes dependencies between deployments.
+
+use conclave_model::{
+    CreateDependencies, CreateDependency, CreatedDependency, DeleteDependency, Dependency, DependencyId, DeploymentId,
+    List, ReplaceDependencies,
+};
+use conclave_store::{NewDependency, Resource};
+
+use crate::{Error, Result, Session};
+
+impl Session {
+    pub async fn dependency_create(&self, request: CreateDependency) -> Result<Dependency> {
+        let (source, new) = (request.source_deployment.clone(), new_dependency(request)?);
+        if let (Some(target), None, None, None) = (
+            &new.target,
+            &new.target_function,
+            &new.external_source,
+            &new.external_target,
+        ) {
+            // The target must exist now. Later it may be deleted and recreated.
+            self.store.deployment_info_get_visible(&self.reader()?, target).await?;
+        }
+        let id = self.store_dependencies(source, &[new], false).await?.items.remove(0).id;
+        self.get(id).await
+    }
+
+    pub async fn dependencies_create(&self, request: CreateDependencies) -> Result<List<CreatedDependency>> {
+        let new = new_dependencies(request.inter_deployment_dependencies)?;
+        self.store_dependencies(request.source_deployment_id, &new, false).await
+    }
+
+    pub async fn dependencies_replace(
+        &self,
+        source: DeploymentId,
+        request: ReplaceDependencies,
+    ) -> Result<List<CreatedDependency>> {
+        let new = new_dependencies(request.inter_deployment_dependencies)?;
+        self.store_dependencies(Some(source), &new, true).await
+    }
+
+    async fn store_dependencies(
+        &self,
+        source: Option<DeploymentId>,
+        new: &[NewDependency],
+        replace: bool,
+    ) -> Result<List<CreatedDependency>> {
+        // An external source is a deployment of another manager.
+        let is_external = new.first().is_some_and(|first| first.external_source.is_some());
+        let source = source.as_deref().filter(|_| !is_external);
+        if let Some(source) = source {
+            self.modifiable(Resource::DEPLOYMENTS, source).await?;
+        } else if !is_external && !new.is_empty() {
+            return Err(Error::bad_request("the source deployment is missing"));
+        }
+        let ids = self
+            .store
+            .dependencies_create(self.tenant()?, self.user_id(), source, new, replace)
+            .await?;
+        Ok(List::complete(
+            ids.into_iter()
+                .map(|id| CreatedDependency { id: DependencyId(id) })
+                .collect(),
+        ))
+    }
+
+    pub async fn dependency_delete(&self, DeleteDependency { dependency, .. }: DeleteDependency) -> Result<()> {
+        let source = dependency
+            .source_deployment
+            .as_deref()
+            .filter(|_| dependency.external_source.is_none());
+        if let Some(source) = source {
+            self.modifiable(Resource::DEPLOYMENTS, source).await?;
+        }
+        let (creator, target) = (&dependency.dependency_creator, dependency.target_deployment.as_deref());
+        Ok(self
+            .store
+            .dependency_delete(self.tenant()?, creator, source, target)
+            .await?)
+    }
+}
+
+fn new_dependencies(requests: Vec<CreateDependency>) -> Result<Vec<NewDependency>> {
+    requests.into_iter().map(new_dependency).collect()
+}
+
+fn new_dependency(request: CreateDependency) -> Result<NewDependency> {
+    let new = NewDependency {
+        creator: request.dependency_creator,
+        target: request
+            .target_deployment
+            .map(|id| id.0)
+            .filter(|target| !target.trim().is_empty()),
+        target_function: request.target_deployment_func,
+        external_source: request.external_source,
+        external_target: request.external_target,
+    };
+    let others = [&new.target_function, &new.external_source, &new.external_target];
+    if new.target.is_none() && others.iter().all(|other| other.is_none()) {
+        return Err(Error::bad_request(
+            "target_deployment or target_deployment_func is missing",
+        ));
+    }
+    Ok(new)
+}

@@ -1,0 +1,252 @@
+//! Creates deployments from a blueprint, individually or for a group. Converts a user's request into the rows to store.
+
+use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, deployment_plan};
+use conclave_blueprint::functions::{EvaluationContext, contains_calls};
+use conclave_blueprint::{Map as PlanMap, Plan, Value as PlanValue};
+use conclave_executor::{Assumptions, DeploymentData, ReplayableSuffix, new_dependencies, new_instances, new_node};
+use conclave_model::{DeploymentGroupId, DeploymentId, DeploymentSettings, ErrorCode, Label, New, SiteName, non_empty};
+use conclave_runtime::clock;
+use conclave_store::{DeploymentInfo, NewDeployment, StoreError, StoredBlueprint, TenantUser, Visibility};
+use conclave_types::ExecutionId;
+use serde_json::{Value, json};
+use unicode_normalization::UnicodeNormalization;
+use uuid::Uuid;
+
+use crate::labels::{Labels, PARENT_KEY};
+use crate::schedule_spec::parse_default_schedules;
+use crate::{Error, Result, Services, Session, input_references};
+
+/// A plugin that agents implement themselves, so it needs no upload.
+const BUILT_INTO_AGENTS: &str = "cloudify-diamond-plugin";
+
+/// A loaded blueprint from which one user creates deployments.
+pub(crate) struct DeploymentFactory {
+    session: Session,
+    blueprint: String,
+    plan: Plan,
+}
+
+impl Session {
+    /// Loads a blueprint that the caller can see and returns a factory for its deployments.
+    pub(crate) async fn deployment_factory(&self, id: &str) -> Result<DeploymentFactory> {
+        let blueprint = self.usable_blueprint(id).await?;
+        Ok(DeploymentFactory {
+            // A global blueprint may belong to another tenant.
+            plan: self.plan(&blueprint.owner.tenant_name, id).await?,
+            session: self.clone(),
+            blueprint: id.to_owned(),
+        })
+    }
+
+    /// Checks that every parent deployment named in `labels` is visible to the caller.
+    pub(crate) async fn check_parents(&self, labels: &Labels) -> Result<()> {
+        for parent in labels.values(PARENT_KEY) {
+            match self.store.deployment_info_get_visible(&self.reader()?, parent).await {
+                Err(StoreError::NotFound(_)) => {
+                    let message =
+                        format!("there is a parent named using label `{PARENT_KEY}` that does not exist: {parent}");
+                    return Err(Error::new(ErrorCode::ParentNotFound, message));
+                }
+                other => drop(other?),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DeploymentFactory {
+    pub(crate) fn blueprint(&self) -> &str {
+        &self.blueprint
+    }
+
+    /// Returns the blueprint's `deployment_settings` entry with this name, if it is a string.
+    pub(crate) fn setting(&self, name: &str) -> Option<String> {
+        let settings = PlanValue::from(self.plan.deployment_settings.clone()).to_json();
+        settings[name].as_str().map(str::to_owned)
+    }
+
+    /// Builds the deployment plan with its inputs and node instances. Instance IDs are random and can collide in a
+    /// tenant with thousands of instances, so this retries until none of the IDs is in use.
+    async fn build_plan(&self, mut request: DeploymentRequest) -> Result<DeploymentPlan> {
+        let (service, reader) = (&self.session, &self.session.reader()?);
+        let secrets = service.store.secret_keys(&reader.tenant, &reader.user).await?;
+        let mut suffixes = ReplayableSuffix::default();
+        loop {
+            let assumptions = Assumptions::with_secrets(secrets.clone());
+            let planned = deployment_plan(&self.plan, &request, &assumptions, suffixes.rewind())?;
+            let ids: Vec<&str> = planned.instances.iter().map(|instance| &*instance.id).collect();
+            let taken = service.store.instance_ids_taken(&reader.tenant, &ids).await?;
+            if taken.is_empty() {
+                input_references::check(service, reader, &assumptions.into_references()).await?;
+                return Ok(planned);
+            }
+            request.taken_ids.extend(taken.into_iter().map(Into::into));
+        }
+    }
+
+    /// Rejects a blueprint that needs a plugin that has not been uploaded and has no `source`.
+    async fn check_plugins(&self) -> Result<()> {
+        let (service, tenant, plan) = (&self.session, self.session.tenant()?, &self.plan);
+        for plugin in plan
+            .deployment_plugins_to_install
+            .iter()
+            .chain(plan.host_agent_plugins_to_install.iter())
+        {
+            let field = |key| {
+                plugin
+                    .0
+                    .get(key)
+                    .and_then(PlanValue::as_str)
+                    .filter(|field| !field.trim().is_empty())
+            };
+            let needs_install = plugin.0.get("install").is_some_and(|install| install.to_json() == true);
+            let package = field("package_name").filter(|package| needs_install && *package != BUILT_INTO_AGENTS);
+            let (Some(package), None, version) = (package, field("source"), field("package_version")) else {
+                continue;
+            };
+            let uploads = service.store.plugins_usable(tenant, Some(package)).await?;
+            if !uploads
+                .iter()
+                .any(|upload| version.is_none_or(|version| version == upload.package.version))
+            {
+                let message = format!(
+                    "the blueprint needs {} of the plugin {package}, which tenant {tenant} does not have: upload it with \
+                     `cfy plugins upload`, or use --skip-plugins-validation",
+                    version.unwrap_or("any version")
+                );
+                return Err(Error::new(ErrorCode::PluginNotFound, message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Validates a request and returns the deployment to store. `group_labels` are stored labels that the deployment
+    /// gets in addition to its own.
+    ///
+    /// The run time grows with the size of the plan, so do not call this on a thread that other tasks share.
+    pub(crate) async fn build_deployment(
+        &self,
+        id: &New<DeploymentId>,
+        request: DeploymentSettings,
+        visibility: Visibility,
+        group_labels: &[Label],
+    ) -> Result<NewDeployment> {
+        let (service, reader, id) = (&self.session, &self.session.reader()?, &***id);
+        let (tenant, username) = (reader.tenant.clone(), &reader.user);
+        let site = non_empty(request.site_name)
+            .map(|name| New::<SiteName>::parse(name.0))
+            .transpose()?;
+        let requested_labels = Labels::from_request(&request.labels)?.with_stored(group_labels);
+        if request.skip_plugins_validation != Some(true) {
+            self.check_plugins().await?;
+        }
+        let inputs = request.inputs.iter();
+        let plan_request = DeploymentRequest {
+            inputs: inputs
+                .map(|(name, value)| (name.as_str(), PlanValue::from(value)))
+                .collect(),
+            runtime_only: request.runtime_only_evaluation,
+            auto_correct: request.auto_correct_types,
+            taken_ids: Vec::new(),
+        };
+        let planned = self.build_plan(plan_request).await?;
+        let section = |map: &PlanMap| PlanValue::from(map.clone()).to_json();
+
+        let info = DeploymentInfo {
+            row_id: 0,
+            tenant: tenant.clone(),
+            id: id.to_owned(),
+            display_name: id.to_owned(),
+            blueprint: StoredBlueprint {
+                tenant: tenant.clone(),
+                id: self.blueprint.clone(),
+                main_file_name: String::new(),
+            },
+            owner: username.clone(),
+            runtime_only_evaluation: request.runtime_only_evaluation,
+            inputs: section(&planned.plan.inputs),
+            outputs: section(&planned.plan.outputs),
+            capabilities: section(&planned.plan.capabilities),
+            labels: json!(requested_labels.clone().created_by(username)),
+            resource_tags: section(&planned.plan.resource_tags),
+        };
+        let declared = json!({
+            "labels": section(&planned.plan.labels), "display_name": section(&planned.plan.deployment_settings)["display_name"],
+        });
+        let declared = evaluate_at_creation(service, reader, &info, declared).await?;
+        let labels = requested_labels.with_declared(&declared["labels"])?;
+        service.check_parents(&labels).await?;
+        let chosen_name =
+            non_empty(request.display_name).or_else(|| declared["display_name"].as_str().map(str::to_owned));
+        let chosen_name = chosen_name.filter(|name| !name.is_empty());
+        let workflows = section(&planned.plan.workflows);
+        Ok(NewDeployment {
+            tenant,
+            id: id.to_owned(),
+            display_name: display_name(chosen_name.as_deref().unwrap_or(id))?,
+            blueprint: self.blueprint.clone(),
+            visibility,
+            creator: service.user_id(),
+            description: self.plan.description.as_str().map(str::to_owned),
+            inputs: info.inputs,
+            outputs: info.outputs,
+            capabilities: info.capabilities,
+            schedules: parse_default_schedules(&section(&planned.plan.deployment_settings), &workflows, clock::now())?,
+            workflows,
+            default_groups: default_groups(&section(&planned.plan.deployment_settings))?,
+            groups: section(&planned.plan.groups),
+            scaling_groups: section(&planned.plan.scaling_groups),
+            site: site.map(|name| name.into_inner().0),
+            labels: labels.created_by(username),
+            resource_tags: info.resource_tags,
+            runtime_only_evaluation: request.runtime_only_evaluation,
+            create_execution: ExecutionId(Uuid::new_v4()),
+            nodes: planned.plan.folded_nodes().iter().map(new_node).collect(),
+            instances: new_instances(&planned.instances, &PlanMap::new()),
+            dependencies: new_dependencies(&planned.dependencies),
+        })
+    }
+}
+
+fn default_groups(settings: &Value) -> Result<Vec<String>> {
+    let parse_id = |id: &Value| {
+        let id = id.as_str().map_or_else(|| id.to_string(), str::to_owned);
+        let id = New::<DeploymentGroupId>::parse(id)
+            .map_err(|error| Error::bad_request(format!("default_groups: {error}")))?;
+        Ok(id.into_inner().0)
+    };
+    settings["default_groups"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(parse_id)
+        .collect()
+}
+
+/// Evaluates the intrinsic functions in the fields of a new deployment that are stored as plain values. The functions
+/// may read other deployments.
+async fn evaluate_at_creation(
+    service: &Services,
+    reader: &TenantUser,
+    info: &DeploymentInfo,
+    declared: Value,
+) -> Result<Value> {
+    if !contains_calls(&PlanValue::from(&declared)) {
+        return Ok(declared);
+    }
+    let data = DeploymentData::planned(&service.store, &service.secrets, reader.clone(), info.clone());
+    Ok(data.evaluate(&declared, &EvaluationContext::default()).await?)
+}
+
+/// Validates and normalizes a deployment's display name, which may be any printable single-line string of up to 256
+/// characters.
+pub(crate) fn display_name(text: &str) -> Result<String> {
+    let name: String = text.nfkc().collect();
+    if name.is_empty() || name.chars().count() > 256 || name.contains(char::is_control) {
+        return Err(Error::bad_request(format!(
+            "display_name: {text:?} is empty, too long or contains illegal characters: use 1 to 256 characters, \
+             without control characters"
+        )));
+    }
+    Ok(name)
+}

@@ -1,0 +1,197 @@
+//! Deployment groups, including the creation of new deployments in a group.
+
+use conclave_model::{
+    ChangeGroupMembers, DeleteDeploymentGroup, Deployment, DeploymentGroup, DeploymentGroupId, DeploymentId,
+    DeploymentSettings, ErrorCode, GroupIds, MemberSelection, New, NewGroupMember, PutDeploymentGroup, non_empty,
+};
+use conclave_runtime::spawn_blocking_future;
+use conclave_store::{GroupChange, GroupMembers, ListQuery, Resource};
+use uuid::Uuid;
+
+use crate::deployment_factory::DeploymentFactory;
+use crate::labels::Labels;
+use crate::rules::DEPLOYMENTS;
+use crate::{Error, Result, Session};
+
+/// Maximum number of new deployments per request, which is as many as clients send.
+const NEW_DEPLOYMENTS_MAX: usize = 5000;
+/// Number of deployments stored in one transaction. Their plans stay in memory until it commits.
+const BATCH_SIZE: usize = 100;
+
+impl Session {
+    /// Creates a group, or updates the specified fields of an existing one.
+    pub async fn deployment_group_put(
+        &self,
+        id: New<DeploymentGroupId>,
+        request: PutDeploymentGroup,
+    ) -> Result<DeploymentGroup> {
+        check_count(&request.new_deployments)?;
+        let labels = request.labels.as_deref().map(Labels::from_request).transpose()?;
+        if let Some(labels) = &labels {
+            self.check_parents(labels).await?;
+        }
+        let change = GroupChange {
+            visibility: self.visibility(&request.visibility)?,
+            description: request.description,
+            blueprint: request.blueprint_id.map(|id| id.0),
+            default_inputs: (!request.default_inputs.is_empty()).then(|| request.default_inputs.into()),
+            labels: labels.map(|labels| labels.created_by(self.username())),
+            members: self.resolve_members(request.members).await?,
+        };
+        self.store
+            .deployment_group_put(&self.reader()?, &id, self.user_id(), &change)
+            .await?;
+        self.create_members(&id, request.new_deployments).await?;
+        self.read(&id).await
+    }
+
+    pub async fn deployment_group_members_change(
+        &self,
+        id: DeploymentGroupId,
+        request: ChangeGroupMembers,
+    ) -> Result<DeploymentGroup> {
+        self.modifiable(Resource::DEPLOYMENT_GROUPS, &id).await?;
+        check_count(&request.add.new_deployments)?;
+        let added = self.resolve_members(request.add.members).await?.unwrap_or_default();
+        let removed = self.resolve_members(request.remove).await?.unwrap_or_default();
+        self.store
+            .deployment_group_members_change(&self.reader()?, &id, &added, &removed)
+            .await?;
+        self.create_members(&id, request.add.new_deployments).await?;
+        self.get(id).await
+    }
+
+    pub async fn deployment_group_delete(&self, id: DeploymentGroupId, request: DeleteDeploymentGroup) -> Result<()> {
+        let target = self.modifiable(Resource::DEPLOYMENT_GROUPS, &id).await?;
+        if request.delete_deployments {
+            self.authorize("deployment_delete")?;
+            for member in self.get::<DeploymentGroup>(id).await?.deployment_ids {
+                match self.deployment_delete(member, request.options.clone()).await {
+                    // A member may already have been deleted together with its parent.
+                    Err(error) if error.code != ErrorCode::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+        }
+        Ok(self.store.deployment_group_delete(&target).await?)
+    }
+
+    /// Returns the selected members, or `None` if the selection has no fields. A filter is resolved to the deployments
+    /// that match it now.
+    async fn resolve_members(&self, selection: MemberSelection) -> Result<Option<GroupMembers>> {
+        let MemberSelection {
+            deployment_ids,
+            deployments_from_group,
+            filter_id,
+            filter_rules,
+        } = selection;
+        if deployment_ids.is_none() && deployments_from_group.is_none() && filter_id.is_none() && filter_rules.is_none()
+        {
+            return Ok(None);
+        }
+        let (reader, mut deployments) = (self.reader()?, deployment_ids.unwrap_or_default());
+        let mut by_filter = ListQuery::all((&reader).into()).with("tenant_name", &reader.tenant);
+        let rules = DEPLOYMENTS.parse_rules(&filter_rules.unwrap_or_default())?;
+        let by_rules = ListQuery {
+            rules,
+            ..by_filter.clone()
+        };
+        if let Some(id) = filter_id {
+            DEPLOYMENTS.apply_filter(&self.store, &id, &mut by_filter).await?;
+        }
+        for query in [by_rules, by_filter].iter().filter(|query| !query.rules.is_empty()) {
+            let found = self.store.find::<Deployment>(query).await?;
+            deployments.extend(found.into_iter().map(|deployment| deployment.id.0));
+        }
+        let of_groups = match deployments_from_group {
+            Some(GroupIds::One(group)) => vec![group],
+            Some(GroupIds::Many(groups)) => groups,
+            None => Vec::new(),
+        };
+        Ok(Some(GroupMembers { deployments, of_groups }))
+    }
+
+    /// Creates deployments from the group's default blueprint and adds them to the group.
+    async fn create_members(&self, id: &str, new: Vec<NewGroupMember>) -> Result<()> {
+        if new.is_empty() {
+            return Ok(());
+        }
+        let (group, reader): (DeploymentGroup, _) = (self.read(id).await?, self.reader()?);
+        let missing = || {
+            Error::conflict(format!(
+                "group {id} has no default blueprint for new deployments: set one first"
+            ))
+        };
+        let factory = self
+            .deployment_factory(group.default_blueprint_id.as_ref().ok_or_else(missing)?)
+            .await?;
+        let visibility = self.visibility(&group.owner.visibility.into())?.unwrap_or_default();
+        let store = self.store.clone();
+        // The time grows with the number of deployments, so this work must not run on a shared worker thread.
+        let task = spawn_blocking_future(async move {
+            let mut numbers = group.creation_counter..;
+            for batch in new.chunks(BATCH_SIZE) {
+                let mut deployments = Vec::with_capacity(batch.len());
+                for (member, number) in batch.iter().zip(&mut numbers) {
+                    let (id, settings) = with_group_defaults(&group, &factory, member.clone(), number)?;
+                    deployments.push(
+                        factory
+                            .build_deployment(&id, settings, visibility, &group.labels)
+                            .await?,
+                    );
+                }
+                store.deployment_group_extend(&reader, &group.id, &deployments).await?;
+            }
+            Ok(())
+        });
+        task.await?
+    }
+}
+
+fn check_count(new: &[NewGroupMember]) -> Result<()> {
+    if new.len() > NEW_DEPLOYMENTS_MAX {
+        return Err(Error::bad_request(format!(
+            "new_deployments: a list of at most {NEW_DEPLOYMENTS_MAX} objects is expected"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the ID and the complete settings of a new deployment in a group.
+fn with_group_defaults(
+    group: &DeploymentGroup,
+    factory: &DeploymentFactory,
+    member: NewGroupMember,
+    number: i64,
+) -> Result<(New<DeploymentId>, DeploymentSettings)> {
+    let (mut settings, unique, count) = (member.settings, Uuid::new_v4().to_string(), number.to_string());
+    let site = settings.site_name.clone().unwrap_or_default();
+    let fill = |template: String| {
+        let parts = [
+            ("{uuid}", &*unique),
+            ("{count}", &*count),
+            ("{group_id}", &*group.id),
+            ("{blueprint_id}", factory.blueprint()),
+            ("{site_name}", &*site),
+        ];
+        parts
+            .iter()
+            .fold(template, |text, (name, value)| text.replace(name, value))
+    };
+    let template = match (non_empty(member.id), factory.setting("id_template")) {
+        (None, Some(template)) if !template.contains("{uuid}") && !template.contains("{count}") => {
+            return Err(Error::conflict(format!(
+                "id_template of blueprint {}: {template} would give all deployments the same ID; it must contain \
+                 {{uuid}} or {{count}}",
+                factory.blueprint()
+            )));
+        }
+        (requested, declared) => requested.or(declared).unwrap_or_else(|| "{group_id}-{uuid}".into()),
+    };
+    let defaults = group.default_inputs.as_object().cloned().unwrap_or_default();
+    settings.inputs = defaults.into_iter().chain(settings.inputs).collect();
+    settings.display_name = non_empty(settings.display_name)
+        .or_else(|| factory.setting("display_name"))
+        .map(fill);
+    Ok((New::parse(fill(template))?, settings))
+}

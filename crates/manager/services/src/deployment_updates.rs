@@ -1,0 +1,119 @@
+//! Deployment updates and their previews (docs/deployment-updates.md).
+
+use conclave_executor::{ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
+use conclave_model::{
+    Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstanceId, StartUpdate, Strictness, UpdateId,
+};
+use conclave_store::{Resource, SideEffects};
+use uuid::Uuid;
+
+use crate::labels::Labels;
+use crate::{Error, Result, Session, default_schedules, input_references};
+
+impl Session {
+    pub async fn update_start(&self, deployment: DeploymentId, request: StartUpdate) -> Result<DeploymentUpdate> {
+        let (request, mut plan, side_effects) = self.plan_update(deployment.0, request).await?;
+        let affected_instances = std::mem::take(&mut plan.affected);
+        let id = self.executor.update_create(&request, plan, side_effects).await;
+        let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingRunningExecution))?;
+        Ok(DeploymentUpdate {
+            affected_instances,
+            ..self.update_get(id.into()).await?
+        })
+    }
+
+    /// Returns an update with its plan. Lists omit the plan, because it is as large as the deployment.
+    pub async fn update_get(&self, id: UpdateId) -> Result<DeploymentUpdate> {
+        let mut update: DeploymentUpdate = self.read(&id).await?;
+        update.deployment_plan = self.store.update_plan_get(&id).await?;
+        Ok(update)
+    }
+
+    /// Updates the deployments of a group, each in its own execution. A deployment that cannot be updated gets an
+    /// execution that has already failed.
+    pub(crate) async fn update_all(&self, request: &ExecutionGroupRequest) -> Result<Uuid> {
+        self.authorize("deployment_update_create")?;
+        let (mut group, mut rejected) = (None, Vec::new());
+        // Updates are planned sequentially, because each plan is as large as its deployment.
+        for deployment in self.executor.group_deployments(request).await? {
+            let start = async {
+                let parameters =
+                    conclave_model::parse("", request.parameters_of(&deployment).into(), Strictness::Strict)?;
+                let (mut update, plan, side_effects) = self.plan_update(deployment.clone(), parameters).await?;
+                if group.is_none() {
+                    group = Some(self.executor.group_create_empty(request).await?);
+                }
+                update.group = group;
+                Ok::<_, Error>(self.executor.update_create(&update, plan, side_effects).await?)
+            };
+            match start.await {
+                Err(error) if error.is_transient() => return Err(error),
+                Err(error) => rejected.push((deployment, error)),
+                Ok(_) => {}
+            }
+        }
+        let Some(group) = group else {
+            let first = rejected.into_iter().next().map(|(_, error)| error);
+            return Err(first.unwrap_or_else(|| Error::bad_request("there are no deployments to update")));
+        };
+        let rejected = rejected
+            .into_iter()
+            .map(|(deployment, error)| (deployment, error.message));
+        self.executor
+            .group_add_rejected(group, request, rejected.collect())
+            .await?;
+        Ok(group)
+    }
+
+    /// Validates an update, and computes its plan and its changes to labels and schedules.
+    async fn plan_update(
+        &self,
+        deployment: String,
+        parameters: StartUpdate,
+    ) -> Result<(UpdateDeploymentRequest, UpdatePlan, SideEffects)> {
+        self.modifiable(Resource::DEPLOYMENTS, &deployment).await?;
+        let (reader, current): (_, Deployment) = (self.reader()?, self.read(&deployment).await?);
+        if let Some(blueprint) = &parameters.blueprint_id {
+            self.usable_blueprint(blueprint).await?;
+        }
+        if !parameters.reinstall_list.is_empty() {
+            let instances = self
+                .store
+                .deployment_rows_get(&reader.tenant, &deployment)
+                .await?
+                .instances;
+            let is_unknown = |id: &&NodeInstanceId| instances.iter().all(|instance| instance.id != **id);
+            if let Some(id) = parameters.reinstall_list.iter().find(is_unknown) {
+                return Err(Error::bad_request(format!(
+                    "reinstall_list: {deployment} has no node instance {id}"
+                )));
+            }
+        }
+        let creator = self.user_id();
+        let request = UpdateDeploymentRequest {
+            reader,
+            creator,
+            deployment,
+            parameters,
+            plugins_update: None,
+            group: None,
+        };
+        let plan = self.executor.plan_update(&request).await?;
+        input_references::check(self, &request.reader, &plan.references).await?;
+        let labels = Labels::default()
+            .with_declared(&plan.plan()["labels"])?
+            .without(&current.labels);
+        self.check_parents(&labels).await?;
+        let (schedules, former_schedules) = default_schedules::changes(self, &request, &current, &plan).await?;
+        let labels = labels.created_by(self.username());
+        Ok((
+            request,
+            plan,
+            SideEffects {
+                labels,
+                schedules,
+                former_schedules,
+            },
+        ))
+    }
+}

@@ -1,0 +1,112 @@
+//! Creates, reads, changes and deletes deployments.
+
+use conclave_executor::violated_availability_rule;
+use conclave_model::{
+    CreateDeployment, DeleteDeployment, Deployment, DeploymentId, ErrorCode, GetDeploymentOptions, New, SetSite,
+    SiteName, UpdateDeployment, non_empty,
+};
+use conclave_runtime::spawn_blocking_future;
+use conclave_store::{DeploymentChange, Resource};
+
+use crate::deployment_factory::display_name;
+use crate::labels::Labels;
+use crate::{Error, Result, Session};
+
+impl Session {
+    /// Returns a deployment, with the current availability of its workflows.
+    async fn deployment(&self, id: &str) -> Result<Deployment> {
+        let mut deployment: Deployment = self.read(id).await?;
+        for workflow in &mut deployment.workflows {
+            let violated = violated_availability_rule(&self.store, &deployment.owner.tenant_name, id, workflow);
+            workflow.is_available = violated.await?.is_none();
+        }
+        Ok(deployment)
+    }
+
+    pub async fn deployment_get(&self, id: DeploymentId, options: GetDeploymentOptions) -> Result<Deployment> {
+        let mut deployment = self.deployment(&id).await?;
+        if options.include_workdir {
+            return Err(Error::bad_request(
+                "this manager does not support include_workdir: download the files from \
+                 /resources/deployments/TENANT/ID/?archive=true",
+            ));
+        }
+        if options.all_sub_deployments == Some(false) {
+            let counts = self
+                .store
+                .deployment_children_count(&deployment.owner.tenant_name, &id)
+                .await?;
+            (deployment.sub_environments_count, deployment.sub_services_count) = counts;
+        }
+        Ok(deployment)
+    }
+
+    pub async fn deployment_create(&self, id: New<DeploymentId>, request: CreateDeployment) -> Result<Deployment> {
+        let visibility = self.visibility(&request.visibility)?.unwrap_or_default();
+        let (session, factory) = (self.clone(), self.deployment_factory(&request.blueprint_id).await?);
+        // The time grows with the size of the plan, so this work must not run on a shared worker thread.
+        let task = spawn_blocking_future(async move {
+            let new = factory.build_deployment(&id, request.settings, visibility, &[]).await?;
+            session.store.deployment_create(&new).await?;
+            session.deployment(&id).await
+        });
+        task.await?
+    }
+
+    /// Changes the fields that need no deployment update.
+    pub async fn deployment_edit(&self, id: DeploymentId, request: UpdateDeployment) -> Result<Deployment> {
+        let target = self.modifiable(Resource::DEPLOYMENTS, &id).await?;
+        let mut change = DeploymentChange {
+            labels: None,
+            display_name: request.display_name.as_deref().map(display_name).transpose()?,
+            creator: self.new_owner(request.creator.as_ref()).await?,
+        };
+        if let Some(labels) = &request.labels {
+            let (labels, current) = (
+                Labels::from_request(labels)?,
+                self.read::<Deployment>(&id).await?.labels,
+            );
+            self.check_parents(&labels.clone().without(&current)).await?;
+            change.labels = Some(labels.replace_stored(current, self.username()));
+        } else if change.display_name.is_none() && change.creator.is_none() {
+            return Err(Error::bad_request("one of labels, display_name, creator is required"));
+        }
+        self.store.deployment_change(&target, &change).await?;
+        self.deployment(&id).await
+    }
+
+    pub async fn deployment_site_set(&self, id: DeploymentId, request: SetSite) -> Result<Deployment> {
+        let site = non_empty(request.site_name)
+            .map(|name| New::<SiteName>::parse(name.0))
+            .transpose()?;
+        let target = self.modifiable(Resource::DEPLOYMENTS, &id).await?;
+        if site.is_some() == request.detach_site {
+            return Err(Error::bad_request("either site_name or detach_site=true is required"));
+        }
+        let site = site.as_ref().map(|name| &***name);
+        self.store.deployment_site_set(&target, self.user_id(), site).await?;
+        self.deployment(&id).await
+    }
+
+    pub async fn deployment_delete(&self, id: DeploymentId, options: DeleteDeployment) -> Result<Deployment> {
+        let deployment = self.deployment(&id).await?;
+        let (target, mut targets) = (self.modifiable(Resource::DEPLOYMENTS, &id).await?, Vec::new());
+        if options.recursive {
+            for child in self.store.deployment_descendants(target.tenant(), &id).await? {
+                targets.push(self.modifiable(Resource::DEPLOYMENTS, &child).await?);
+            }
+        }
+        for target in targets.iter().chain([&target]) {
+            let deleted = self
+                .store
+                .deployment_delete(target, options.force || options.ignore_live_nodes)
+                .await;
+            deleted.map_err(|error| Error::from(error).conflict_as(ErrorCode::DependentExists))?;
+            let tree = |area| format!("{area}/{}/{}", target.tenant(), target.id());
+            self.files
+                .remove_all(&["deployments", conclave_workdirs::AREA].map(tree))
+                .await?;
+        }
+        Ok(deployment)
+    }
+}

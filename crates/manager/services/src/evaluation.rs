@@ -1,0 +1,127 @@
+//! Evaluates intrinsic functions: in outputs, capabilities, properties and arbitrary values.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+
+use conclave_blueprint::Value as PlanValue;
+use conclave_blueprint::functions::{EvaluationContext, contains_calls};
+use conclave_executor::{DeploymentData, Section};
+use conclave_model::{
+    DeploymentCapabilities, DeploymentId, DeploymentOutputs, EvaluateFunctions, EvaluatedFunctions, Evaluation, Node,
+    NodeId, NodeInstance, Ownership, TenantName,
+};
+use serde_json::Value;
+
+use crate::{Result, Session};
+
+type LoadedDeployments = HashMap<(TenantName, DeploymentId), DeploymentData>;
+
+impl Session {
+    async fn deployment_data(&self, id: &str) -> Result<DeploymentData> {
+        let reader = self.reader()?;
+        self.store.deployment_info_get_visible(&reader, id).await?;
+        Ok(DeploymentData::load(&self.store, &self.secrets, reader, id).await?)
+    }
+
+    pub async fn deployment_outputs(&self, deployment_id: DeploymentId) -> Result<DeploymentOutputs> {
+        let outputs = self
+            .deployment_data(&deployment_id)
+            .await?
+            .section(Section::Outputs)
+            .await?
+            .into();
+        Ok(DeploymentOutputs { deployment_id, outputs })
+    }
+
+    pub async fn deployment_capabilities(&self, deployment_id: DeploymentId) -> Result<DeploymentCapabilities> {
+        let capabilities = self
+            .deployment_data(&deployment_id)
+            .await?
+            .section(Section::Capabilities)
+            .await?
+            .into();
+        Ok(DeploymentCapabilities {
+            deployment_id,
+            capabilities,
+        })
+    }
+
+    pub async fn functions_evaluate(&self, request: EvaluateFunctions) -> Result<EvaluatedFunctions> {
+        let EvaluateFunctions {
+            deployment_id,
+            context,
+            payload,
+        } = request;
+        let data = self
+            .deployment_data(&deployment_id)
+            .await?
+            .with_audience(self.audience());
+        let context = EvaluationContext {
+            self_id: context.self_id,
+            source_id: context.source,
+            target_id: context.target,
+            ..EvaluationContext::default()
+        };
+        let payload = data.evaluate(&payload, &context).await?;
+        Ok(EvaluatedFunctions { deployment_id, payload })
+    }
+
+    /// Evaluates the functions in the properties of nodes, if the options ask for it.
+    pub async fn nodes_evaluate(&self, nodes: &mut [Node], options: &Evaluation) -> Result<()> {
+        let mut loaded = LoadedDeployments::new();
+        for node in nodes
+            .iter_mut()
+            .filter(|node| needs_evaluation(options, &node.properties))
+        {
+            let data = self.load_once(&mut loaded, &node.owner, &node.deployment_id).await?;
+            let context = context(options._instance_context.clone(), &node.id);
+            node.properties = data.evaluate(&node.properties, &context).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::nodes_evaluate`], for runtime properties.
+    pub async fn node_instances_evaluate(&self, instances: &mut [NodeInstance], options: &Evaluation) -> Result<()> {
+        let mut loaded = LoadedDeployments::new();
+        for instance in instances
+            .iter_mut()
+            .filter(|instance| needs_evaluation(options, &instance.runtime_properties))
+        {
+            let data = self
+                .load_once(&mut loaded, &instance.owner, &instance.deployment_id)
+                .await?;
+            let context = context(Some(instance.id.to_string()), &instance.node_id);
+            instance.runtime_properties = data.runtime_properties(&instance.runtime_properties, &context).await?;
+        }
+        Ok(())
+    }
+
+    async fn load_once<'l>(
+        &self,
+        loaded: &'l mut LoadedDeployments,
+        owner: &Ownership,
+        id: &DeploymentId,
+    ) -> Result<&'l DeploymentData> {
+        Ok(match loaded.entry((owner.tenant_name.clone(), id.clone())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let reader = self.reader_for_tenant(&owner.tenant_name)?;
+                let data = DeploymentData::load(&self.store, &self.secrets, reader, id).await?;
+                entry.insert(data.with_audience(self.audience()))
+            }
+        })
+    }
+}
+
+/// Most properties contain no functions, so their deployment need not be loaded.
+fn needs_evaluation(options: &Evaluation, properties: &Value) -> bool {
+    options._evaluate_functions && contains_calls(&PlanValue::from(properties))
+}
+
+fn context(instance: Option<String>, node: &NodeId) -> EvaluationContext {
+    EvaluationContext {
+        self_id: instance,
+        self_node: Some(node.to_string()),
+        ..EvaluationContext::default()
+    }
+}

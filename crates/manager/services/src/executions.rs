@@ -1,0 +1,204 @@
+//! Starts, controls and deletes executions and groups of executions.
+
+use conclave_executor::{ExecutionGroupRequest, StartError, StartExecutionRequest};
+use conclave_model::{
+    ControlExecution, DEFAULT_WAIT_AFTER_FAIL, DeleteExecutions, DeletedExecutions, Execution, ExecutionAction,
+    ExecutionDetails, ExecutionGroup, ExecutionGroupId, ExecutionId, ExecutionStatus, StartExecution,
+    StartExecutionGroup, UpdateExecutionGroup, non_empty,
+};
+use conclave_runtime::clock;
+use conclave_schedules::parse_schedule_time;
+use conclave_store::{ExecutionGroupChange, ListQuery, NewExecution, Resource};
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::{Error, Result, Session};
+
+/// Default number of a group's executions that run concurrently.
+const DEFAULT_CONCURRENCY: i32 = 5;
+/// The workflow that clients use to update several deployments.
+const GROUP_UPDATE_WORKFLOW: &str = "csys_update_deployment";
+
+impl Session {
+    pub async fn execution_get(&self, id: ExecutionId) -> Result<ExecutionDetails> {
+        Ok(ExecutionDetails {
+            execution: self.get(id).await?,
+            waits_for: self.store.execution_waits_for(id).await?,
+        })
+    }
+
+    /// Returns whether the execution has left the queue. The managers decide this and start it themselves.
+    pub async fn execution_should_start(&self, id: ExecutionId) -> Result<bool> {
+        let status = self.get::<Execution>(id).await?.status;
+        Ok(matches!(status, ExecutionStatus::Pending | ExecutionStatus::Started))
+    }
+
+    pub async fn execution_start(&self, request: StartExecution) -> Result<Execution> {
+        for (name, value) in [
+            ("deployment_id", &*request.deployment_id),
+            ("workflow_id", &request.workflow_id),
+        ] {
+            non_empty(Some(value)).ok_or_else(|| Error::bad_request(format!("{name} is missing")))?;
+        }
+        self.authorize_operation_inputs(&request.parameters)?;
+        let deployment = self.modifiable(Resource::DEPLOYMENTS, &request.deployment_id).await?;
+        let start = StartExecutionRequest {
+            tenant: deployment.tenant().to_owned(),
+            deployment: request.deployment_id.0,
+            workflow: request.workflow_id,
+            parameters: request.parameters,
+            creator: self.user_id(),
+            username: self.username().to_owned(),
+            is_dry_run: request.dry_run,
+            allow_custom_parameters: request.allow_custom_parameters,
+            force: request.force,
+            queue: request.queue,
+            scheduled_for: non_empty(request.scheduled_time.as_deref())
+                .map(scheduled_time)
+                .transpose()?,
+            wait_after_fail: request.wait_after_fail.unwrap_or(DEFAULT_WAIT_AFTER_FAIL),
+        };
+        let Some(id) = request.id else {
+            return self.get(self.executor.create(start).await?).await;
+        };
+        // With its own ID, a client can safely retry a request whose response was lost.
+        let same = ListQuery::all(self.scope())
+            .with("id", &id.to_string())
+            .with("deployment_id", &start.deployment)
+            .with("workflow_id", &start.workflow)
+            .with("created_by", &start.username);
+        let create = async {
+            let new = NewExecution {
+                id,
+                ..self.executor.prepare(start).await?
+            };
+            self.store.execution_create(&new).await.map_err(StartError::from)
+        };
+        match create.await {
+            Ok(()) => self.get(id).await,
+            Err(error) => Ok(self.store.find(&same).await?.pop().ok_or(error)?),
+        }
+    }
+
+    pub async fn execution_control(
+        &self,
+        id: ExecutionId,
+        ControlExecution { action }: ControlExecution,
+    ) -> Result<Execution> {
+        let target = self.modifiable(Resource::EXECUTIONS, &id.to_string()).await?;
+        match action {
+            ExecutionAction::Resume => self.executor.resume(target.tenant(), id, false).await?,
+            ExecutionAction::ForceResume => self.executor.resume(target.tenant(), id, true).await?,
+            cancel => self.executor.cancel(target.tenant(), id, cancel.as_str()).await?,
+        }
+        self.get(id).await
+    }
+
+    /// Deletes the finished executions that match a query.
+    pub async fn executions_delete(&self, query: &ListQuery, request: DeleteExecutions) -> Result<DeletedExecutions> {
+        if request.keep_last == Some(0) || request.keep_last.is_some() && request.to_datetime.is_some() {
+            return Err(Error::bad_request(
+                "either `to_datetime` or a positive `keep_last` is required",
+            ));
+        }
+        let until = request
+            .to_datetime
+            .map(|text| parse_schedule_time(&text, clock::now()))
+            .transpose()?;
+        let count = self
+            .store
+            .executions_delete(query, until, request.keep_last.unwrap_or_default())
+            .await?;
+        Ok(DeletedExecutions { count })
+    }
+
+    pub async fn execution_group_start(&self, request: StartExecutionGroup) -> Result<ExecutionGroup> {
+        let deployment_group = non_empty(request.deployment_group_id).map(|id| id.0);
+        if request.deployment_ids.is_none() && deployment_group.is_none() {
+            return Err(Error::bad_request("deployment_group_id is missing"));
+        }
+        for deployment in request.deployment_ids.iter().flatten() {
+            self.modifiable(Resource::DEPLOYMENTS, deployment).await?;
+        }
+        let per_deployment = request.parameters.values().filter_map(Value::as_object);
+        for parameters in per_deployment.chain([&request.default_parameters]) {
+            self.authorize_operation_inputs(parameters)?;
+        }
+        let request = ExecutionGroupRequest {
+            owner: self.reader()?,
+            creator: self.user_id(),
+            workflow: request.workflow_id,
+            deployment_group,
+            deployments: request.deployment_ids.unwrap_or_default(),
+            default_parameters: request.default_parameters,
+            parameters: request.parameters,
+            allow_custom_parameters: false,
+            force: request.force,
+            concurrency: request.concurrency.unwrap_or(DEFAULT_CONCURRENCY),
+        };
+        let id = match request.workflow.as_str() {
+            GROUP_UPDATE_WORKFLOW => self.update_all(&request).await?,
+            _ => self.executor.group_start(&request).await?,
+        };
+        self.get(ExecutionGroupId(id)).await
+    }
+
+    pub async fn execution_group_control(
+        &self,
+        id: ExecutionGroupId,
+        ControlExecution { action }: ControlExecution,
+    ) -> Result<ExecutionGroup> {
+        let target = self.modifiable(Resource::EXECUTION_GROUPS, &id.to_string()).await?;
+        match action {
+            ExecutionAction::Resume => self.executor.group_resume(target.tenant(), id.0, false).await?,
+            ExecutionAction::ForceResume => self.executor.group_resume(target.tenant(), id.0, true).await?,
+            cancel => {
+                self.executor
+                    .group_cancel(target.tenant(), id.0, cancel.as_str())
+                    .await?
+            }
+        }
+        self.get(id).await
+    }
+
+    pub async fn execution_group_update(
+        &self,
+        id: ExecutionGroupId,
+        request: UpdateExecutionGroup,
+    ) -> Result<ExecutionGroup> {
+        let target = self.modifiable(Resource::EXECUTION_GROUPS, &id.to_string()).await?;
+        let change = ExecutionGroupChange {
+            concurrency: request.concurrency,
+            success_group: request.success_group_id,
+            failure_group: request.failure_group_id,
+        };
+        self.store
+            .execution_group_change(target.tenant(), id.0, &change)
+            .await?;
+        self.get(id).await
+    }
+}
+
+fn scheduled_time(text: &str) -> Result<Timestamp> {
+    let parsed = jiff::fmt::strtime::parse("%Y%m%d%H%M%z", text).and_then(|time| time.to_timestamp());
+    parsed.map_err(|error| {
+        Error::bad_request(format!(
+            "scheduled_time: {text:?} is not a time of the form YYYYMMDDHHMM+HHMM: {error}"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::scheduled_time;
+
+    #[test]
+    fn scheduled_time_requires_a_utc_offset() {
+        assert_eq!(
+            scheduled_time("202612171930+0200").unwrap().to_string(),
+            "2026-12-17T17:30:00Z"
+        );
+        assert!(scheduled_time("202612171930").is_err());
+        assert!(scheduled_time("tomorrow").is_err());
+    }
+}

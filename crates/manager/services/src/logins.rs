@@ -1,0 +1,102 @@
+//! API tokens and LDAP, the ways to log in other than with a stored password.
+
+use conclave_auth::{ApiToken, LdapError, LdapSettings};
+use conclave_model::{CreateToken, Ldap, Token, TokenId, non_empty};
+use conclave_runtime::clock;
+use conclave_store::{NewToken, StoreError};
+
+use crate::expiry::parse_expiry;
+use crate::{Error, Result, Session};
+
+impl Session {
+    /// Returns whether the caller is limited to their own tokens.
+    pub fn has_own_tokens_only(&self) -> bool {
+        self.authorize("manage_others_tokens").is_err()
+    }
+
+    pub async fn token_get(&self, id: TokenId) -> Result<Token> {
+        let token: Token = self.read(&id).await?;
+        if self.has_own_tokens_only() && *token.username != *self.username() {
+            return Err(StoreError::not_found("Token", id).into());
+        }
+        Ok(token)
+    }
+
+    /// Creates a token. Only this response contains its full value, because only a hash of the secret is stored.
+    pub async fn token_create(&self, request: CreateToken) -> Result<Token> {
+        self.reject_execution_token()?;
+        let expires_at = request
+            .expiration_date
+            .map(|text| parse_expiry(&text, clock::now()))
+            .transpose();
+        let token = ApiToken::random();
+        let new = NewToken {
+            id: token.id().to_owned(),
+            user: self.user_id(),
+            secret_hash: token.secret_hash(),
+            description: request.description,
+            expires_at: expires_at.map_err(|reason| Error::bad_request(format!("expiration_date: {reason}")))?,
+        };
+        Ok(Token {
+            value: token.value(),
+            ..self.store.token_create(&new).await?
+        })
+    }
+
+    pub async fn token_delete(&self, id: TokenId) -> Result<()> {
+        self.reject_execution_token()?;
+        Ok(self
+            .store
+            .token_delete(&id, self.has_own_tokens_only().then_some(self.user_id()))
+            .await?)
+    }
+
+    pub async fn identity_providers(&self) -> Result<&'static str> {
+        Ok(if self.ldap.is_enabled().await? {
+            "local,ldap"
+        } else {
+            "local"
+        })
+    }
+
+    pub async fn ldap_status(&self) -> Result<&'static str> {
+        Ok(if self.ldap.is_enabled().await? {
+            "enabled"
+        } else {
+            "disabled"
+        })
+    }
+
+    pub async fn ldap_enable(&self, request: Ldap) -> Result<Ldap> {
+        self.reject_execution_token()?;
+        let text = |value: &Option<String>| non_empty(value.clone());
+        let settings = LdapSettings {
+            server: text(&request.ldap_server).unwrap_or_default(),
+            ca_cert: text(&request.ldap_ca_cert),
+            username: text(&request.ldap_username),
+            password: text(&request.ldap_password),
+            domain: text(&request.ldap_domain),
+            base_dn: text(&request.ldap_base_dn),
+            dn_extra: text(&request.ldap_dn_extra),
+            group_dn: text(&request.ldap_group_dn),
+            bind_format: text(&request.ldap_bind_format),
+            user_filter: text(&request.ldap_user_filter),
+            group_member_filter: text(&request.ldap_group_member_filter),
+            attribute_uid: text(&request.ldap_attribute_uid),
+            attribute_group_membership: text(&request.ldap_attribute_group_membership),
+            is_active_directory: request.ldap_is_active_directory.unwrap_or_default(),
+            nested_levels: request.ldap_nested_levels.unwrap_or(1),
+        };
+        match self.ldap.enable(&settings).await {
+            Ok(()) => Ok(request),
+            Err(LdapError::Store(error)) => Err(error.into()),
+            Err(LdapError::Secret(error)) => Err(error.into()),
+            Err(other) => Err(Error::bad_request(format!("{other}; nothing has changed"))),
+        }
+    }
+
+    pub async fn ldap_disable(&self) -> Result<()> {
+        self.reject_execution_token()?;
+        Ok(self.ldap.disable().await?)
+    }
+}

@@ -1,0 +1,63 @@
+//! Reads and changes node instances, and their number.
+
+use conclave_model::{
+    ErrorCode, Evaluation, Force, Modification, ModificationId, NodeInstance, NodeInstanceId, StartModification,
+    UpdateNodeInstance,
+};
+use conclave_store::{InstancePatch, Resource, StoreError, retry_on_unavailable};
+
+use crate::{Error, Result, Session};
+
+impl Session {
+    pub async fn node_instance_get(&self, id: NodeInstanceId, options: Evaluation) -> Result<NodeInstance> {
+        let mut instance = self.get(id).await?;
+        self.node_instances_evaluate(std::slice::from_mut(&mut instance), &options)
+            .await?;
+        Ok(instance)
+    }
+
+    pub async fn node_instance_update(
+        &self,
+        id: NodeInstanceId,
+        options: Force,
+        request: UpdateNodeInstance,
+    ) -> Result<NodeInstance> {
+        let patch = InstancePatch {
+            version: request.version,
+            state: request.state,
+            runtime_properties: request.runtime_properties.map(Into::into),
+            system_properties: request.system_properties.map(Into::into),
+            force: options.force,
+        };
+        let target = self.modifiable(Resource::NODE_INSTANCES, &id).await?;
+        self.store.node_instance_update(target.tenant(), &id, &patch).await?;
+        // The update is committed, so the read is retried. A 503 at this point would make the client repeat the update.
+        let scope = self.scope();
+        let read = retry_on_unavailable(|| self.store.get(&scope, &id));
+        let read = tokio::time::timeout(self.store.timeout(), read).await;
+        Ok(read.unwrap_or(Err(StoreError::UnknownOutcome))?)
+    }
+
+    /// Starts a modification for the workflow of a plugin. Built-in workflows call the executor directly.
+    pub async fn modification_start(&self, request: StartModification) -> Result<Modification> {
+        let deployment = self.modifiable(Resource::DEPLOYMENTS, &request.deployment_id).await?;
+        let (nodes, context) = (request.nodes.into(), request.context.into());
+        let id = self
+            .executor
+            .modification_create(&deployment, self.user_id(), nodes, context)
+            .await;
+        let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingStartedModification))?;
+        self.get(ModificationId(id)).await
+    }
+
+    /// Finishes a modification, or rolls it back.
+    pub async fn modification_end(&self, is_finished: bool, id: ModificationId) -> Result<Modification> {
+        let modification: Modification = self.get(id).await?;
+        let deployment = self
+            .modifiable(Resource::DEPLOYMENTS, &modification.deployment_id)
+            .await?;
+        let ended = self.store.modification_end_by_id(&deployment, id.0, is_finished).await;
+        ended.map_err(|error| Error::from(error).conflict_as(ErrorCode::ModificationEnded))?;
+        self.get(id).await
+    }
+}

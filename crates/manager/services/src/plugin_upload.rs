@@ -1,0 +1,70 @@
+//! Validates and stores uploaded plugins (docs/plugins.md).
+
+use std::path::PathBuf;
+
+use conclave_filesync::Expected;
+use conclave_model::{List, PluginId, UploadPlugin, UploadedPlugins};
+use conclave_plugins::read_upload;
+use conclave_store::{NewPlugin, PluginRow, StoreError};
+use uuid::Uuid;
+
+use crate::{Result, Session};
+
+impl Session {
+    /// Parses, replicates and stores the plugins of an upload. Either all of them are stored or none.
+    pub async fn plugin_upload(&self, upload: UploadPlugin, archive: PathBuf) -> Result<UploadedPlugins> {
+        let (tenant, visibility) = (self.tenant()?, self.visibility(&upload.visibility)?.unwrap_or_default());
+        let work_dir = self.create_work_dir()?;
+        let dir = work_dir.path().to_owned();
+        let parsed = tokio::task::spawn_blocking(move || read_upload(&archive, &dir)).await??;
+        let is_bundle = !matches!(parsed.as_slice(), [single] if !single.is_bundled);
+        let (mut trees, mut new) = (Vec::new(), Vec::new());
+        for plugin in parsed {
+            let id = upload.id.filter(|_| !is_bundle).map_or_else(Uuid::new_v4, |id| id.0);
+            trees.push((format!("plugins/{id}").into_bytes(), plugin.dir, Expected::Nothing));
+            let plugin = PluginRow {
+                id,
+                tenant: tenant.to_owned(),
+                visibility,
+                title: upload.title.clone().unwrap_or_else(|| plugin.package.name.clone()),
+                package: plugin.package,
+                yaml_files: plugin.yaml_files,
+                labels: plugin.labels,
+                blueprint_labels: plugin.blueprint_labels,
+                resource_tags: plugin.resource_tags,
+            };
+            new.push(NewPlugin {
+                plugin,
+                creator: self.user_id(),
+                uploaded_at: None,
+            });
+        }
+        self.files.put_trees(trees).await?;
+        let ids: Vec<Uuid> = new.iter().map(|new| new.plugin.id).collect();
+        if let Err(error) = self.store.plugins_create(&new).await {
+            // If the outcome is unknown, the plugins may have been stored, so their files must be kept.
+            if !matches!(error, StoreError::UnknownOutcome) {
+                for id in ids {
+                    self.remove_plugin_files(id).await;
+                }
+            }
+            return Err(error.into());
+        }
+        let mut stored = Vec::new();
+        for id in ids {
+            stored.push(self.get(PluginId(id)).await?);
+        }
+        Ok(if is_bundle {
+            UploadedPlugins::Bundle(List::complete(stored))
+        } else {
+            UploadedPlugins::One(stored.remove(0).into())
+        })
+    }
+
+    /// Removes the files of a plugin that is not in the database. A failure is only logged.
+    pub(crate) async fn remove_plugin_files(&self, id: Uuid) {
+        if let Err(error) = self.files.remove(format!("plugins/{id}")).await {
+            tracing::warn!(plugin = %id, %error, "failed to remove a plugin's files");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Stored plugins, and their installation on managers and agents (docs/plugins.md).
+
+use conclave_model::{
+    DownloadPluginYaml, ErrorCode, Force, InstallPlugin, InstallationState, Plugin, PluginId, PluginInstallation,
+    UpdatePlugin, non_empty,
+};
+use conclave_store::{AgentRow, PluginHost, PluginPatch, PluginRow, Resource, StoreError};
+
+use crate::{Error, Result, Session};
+
+impl Session {
+    async fn plugin_row(&self, id: PluginId) -> Result<PluginRow> {
+        Ok(self.store.plugin_get(&self.reader()?, id.0).await?)
+    }
+
+    /// Returns the names of a plugin's YAML files and, last, its wagon.
+    pub async fn plugin_file_names(&self, id: PluginId) -> Result<Vec<String>> {
+        let plugin = self.plugin_row(id).await?;
+        Ok([plugin.yaml_files, vec![plugin.package.archive_name]].concat())
+    }
+
+    /// Returns the name of the YAML file for a DSL version. Falls back to `plugin.yaml`, and then to the first file.
+    pub async fn plugin_yaml_name(&self, id: PluginId, options: DownloadPluginYaml) -> Result<String> {
+        let files = self.plugin_row(id).await?.yaml_files;
+        let suffix = options
+            .dsl_version
+            .map(|version| format!("{}.yaml", version.trim_start_matches("cloudify_dsl_")));
+        let versioned = suffix.and_then(|suffix| files.iter().find(|name| name.ends_with(&suffix)));
+        let chosen = versioned
+            .or(files.iter().find(|name| *name == "plugin.yaml"))
+            .or(files.first());
+        chosen
+            .cloned()
+            .ok_or_else(|| Error::not_found(format!("plugin `{id}` was uploaded without a YAML file")))
+    }
+
+    pub async fn plugin_update(&self, id: PluginId, request: UpdatePlugin) -> Result<Plugin> {
+        if request.creator.is_some() {
+            self.authorize("set_owner")?;
+        }
+        let patch = PluginPatch {
+            creator: request.creator.map(|name| name.0),
+            labels: request.labels.map(Into::into),
+            blueprint_labels: request.blueprint_labels.map(Into::into),
+            resource_tags: request.resource_tags.map(Into::into),
+        };
+        let target = self.modifiable(Resource::PLUGINS, &id.to_string()).await?;
+        self.store.plugin_patch(&target, &patch).await?;
+        self.get(id).await
+    }
+
+    /// Deletes a plugin. Without `force`, the request is rejected while blueprints use the plugin, because their
+    /// deployments could not be installed on a manager that has no environment for it yet.
+    pub async fn plugin_delete(&self, id: PluginId, options: Force) -> Result<Plugin> {
+        let target = self.modifiable(Resource::PLUGINS, &id.to_string()).await?;
+        let (row, plugin): (_, Plugin) = (self.plugin_row(id).await?, self.get(id).await?);
+        let blueprints = self.store.plugin_blueprints(&row).await?;
+        if !options.force && !blueprints.is_empty() {
+            let message = format!(
+                "Plugin \"{id}\" is currently in use in blueprints: {}. You can \"force\" plugin removal if needed.",
+                blueprints.join(", ")
+            );
+            return Err(Error::new(ErrorCode::PluginInUse, message));
+        }
+        // Managers detect the deletion automatically, but agents must be told.
+        for name in plugin
+            .installation_state
+            .iter()
+            .filter_map(|state| state.agent.as_ref())
+        {
+            if let Some(agent) = self.started_agent(&row.tenant, name).await? {
+                self.agent_manager.queue_plugin_change(agent, row.clone(), false)?;
+            }
+        }
+        self.store.plugin_delete(&target).await?;
+        self.remove_plugin_files(id.0).await;
+        Ok(plugin)
+    }
+
+    /// Returns an agent that has started and is not a Python agent.
+    async fn started_agent(&self, tenant: &str, name: &str) -> Result<Option<AgentRow>> {
+        Ok(self
+            .store
+            .agent_get(tenant, name)
+            .await?
+            .filter(|agent| agent.incarnation.is_some()))
+    }
+
+    /// An execution may report the state of any plugin that it can use.
+    pub fn authorize_plugin_state(&self) -> Result<()> {
+        self.authorize(if self.principal.execution.is_some() {
+            "plugin_get"
+        } else {
+            "plugin_upload"
+        })
+    }
+
+    /// Stores the state of a plugin's environment, as reported by an agent or another program that installs plugins.
+    pub async fn plugin_state_set(&self, id: PluginId, report: PluginInstallation) -> Result<Plugin> {
+        self.authorize_plugin_state()?;
+        let host = match (non_empty(report.manager), non_empty(report.agent)) {
+            (Some(manager), None) => PluginHost::Manager(manager),
+            (None, Some(agent)) => PluginHost::Agent(agent),
+            (Some(_), Some(_)) => return Err(Error::conflict("Expected agent or manager, got both")),
+            (None, None) => return Err(Error::conflict("Expected agent or manager, got none")),
+        };
+        self.plugin_row(id).await?;
+        self.store
+            .plugin_state_set(id.0, &host, report.state.as_str(), non_empty(report.error.as_deref()))
+            .await?;
+        self.get(id).await
+    }
+
+    pub async fn plugin_install(&self, id: PluginId, request: InstallPlugin) -> Result<Plugin> {
+        let plugin = self.plugin_row(id).await?;
+        if request.action != "install" {
+            return Err(Error::new(ErrorCode::UnknownAction, "action: install is expected"));
+        }
+        let mut agents = Vec::new();
+        for name in request.agents {
+            let target = self.modifiable(Resource::AGENTS, &name).await?;
+            agents.push(self.started_agent(target.tenant(), &name).await?.ok_or_else(|| {
+                Error::illegal_action(format!(
+                    "agent {name} has not started, or is a Python agent: it will install the plugin on first use"
+                ))
+            })?);
+        }
+        let all_managers = self.node_names();
+        if let Some(name) = request.managers.iter().find(|name| !all_managers.contains(name)) {
+            return Err(StoreError::not_found("Manager", name).into());
+        }
+        let managers = if request.managers.is_empty() && agents.is_empty() {
+            all_managers
+        } else {
+            request.managers
+        };
+        let agent_hosts = agents.iter().map(|agent| PluginHost::Agent(agent.name.clone()));
+        for host in managers
+            .into_iter()
+            .map(PluginHost::Manager)
+            .chain(agent_hosts)
+            .collect::<Vec<_>>()
+        {
+            self.store
+                .plugin_state_set(id.0, &host, InstallationState::PendingInstall.as_str(), None)
+                .await?;
+        }
+        for agent in agents {
+            self.agent_manager.queue_plugin_change(agent, plugin.clone(), true)?;
+        }
+        self.get(id).await
+    }
+}

@@ -1,0 +1,126 @@
+//! Updates the plugins of a blueprint's deployments (docs/plugins.md#updating-plugins).
+
+use std::collections::HashMap;
+
+use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate};
+use conclave_store::{NewPluginsUpdate, Resource};
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::{Error, Result, Session};
+
+/// The keys under which a plan lists plugins.
+const PLUGIN_LIST_KEYS: [&str; 3] = [
+    "deployment_plugins_to_install",
+    "workflow_plugins_to_install",
+    "host_agent_plugins_to_install",
+];
+
+impl Session {
+    pub async fn plugins_update_start(
+        &self,
+        blueprint: BlueprintId,
+        request: StartPluginsUpdate,
+    ) -> Result<PluginsUpdate> {
+        if request.all_to_latest && request.all_to_minor {
+            return Err(Error::bad_request(
+                "all_to_latest and all_to_minor are mutually exclusive",
+            ));
+        }
+        let reader = self.reader()?;
+        self.modifiable(Resource::BLUEPRINTS, &blueprint).await?;
+        let current = packages(&self.store.blueprint_plan_get(&reader.tenant, &blueprint).await?);
+        let mut requested = request
+            .plugin_names
+            .iter()
+            .chain(&request.to_latest)
+            .chain(&request.to_minor);
+        if let Some(name) = requested.find(|name| !current.contains_key(*name)) {
+            return Err(Error::bad_request(format!(
+                "blueprint {blueprint} does not use an uploaded plugin named {name}"
+            )));
+        }
+        let constraints = current
+            .iter()
+            .filter_map(|(package, version)| Some((package.clone(), constraint(&request, package, version)?)));
+        let plan = self
+            .plan_with_versions(&reader, &blueprint, constraints.collect())
+            .await?;
+        let new = NewPluginsUpdate {
+            id: Uuid::new_v4(),
+            execution: ExecutionId(Uuid::new_v4()),
+            tenant: reader.tenant,
+            blueprint: blueprint.0,
+            creator: self.user_id(),
+            is_forced: request.force,
+            auto_correct_types: request.auto_correct_types,
+            plan: (packages(&plan) != current).then_some(plan),
+        };
+        let text = match new.plan {
+            Some(_) => "Starting 'update_plugin' workflow execution",
+            None => "The requested plugins have no other versions: nothing to update",
+        };
+        let event = self
+            .executor
+            .plugins_event(new.execution, "workflow_started", text.into());
+        self.store.plugins_update_create(&new, &[event]).await?;
+        self.executor.wake_plugins_updates();
+        self.get(PluginsUpdateId(new.id)).await
+    }
+}
+
+/// Returns the version constraint for a package, which applies in addition to the blueprint's own. `None` allows
+/// the latest version.
+fn constraint(request: &StartPluginsUpdate, package: &str, version: &str) -> Option<String> {
+    let is_listed = |list: &[String]| list.iter().any(|name| name == package);
+    if !request.plugin_names.is_empty() && !is_listed(&request.plugin_names) {
+        return Some(format!("=={version}"));
+    }
+    let is_minor = if request.all_to_minor {
+        !is_listed(&request.to_latest)
+    } else {
+        is_listed(&request.to_minor)
+    };
+    let mut numbers = version.split('.');
+    let major: u64 = numbers.next()?.parse().ok()?;
+    let minor = numbers.next().unwrap_or("0");
+    is_minor.then(|| format!(">={major}.{minor},<{}", major + 1))
+}
+
+/// Returns the plugin packages in a plan, with their versions.
+fn packages(plan: &Value) -> HashMap<String, String> {
+    let listed = PLUGIN_LIST_KEYS
+        .iter()
+        .flat_map(|list| plan[*list].as_array().into_iter().flatten());
+    let package = |plugin: &Value| {
+        let text = |key: &str| plugin[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+        Some((text("package_name")?, text("package_version")?))
+    };
+    listed.filter_map(package).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_constraint_follows_the_request() {
+        let names = |list: &[&str]| list.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let latest = StartPluginsUpdate::default();
+        assert_eq!(constraint(&latest, "a", "1.2.3"), None);
+        let single = StartPluginsUpdate {
+            plugin_names: names(&["a"]),
+            to_minor: names(&["a"]),
+            ..StartPluginsUpdate::default()
+        };
+        assert_eq!(constraint(&single, "a", "1.2.3").unwrap(), ">=1.2,<2");
+        assert_eq!(constraint(&single, "b", "1.2.3").unwrap(), "==1.2.3");
+        let minor = StartPluginsUpdate {
+            all_to_minor: true,
+            to_latest: names(&["b"]),
+            ..StartPluginsUpdate::default()
+        };
+        assert_eq!(constraint(&minor, "a", "3").unwrap(), ">=3.0,<4");
+        assert_eq!(constraint(&minor, "b", "3"), None);
+    }
+}

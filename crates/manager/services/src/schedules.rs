@@ -1,0 +1,106 @@
+//! Schedules of deployments (docs/schedules.md).
+
+use conclave_model::{New, OfDeployment, PutSchedule, Schedule, ScheduleId};
+use conclave_runtime::clock;
+use conclave_schedules::Timetable;
+use conclave_store::{ListQuery, Resource, ScheduleSpec, StoreError, StoredSchedule, WritableResource};
+
+use crate::schedule_spec::{new_schedule_spec, update_schedule_spec};
+use crate::{Error, Result, Session};
+
+/// Maximum number of upcoming occurrences in a response.
+const NEXT_OCCURRENCES_MAX: usize = 1000;
+
+impl Session {
+    pub async fn schedule_get(&self, id: ScheduleId, of: OfDeployment) -> Result<Schedule> {
+        let query = ListQuery::all(self.scope())
+            .with("id", &id)
+            .with("deployment_id", &of.deployment_id);
+        let found = self.store.find(&query).await?.pop();
+        Ok(with_next_occurrences(
+            found.ok_or_else(|| StoreError::not_found("ExecutionSchedule", id))?,
+        ))
+    }
+
+    pub async fn schedule_create(
+        &self,
+        id: New<ScheduleId>,
+        of: OfDeployment,
+        request: PutSchedule,
+    ) -> Result<Schedule> {
+        let deployment = self.scheduled_deployment(&of).await?;
+        self.authorize_operation_inputs(&request.parameters)?;
+        let (spec, creator) = (new_schedule_spec(request, clock::now())?, self.user_id());
+        self.executor
+            .schedule_check(&self.reader()?, creator, deployment.id(), &spec)
+            .await?;
+        self.store
+            .schedule_create(deployment.tenant(), deployment.id(), creator, &id, &spec)
+            .await?;
+        self.schedule_get(id.into_inner(), of).await
+    }
+
+    pub async fn schedule_update(&self, id: ScheduleId, of: OfDeployment, request: PutSchedule) -> Result<Schedule> {
+        let deployment = self.scheduled_deployment(&of).await?;
+        self.authorize_operation_inputs(&request.parameters)?;
+        loop {
+            let stored = self
+                .store
+                .schedule_get(deployment.tenant(), deployment.id(), &id)
+                .await?;
+            let spec = update_schedule_spec(request.clone(), stored.spec.clone(), clock::now())?;
+            self.check_editor(&stored, &spec)?;
+            if spec.enabled {
+                self.executor
+                    .schedule_check(&stored.owner, stored.creator, deployment.id(), &spec)
+                    .await?;
+            }
+            // An occurrence may have started in the meantime. In that case, the loop retries with the new state.
+            if self.store.schedule_change(&stored, &spec).await? {
+                return self.schedule_get(id, of).await;
+            }
+        }
+    }
+
+    pub async fn schedule_delete(&self, id: ScheduleId, of: OfDeployment) -> Result<()> {
+        let deployment = self.scheduled_deployment(&of).await?;
+        Ok(self
+            .store
+            .schedule_delete(deployment.tenant(), deployment.id(), &id)
+            .await?)
+    }
+
+    async fn scheduled_deployment(&self, of: &OfDeployment) -> Result<WritableResource> {
+        self.reject_execution_token()?;
+        self.modifiable(Resource::DEPLOYMENTS, &of.deployment_id).await
+    }
+
+    /// Checks that the caller may make this change. A schedule runs with its creator's permissions, so users who may have
+    /// fewer can only disable it.
+    fn check_editor(&self, stored: &StoredSchedule, new: &ScheduleSpec) -> Result<()> {
+        let only_disables = !new.enabled
+            && *new
+                == ScheduleSpec {
+                    enabled: false,
+                    next: new.next,
+                    ..stored.spec.clone()
+                };
+        if only_disables || self.user_id() == stored.creator || self.authorize("administrators").is_ok() {
+            return Ok(());
+        }
+        Err(Error::forbidden(format!(
+            "the schedule `{}` runs as user `{}`, so only that user or a manager of the tenant can change it; \
+             you can disable or delete it",
+            stored.id, stored.owner.user
+        )))
+    }
+}
+
+pub fn with_next_occurrences(mut schedule: Schedule) -> Schedule {
+    let table = Timetable::from_stored(&schedule.rule, schedule.since.0, schedule.until.map(|until| until.0)).ok();
+    let next = table
+        .iter()
+        .flat_map(|table| table.after(clock::now()).take(NEXT_OCCURRENCES_MAX));
+    schedule.all_next_occurrences = next.map(|at| at.strftime("%Y-%m-%d %H:%M:%S").to_string()).collect();
+    schedule
+}

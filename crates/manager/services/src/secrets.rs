@@ -1,0 +1,242 @@
+//! Secrets. Only the response to a request for a single secret includes its value.
+
+use conclave_model::{
+    CreateSecret, GetSecretOptions, JsonObject, New, SecretKey, SecretSettings, SecretWithValue, SetVisibility,
+    UpdateSecret, non_empty,
+};
+use conclave_store::{
+    EncryptedValueKind, EncryptedValueLocation, NewSecret, Resource, SecretChange, SecretRow, StoreError, Visibility,
+    WritableResource,
+};
+use serde_json::Value;
+
+use crate::{Error, Result, Session};
+
+impl Session {
+    async fn secret_row(&self, key: &str) -> Result<Option<SecretRow>> {
+        Ok(self.store.secret_get(self.tenant()?, self.username(), key).await?)
+    }
+
+    /// Finds a secret that the caller may change or delete.
+    async fn modifiable_secret(&self, key: &str) -> Result<(WritableResource, SecretRow)> {
+        let secret = self
+            .secret_row(key)
+            .await?
+            .ok_or_else(|| StoreError::not_found("Secret", key))?;
+        let target = self.modifiable(Resource::SECRETS, key).await?;
+        if secret.is_hidden && !self.can_access_hidden(&secret) {
+            return Err(Error::forbidden(format!(
+                "User `{}` is not permitted to modify the hidden value secret `{key}`",
+                self.username()
+            )));
+        }
+        Ok((target, secret))
+    }
+
+    async fn secret_without_value(&self, key: &str) -> Result<SecretWithValue> {
+        Ok(SecretWithValue {
+            secret: self.read(key).await?,
+            value: "".into(),
+        })
+    }
+
+    pub async fn secret_get(&self, key: SecretKey, options: GetSecretOptions) -> Result<SecretWithValue> {
+        let row = self
+            .secret_row(&key)
+            .await?
+            .ok_or_else(|| StoreError::not_found("Secret", &key))?;
+        let mut found = self.secret_without_value(&key).await?;
+        if (self.can_access_hidden(&row) || !row.is_hidden) && !options._skip_value {
+            let value = self.secrets.value(&row).await?;
+            if let (Some((execution, _)), Some(value)) = (&self.principal.execution, &value) {
+                conclave_executor::mask_in_log(&self.store, &self.secrets, *execution, value).await?;
+            }
+            found.value = match (value, &row.schema) {
+                (Some(text), Some(_)) => serde_json::from_str(&text).unwrap_or(Value::String(text)),
+                (text, _) => text.into(),
+            };
+        }
+        found.secret.provider_options = self.provider_options(&row).await?;
+        Ok(found)
+    }
+
+    /// Returns a secret's options for its provider, if the caller may read them.
+    pub(crate) async fn provider_options(&self, secret: &SecretRow) -> Result<Value> {
+        let Some(encrypted) = secret
+            .provider_options
+            .as_ref()
+            .filter(|_| self.can_access_hidden(secret))
+        else {
+            return Ok(Value::Null);
+        };
+        let location = location(EncryptedValueKind::ProviderOptions, &secret.tenant, &secret.key);
+        Ok(serde_json::from_str(
+            &self.secrets.decrypt(&location, encrypted).await?,
+        )?)
+    }
+
+    /// Encrypts an object, unless it is empty.
+    pub(crate) async fn encrypt_object(
+        &self,
+        location: EncryptedValueLocation,
+        object: &JsonObject,
+    ) -> Result<Option<Vec<u8>>> {
+        if object.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(
+            self.secrets.encrypt(&location, &serde_json::to_string(object)?).await?,
+        ))
+    }
+
+    /// Validates settings and converts them to their stored form.
+    async fn secret_change(
+        &self,
+        tenant: &str,
+        key: &str,
+        settings: &SecretSettings,
+        schema: Option<&Value>,
+    ) -> Result<SecretChange> {
+        let mut change = SecretChange {
+            is_hidden: settings.is_hidden_value,
+            visibility: self.visibility(&settings.visibility)?,
+            ..SecretChange::default()
+        };
+        if let Some(name) = non_empty(settings.provider_name.as_deref()) {
+            change.provider = Some(self.store.provider_get(tenant, self.username(), name).await?.row);
+        }
+        let options = location(EncryptedValueKind::ProviderOptions, tenant, key);
+        change.provider_options = self.encrypt_object(options, &settings.provider_options).await?;
+        if let Some(value) = &settings.value {
+            let text = validate_and_serialize(value, schema).await?;
+            change.value = Some(
+                self.secrets
+                    .encrypt(&location(EncryptedValueKind::Value, tenant, key), &text)
+                    .await?,
+            );
+        }
+        Ok(change)
+    }
+
+    pub async fn secret_create(&self, key: New<SecretKey>, request: CreateSecret) -> Result<SecretWithValue> {
+        let (tenant, key, mut settings) = (self.tenant()?, key.into_inner(), request.settings);
+        // Clients send an empty string if a provider holds the value.
+        settings.value = settings.value.filter(|value| value != "");
+        if settings.value.is_none() && non_empty(settings.provider_name.as_deref()).is_none() {
+            return Err(Error::bad_request(format!(
+                "Cannot create a secret with empty value or provider: {key}"
+            )));
+        }
+        let schema = (!request.schema.is_empty()).then(|| request.schema.into());
+        if !request.update_if_exists || self.secret_row(&key).await?.is_none() {
+            let stored = self.secret_change(tenant, &key, &settings, schema.as_ref()).await?;
+            let new = NewSecret {
+                tenant: tenant.to_owned(),
+                key: key.to_string(),
+                value: stored.value,
+                schema: schema.clone(),
+                is_hidden: stored.is_hidden.unwrap_or_default(),
+                visibility: stored.visibility.unwrap_or_default(),
+                creator: self.user_id(),
+                provider: stored.provider,
+                provider_options: stored.provider_options,
+                ..NewSecret::default()
+            };
+            match self.store.secret_create(&new).await {
+                // Either a concurrent request created the secret, which can now be updated, or it is another user's
+                // private secret.
+                Err(conflict @ StoreError::Conflict(_)) if request.update_if_exists => {
+                    drop(self.secret_row(&key).await?.ok_or(conflict)?)
+                }
+                Err(error) => return Err(error.into()),
+                Ok(()) => return self.secret_without_value(&key).await,
+            }
+        }
+        let (target, secret) = self.modifiable_secret(&key).await?;
+        let mut change = self
+            .secret_change(tenant, &key, &settings, schema.as_ref().or(secret.schema.as_ref()))
+            .await?;
+        // Clients always send a visibility and a hidden flag, so their default values leave both unchanged.
+        change.is_hidden = change.is_hidden.filter(|is_hidden| *is_hidden);
+        change.visibility = change.visibility.filter(|visibility| *visibility != Visibility::TENANT);
+        self.store
+            .secret_update(&target, &SecretChange { schema, ..change })
+            .await?;
+        self.secret_without_value(&key).await
+    }
+
+    pub async fn secret_update(
+        &self,
+        key: SecretKey,
+        UpdateSecret { settings, creator }: UpdateSecret,
+    ) -> Result<SecretWithValue> {
+        let (target, secret) = self.modifiable_secret(&key).await?;
+        if settings.is_hidden_value.is_some() && !self.can_access_hidden(&secret) {
+            return Err(Error::forbidden(format!(
+                "User `{}` is not permitted to modify the secret `{key}` to be hidden value",
+                self.username()
+            )));
+        }
+        let change = SecretChange {
+            creator: self.new_owner(creator.as_ref()).await?,
+            ..self
+                .secret_change(&secret.tenant, &key, &settings, secret.schema.as_ref())
+                .await?
+        };
+        if change == SecretChange::default() {
+            return Err(Error::illegal_action(
+                "Update a secret request must include at least one parameter to update",
+            ));
+        }
+        self.store.secret_update(&target, &change).await?;
+        self.secret_without_value(&key).await
+    }
+
+    pub async fn secret_visibility_set(&self, key: SecretKey, request: SetVisibility) -> Result<SecretWithValue> {
+        self.modifiable_secret(&key).await?;
+        Ok(SecretWithValue {
+            secret: self.visibility_set(key, request).await?,
+            value: "".into(),
+        })
+    }
+
+    pub async fn secret_delete(&self, key: SecretKey) -> Result<SecretWithValue> {
+        let (target, _) = self.modifiable_secret(&key).await?;
+        let secret = self.secret_without_value(&key).await?;
+        self.store.secret_delete(&target).await?;
+        Ok(secret)
+    }
+}
+
+pub(crate) fn location(kind: EncryptedValueKind, tenant: &str, name: &str) -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind,
+        tenant: tenant.to_owned(),
+        name: name.to_owned(),
+    }
+}
+
+/// Returns the string to store for a value: the value itself, or its JSON if it has a schema. Validation errors never
+/// include any part of the value.
+pub(crate) async fn validate_and_serialize(value: &Value, schema: Option<&Value>) -> Result<String> {
+    let Some(schema) = schema else {
+        let text = value.as_str().filter(|text| !text.is_empty());
+        return text.map(str::to_owned).ok_or_else(|| {
+            Error::bad_request("value: a non-empty string is expected; values of other types need a schema")
+        });
+    };
+    let (value, schema) = (value.clone(), schema.clone());
+    // Users write the schemas, so validation can take a long time and runs on the blocking pool.
+    let check = move || {
+        let validator = jsonschema::validator_for(&schema)
+            .map_err(|error| Error::bad_request(format!("Invalid secret JSON schema: {}", error.masked())))?;
+        validator.validate(&value).map_err(|error| {
+            Error::conflict(format!(
+                "Error validating secret value: {}",
+                error.masked_with("the value")
+            ))
+        })?;
+        Ok(value.to_string())
+    };
+    tokio::task::spawn_blocking(check).await?
+}

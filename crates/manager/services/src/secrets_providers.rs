@@ -1,0 +1,103 @@
+//! Secrets providers, which are external stores that secrets are read from.
+
+use conclave_model::{CreateProvider, JsonObject, New, ProviderName, ProviderSettings, SecretsProvider};
+use conclave_secrets::{Provider, SecretError};
+use conclave_store::EncryptedValueKind::ProviderConnection;
+use conclave_store::{NewProvider, ProviderRow, Resource, Visibility};
+
+use crate::secrets::location;
+use crate::{Error, Result, Session};
+
+impl Session {
+    async fn provider_row(&self, name: &str) -> Result<ProviderRow> {
+        Ok(self.store.provider_get(self.tenant()?, self.username(), name).await?)
+    }
+
+    async fn provider_connection(&self, row: &ProviderRow) -> Result<JsonObject> {
+        let Some(encrypted) = &row.connection else {
+            return Ok(JsonObject::new());
+        };
+        let text = self
+            .secrets
+            .decrypt(&location(ProviderConnection, &row.tenant, &row.name), encrypted)
+            .await?;
+        Ok(serde_json::from_str(&text)?)
+    }
+
+    pub async fn provider_get(&self, name: ProviderName) -> Result<SecretsProvider> {
+        let (row, mut provider): (_, SecretsProvider) = (self.provider_row(&name).await?, self.get(name).await?);
+        if self.authorize("secrets_provider_credentials").is_ok() {
+            provider.connection_parameters = Some(self.provider_connection(&row).await?);
+        }
+        Ok(provider)
+    }
+
+    /// Creates a provider. With `test`, only checks that the provider is reachable, and returns nothing.
+    pub async fn provider_create(
+        &self,
+        CreateProvider { settings, test }: CreateProvider,
+    ) -> Result<Option<SecretsProvider>> {
+        let (tenant, name, kind) = (
+            self.tenant()?,
+            settings.name.unwrap_or_default().0,
+            settings.type_name.unwrap_or_default(),
+        );
+        let parse = || Provider::parse(&kind, &settings.connection_parameters).map_err(Error::bad_request);
+        if test {
+            let provider = match kind.as_str() {
+                "" => self.secrets.provider(&self.provider_row(&name).await?).await?,
+                _ => parse()?,
+            };
+            let name = if name.is_empty() { kind } else { name };
+            provider
+                .check()
+                .await
+                .map_err(|reason| SecretError::Provider { name, reason })?;
+            return Ok(None);
+        }
+        let name = New::<ProviderName>::parse(name)?.into_inner();
+        parse()?;
+        let connection = location(ProviderConnection, tenant, &name);
+        let new = NewProvider {
+            connection: self.encrypt_object(connection, &settings.connection_parameters).await?,
+            tenant: tenant.to_owned(),
+            name: name.to_string(),
+            kind,
+            visibility: self.visibility(&settings.visibility)?.unwrap_or_default(),
+            creator: self.user_id(),
+        };
+        self.store.provider_create(&new).await?;
+        self.get(name).await.map(Some)
+    }
+
+    pub async fn provider_update(&self, name: ProviderName, settings: ProviderSettings) -> Result<SecretsProvider> {
+        let target = self.modifiable(Resource::SECRETS_PROVIDERS, &name).await?;
+        let (row, kind) = (self.provider_row(&name).await?, settings.type_name.as_deref());
+        if settings.name.is_some_and(|other| other != name) {
+            return Err(Error::bad_request("name: a secrets provider cannot be renamed"));
+        }
+        let connection = match settings.connection_parameters {
+            unchanged if unchanged.is_empty() => self.provider_connection(&row).await?,
+            changed => changed,
+        };
+        Provider::parse(kind.unwrap_or(&row.kind), &connection).map_err(Error::bad_request)?;
+        // The CLI always sends `tenant`, even if the user did not specify a visibility.
+        let visibility = self
+            .visibility(&settings.visibility)?
+            .filter(|requested| *requested != Visibility::TENANT);
+        let encrypted = self
+            .encrypt_object(location(ProviderConnection, &row.tenant, &name), &connection)
+            .await?;
+        self.store
+            .provider_update(&target, kind, encrypted.as_deref(), visibility)
+            .await?;
+        self.get(name).await
+    }
+
+    pub async fn provider_delete(&self, name: ProviderName) -> Result<SecretsProvider> {
+        let target = self.modifiable(Resource::SECRETS_PROVIDERS, &name).await?;
+        let provider = self.get(name).await?;
+        self.store.provider_delete(&target).await?;
+        Ok(provider)
+    }
+}

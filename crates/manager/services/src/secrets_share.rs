@@ -1,0 +1,370 @@
+//! Exports and imports secrets, in the file format that Cloudify managers use.
+
+use std::collections::BTreeMap;
+
+use conclave_model::{
+    ExportSecrets, ExportedSecret, ImportSecrets, JsonObject, New, Secret, SecretKey, SecretsImport, Strictness,
+    non_empty, parse_bool,
+};
+use conclave_secrets::Passphrase;
+use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, Resource, SecretChange, StoreError};
+use serde_json::{Value, json};
+
+use crate::secrets::{location, validate_and_serialize};
+use crate::{Error, Result, Session};
+
+impl Session {
+    /// Exports the secrets that match a query. Hidden secrets that the caller may not read are omitted.
+    pub async fn secrets_export(
+        &self,
+        query: &ListQuery,
+        options: ExportSecrets,
+        with_values: bool,
+    ) -> Result<Vec<ExportedSecret>> {
+        let passphrase = derive_key(options._passphrase).await?;
+        let listed = self.store.find::<Secret>(query).await?;
+        let keys: Vec<_> = listed
+            .iter()
+            .map(|secret| (secret.owner.tenant_name.to_string(), secret.key.to_string()))
+            .collect();
+        let listed: BTreeMap<_, _> = keys.iter().zip(&listed).collect();
+        let mut exported = Vec::new();
+        for secret in self.store.secrets_get(&keys).await? {
+            if secret.is_hidden && !self.can_access_hidden(&secret) {
+                continue;
+            }
+            // A value held by a provider is not exported. The importing manager reads it from its own provider.
+            let mut value = None;
+            if let Some(ciphertext) = secret.value.as_ref().filter(|_| with_values) {
+                let location = location(EncryptedValueKind::Value, &secret.tenant, &secret.key);
+                let text = self.secrets.decrypt(&location, ciphertext).await?;
+                value = Some(match &passphrase {
+                    Some(passphrase) => passphrase.encrypt(&text)?,
+                    None => text,
+                });
+            }
+            let metadata = listed
+                .get(&(secret.tenant.clone(), secret.key.clone()))
+                .filter(|_| options._include_metadata);
+            exported.push(ExportedSecret {
+                provider_options: self.provider_options(&secret).await?,
+                key: secret.key.into(),
+                value,
+                visibility: secret.visibility.level(),
+                tenant_name: secret.tenant.into(),
+                is_hidden_value: secret.is_hidden,
+                encrypted: secret.value.is_some() && passphrase.is_some(),
+                schema: secret.schema,
+                provider: secret.provider.map(|provider| provider.name.into()),
+                creator: metadata.map(|_| secret.creator.into()),
+                created_at: metadata.map(|listed| listed.created_at),
+                updated_at: metadata.map(|listed| listed.updated_at),
+            });
+        }
+        Ok(exported)
+    }
+
+    /// Imports each valid secret and reports the errors of each invalid one.
+    pub async fn secrets_import(&self, request: ImportSecrets) -> Result<SecretsImport> {
+        let mut missing = Vec::new();
+        for tenant in request.tenant_map.values() {
+            if !self.store.tenant_exists(tenant).await? {
+                missing.push(&**tenant);
+            }
+        }
+        if !missing.is_empty() {
+            return Err(Error::bad_request(format!(
+                "The following destination tenants do not exist on the Manager: {}",
+                missing.join(", ")
+            )));
+        }
+        let import = Import {
+            session: self,
+            passphrase: derive_key(request.passphrase).await?,
+            overrides: request.override_collisions,
+        };
+        let mut result = SecretsImport::default();
+        for (index, secret) in request.secrets_list.iter().enumerate() {
+            let mut secret = secret.as_object().cloned().unwrap_or_default();
+            let tenant = secret.get("tenant_name").and_then(Value::as_str);
+            if let Some(other) = tenant.and_then(|tenant| request.tenant_map.get(tenant)) {
+                secret.insert("tenant_name".into(), json!(other));
+            }
+            match import.store(&secret).await? {
+                ImportOutcome::Created => {}
+                ImportOutcome::Collided { tenant, key } => {
+                    result.colliding_secrets.entry(tenant).or_default().push(key)
+                }
+                ImportOutcome::Invalid(field_errors) => drop(result.secrets_errors.insert(index, field_errors)),
+            }
+        }
+        Ok(result)
+    }
+}
+
+async fn derive_key(passphrase: Option<String>) -> Result<Option<Passphrase>> {
+    let Some(passphrase) = non_empty(passphrase) else {
+        return Ok(None);
+    };
+    Ok(Some(
+        tokio::task::spawn_blocking(move || Passphrase::new(&passphrase)).await?,
+    ))
+}
+
+/// The validation errors of one imported secret, by field.
+type FieldErrors = JsonObject;
+
+enum ImportOutcome {
+    Created,
+    /// The secret already existed. It was replaced if `override_collisions` is set.
+    Collided {
+        tenant: String,
+        key: String,
+    },
+    Invalid(FieldErrors),
+}
+
+struct Import<'r> {
+    session: &'r Session,
+    passphrase: Option<Passphrase>,
+    overrides: bool,
+}
+
+const FIELDS: [&str; 12] = [
+    "key",
+    "value",
+    "visibility",
+    "tenant_name",
+    "is_hidden_value",
+    "encrypted",
+    "schema",
+    "provider",
+    "provider_options",
+    "creator",
+    "created_at",
+    "updated_at",
+];
+
+impl Import<'_> {
+    async fn store(&self, secret: &JsonObject) -> Result<ImportOutcome> {
+        let (new, field_errors) = self.parse(secret).await?;
+        if !field_errors.is_empty() {
+            return Ok(ImportOutcome::Invalid(field_errors));
+        }
+        let (tenant, key) = (new.tenant.clone(), new.key.clone());
+        match self.session.store.secret_create(&new).await {
+            Ok(()) => return Ok(ImportOutcome::Created),
+            Err(StoreError::Conflict(_)) => {}
+            Err(other) => return Err(other.into()),
+        }
+        if self.overrides {
+            let rejected = |field: &str, reason: String| {
+                let field_errors = JsonObject::from_iter([(field.to_owned(), Value::String(reason))]);
+                Ok(ImportOutcome::Invalid(field_errors))
+            };
+            let reader = self.session.principal.reader(&tenant);
+            let target = match self
+                .session
+                .store
+                .writable_resource(&reader, Resource::SECRETS, &key)
+                .await
+            {
+                Err(error @ (StoreError::NotFound(_) | StoreError::Illegal(_))) => {
+                    return rejected("key", error.to_string());
+                }
+                other => other?,
+            };
+            let existing = self.session.store.secrets_get(&[(tenant.clone(), key.clone())]).await?;
+            let Some(existing) = existing.first() else {
+                return rejected("key", format!("`{key}` has just been deleted"));
+            };
+            if existing.is_hidden && !self.session.can_access_hidden(existing) {
+                return rejected(
+                    "key",
+                    format!("the value of `{key}` is hidden, and you are not permitted to modify it"),
+                );
+            }
+            let change = SecretChange {
+                value: new.value,
+                schema: new.schema,
+                is_hidden: Some(new.is_hidden),
+                visibility: Some(new.visibility),
+                creator: None,
+                provider: new.provider,
+                provider_options: new.provider_options,
+            };
+            match self.session.store.secret_update(&target, &change).await {
+                Err(StoreError::Illegal(reason)) => return rejected("visibility", reason),
+                other => other?,
+            }
+        }
+        Ok(ImportOutcome::Collided { tenant, key })
+    }
+
+    /// Parses one secret. Returns the secret to store and all of its validation errors.
+    async fn parse(&self, secret: &JsonObject) -> Result<(NewSecret, FieldErrors)> {
+        let mut field_errors = FieldErrors::new();
+        let text = |field: &str| {
+            secret
+                .get(field)
+                .and_then(Value::as_str)
+                .filter(|text| !text.trim().is_empty())
+        };
+        let has = |field: &str| secret.get(field).is_some_and(|value| !value.is_null() && *value != "");
+        let provider = text("provider");
+        let required = [
+            "key",
+            "is_hidden_value",
+            "visibility",
+            "tenant_name",
+            "value",
+            "encrypted",
+        ];
+        let required = if provider.is_some() {
+            &required[..4]
+        } else {
+            &required[..]
+        };
+        let missing: Vec<&str> = required.iter().copied().filter(|field| !has(field)).collect();
+        if !missing.is_empty() {
+            field_errors.insert("missing secret fields".into(), missing.into());
+        }
+        let unknown: Vec<&String> = secret
+            .keys()
+            .filter(|field| !FIELDS.contains(&field.as_str()))
+            .collect();
+        if !unknown.is_empty() {
+            field_errors.insert("unknown secret fields".into(), json!(unknown));
+        }
+        let mut add_error = |field: &str, outcome: Result<()>| {
+            if let Err(error) = outcome {
+                field_errors.insert(field.to_owned(), error.to_string().into());
+            }
+        };
+        let (tenant, key) = (text("tenant_name").unwrap_or_default(), text("key").unwrap_or_default());
+        if has("key") {
+            add_error(
+                "key",
+                New::<SecretKey>::parse(key.to_owned()).map(drop).map_err(Error::from),
+            );
+        }
+        if has("tenant_name") {
+            add_error("tenant_name", self.authorize_create_in(tenant).await?);
+        }
+        let visibility = conclave_model::parse("", json!({"visibility": text("visibility")}), Strictness::Strict);
+        let visibility = visibility
+            .map_err(Error::from)
+            .and_then(|requested| self.session.visibility(&requested));
+        let visibility = visibility.unwrap_or_else(|error| {
+            add_error("visibility", Err(error));
+            None
+        });
+        let mut flag_of = |field: &str| {
+            let value = secret.get(field).filter(|value| !value.is_null());
+            let flag = value.map_or(Some(false), |value| {
+                value.as_bool().or_else(|| parse_bool(value.as_str()?))
+            });
+            if flag.is_none() {
+                add_error(field, Err(Error::bad_request("Not boolean")));
+            }
+            flag.unwrap_or(false)
+        };
+        let (is_hidden, encrypted) = (flag_of("is_hidden_value"), flag_of("encrypted"));
+        let mut new = NewSecret {
+            tenant: tenant.to_owned(),
+            key: key.to_owned(),
+            is_hidden,
+            visibility: visibility.unwrap_or_default(),
+            creator: self.session.principal.user.id,
+            schema: secret.get("schema").filter(|schema| schema.is_object()).cloned(),
+            ..NewSecret::default()
+        };
+        if let Some(name) = text("creator") {
+            match self.session.new_owner(Some(&name.to_owned().into())).await {
+                Ok(id) => new.creator = id.unwrap_or(new.creator),
+                Err(error) => add_error("creator", Err(error)),
+            }
+        }
+        for (field, at) in [("created_at", &mut new.created_at), ("updated_at", &mut new.updated_at)] {
+            if let Some(text) = text(field) {
+                let parsed = text
+                    .parse()
+                    .map_err(|error| Error::bad_request(format!("{text:?} is not a valid time: {error}")));
+                match self.session.authorize("set_timestamp").and(parsed) {
+                    Ok(time) => *at = Some(time),
+                    Err(error) => add_error(field, Err(error)),
+                }
+            }
+        }
+        if let Some(name) = provider {
+            let username = &self.session.principal.user.username;
+            match self.session.store.provider_get(tenant, username, name).await {
+                Ok(row) => new.provider = Some(row.row),
+                Err(error @ StoreError::NotFound(_)) => add_error("provider", Err(error.into())),
+                Err(other) => return Err(other.into()),
+            }
+        }
+        let mut value = None;
+        // Clients may pass a value of another type as it is.
+        let exported = secret.get("value").filter(|_| has("value"));
+        if let Some(exported) = &exported.map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned)) {
+            match self.decrypt_value(exported, encrypted, new.schema.as_ref()).await {
+                Ok(plaintext) => value = Some(plaintext),
+                Err(error) => add_error("value", Err(error)),
+            }
+        }
+        if field_errors.is_empty() {
+            if let Some(value) = value {
+                new.value = Some(
+                    self.session
+                        .secrets
+                        .encrypt(&location(EncryptedValueKind::Value, tenant, key), &value)
+                        .await?,
+                );
+            }
+            if let Some(options) = secret.get("provider_options").filter(|options| options.is_object()) {
+                let associated_data = location(EncryptedValueKind::ProviderOptions, tenant, key);
+                new.provider_options = Some(
+                    self.session
+                        .secrets
+                        .encrypt(&associated_data, &options.to_string())
+                        .await?,
+                );
+            }
+        }
+        Ok((new, field_errors))
+    }
+
+    /// Checks that the caller may create secrets in a tenant. The inner error is a validation error to report; the
+    /// outer error is a server failure.
+    async fn authorize_create_in(&self, tenant: &str) -> Result<Result<()>, Error> {
+        if !self.session.store.tenant_exists(tenant).await? {
+            return Ok(Err(Error::bad_request(format!("The tenant `{tenant}` was not found"))));
+        }
+        let allowed = self.session.principal.authorize("secret_create", Some(tenant));
+        Ok(allowed.map_err(Error::from))
+    }
+
+    /// Decrypts and validates an exported value, and returns the string to store.
+    async fn decrypt_value(&self, value: &str, encrypted: bool, schema: Option<&Value>) -> Result<String> {
+        let text = match (&self.passphrase, encrypted) {
+            (_, false) => value.to_owned(),
+            (None, true) => {
+                return Err(Error::bad_request(
+                    "The secret is encrypted but no passphrase was given",
+                ));
+            }
+            (Some(passphrase), true) => {
+                let decrypted = passphrase.decrypt(value);
+                decrypted.ok_or_else(|| Error::bad_request("The passphrase does not decrypt the secret"))?
+            }
+        };
+        let parsed = match schema {
+            Some(_) => serde_json::from_str(&text).map_err(|error| {
+                Error::bad_request(format!("The secret has a schema, but its value is not JSON: {error}"))
+            })?,
+            None => Value::String(text),
+        };
+        validate_and_serialize(&parsed, schema).await
+    }
+}

@@ -1,0 +1,85 @@
+//! Tenants and their members.
+
+use conclave_model::{CreateTenant, GetData, New, Tenant, TenantMembership, TenantName};
+use conclave_store::{Member, Resource, TenantScope};
+
+use crate::permissions::check_role;
+use crate::{Error, Result, Session};
+
+impl Session {
+    pub async fn tenant_get(&self, name: TenantName, options: GetData) -> Result<Tenant> {
+        self.principal.authorize("tenant_get", Some(&name))?;
+        let resource = Resource::TENANTS.with_data(options._get_data);
+        Ok(self.store.resource_get(resource, &TenantScope::All, &name).await?)
+    }
+
+    pub async fn tenant_create(&self, name: New<TenantName>, request: CreateTenant) -> Result<Tenant> {
+        if !request.rabbitmq_password.is_empty() {
+            return Err(Error::bad_request(
+                "rabbitmq_password is not supported: tenants have no broker account; each agent has its own",
+            ));
+        }
+        self.store.tenant_create(&name).await?;
+        self.read(&name).await
+    }
+
+    pub async fn tenant_delete(&self, name: TenantName) -> Result<Tenant> {
+        if name.0 == "default_tenant" {
+            return Err(Error::bad_request("the default tenant cannot be deleted"));
+        }
+        let tenant = self.read(&name).await?;
+        self.store.tenant_delete(&name).await?;
+        // The files are removed so that a new tenant with the same name starts empty.
+        let areas = [
+            "blueprints",
+            "uploaded-blueprints",
+            "deployments",
+            conclave_workdirs::AREA,
+            "tenant-resources",
+        ];
+        self.files
+            .remove_all(&areas.map(|area| format!("{area}/{name}")))
+            .await?;
+        Ok(tenant)
+    }
+
+    /// Returns the member that a request names, if the caller has the permission for its kind in that tenant.
+    fn member<'r>(&self, request: &'r TenantMembership, verb: &str) -> Result<Member<'r>> {
+        let (member, kind) = match (&request.username, &request.group_name) {
+            (Some(name), None) => (Member::User(name), "user"),
+            (None, Some(name)) => (Member::Group(name), "group"),
+            _ => return Err(Error::bad_request("one of username and group_name is expected")),
+        };
+        self.principal
+            .authorize(&format!("tenant_{verb}_{kind}"), Some(&request.tenant_name))?;
+        request
+            .role
+            .as_ref()
+            .map(|role| check_role(role, "tenant_role"))
+            .transpose()?;
+        Ok(member)
+    }
+
+    pub async fn member_add(&self, request: TenantMembership) -> Result<Tenant> {
+        let (member, role) = (self.member(&request, "add")?, request.role.as_deref().unwrap_or("user"));
+        self.store.member_add(&request.tenant_name, member, role).await?;
+        self.get(request.tenant_name).await
+    }
+
+    pub async fn member_update(&self, request: TenantMembership) -> Result<Tenant> {
+        let member = self.member(&request, "update")?;
+        let role = request
+            .role
+            .as_ref()
+            .ok_or_else(|| Error::bad_request("role is missing"))?;
+        self.store.member_update(&request.tenant_name, member, role).await?;
+        self.get(request.tenant_name).await
+    }
+
+    pub async fn member_remove(&self, request: TenantMembership) -> Result<Tenant> {
+        self.store
+            .member_remove(&request.tenant_name, self.member(&request, "remove")?)
+            .await?;
+        self.get(request.tenant_name).await
+    }
+}

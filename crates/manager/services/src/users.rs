@@ -1,0 +1,166 @@
+//! Users and groups of users.
+
+use conclave_auth::hash_password;
+use conclave_model::{
+    ActivateUser, Activation, CreateUser, CreateUserGroup, GetData, GroupMembership, GroupName, UpdateUser,
+    UpdateUserGroup, User, UserGroup, Username, non_empty,
+};
+use conclave_store::{Resource, StoreError, TenantScope, UserChange, UserRow};
+
+use crate::permissions::check_role;
+use crate::{Error, Result, Session};
+
+impl Session {
+    async fn user_row(&self, name: &str) -> Result<UserRow> {
+        Ok(self
+            .store
+            .user_find(name)
+            .await?
+            .ok_or_else(|| StoreError::not_found("User", name))?)
+    }
+
+    fn is_caller(&self, name: &str) -> bool {
+        self.username().to_lowercase() == name.to_lowercase()
+    }
+
+    pub async fn user_get(&self, name: Username, options: GetData) -> Result<User> {
+        if !self.is_caller(&name) {
+            self.authorize("user_get")?;
+        }
+        let (resource, name) = (
+            Resource::USERS.with_data(options._get_data),
+            self.user_row(&name).await?.username,
+        );
+        Ok(self.store.resource_get(resource, &TenantScope::All, &name).await?)
+    }
+
+    pub async fn user_get_self(&self, options: GetData) -> Result<User> {
+        self.user_get(self.username().to_owned().into(), options).await
+    }
+
+    pub async fn user_create(&self, request: CreateUser) -> Result<User> {
+        let role = check_role(request.role.as_deref().unwrap_or("default"), "system_role")?;
+        self.store
+            .user_create(&request.username, &validate_and_hash(&request.password).await?, role)
+            .await?;
+        self.read(&request.username).await
+    }
+
+    pub async fn user_update(&self, name: Username, request: UpdateUser) -> Result<User> {
+        if self.is_caller(&name) && request.role.is_none() {
+            self.reject_execution_token()?;
+        } else {
+            self.authorize("user_update")?;
+        }
+        let user = self.user_row(&name).await?;
+        let change = match (request.password, request.role, request.show_getting_started) {
+            (Some(_), ..) if conclave_auth::Ldap::is_ldap_user(&user) => {
+                return Err(Error::illegal_action(format!(
+                    "the password of `{name}` is managed by the LDAP server: change it there"
+                )));
+            }
+            (Some(password), None, None) => UserChange::Password(validate_and_hash(&password).await?),
+            (None, Some(role), None) => {
+                check_role(&role, "system_role")?;
+                reject_bootstrap_admin(&user, "have another role")?;
+                UserChange::Role(role)
+            }
+            (None, None, Some(show)) => UserChange::GettingStarted(show),
+            _ => {
+                return Err(Error::bad_request(
+                    "one of password, role and show_getting_started is expected",
+                ));
+            }
+        };
+        self.store.user_update(user.id, &change).await?;
+        self.read(&user.username).await
+    }
+
+    pub async fn user_activate(&self, name: Username, request: ActivateUser) -> Result<User> {
+        let (user, is_active) = (self.user_row(&name).await?, request.action == Activation::Activate);
+        reject_bootstrap_admin(&user, "be deactivated")?;
+        if !self.store.user_activate(user.id, is_active).await? {
+            let status = if is_active { "active" } else { "inactive" };
+            return Err(Error::conflict(format!("user `{}` is already {status}", user.username)));
+        }
+        self.read(&user.username).await
+    }
+
+    pub async fn user_unlock(&self, name: Username) -> Result<User> {
+        let user = self.user_row(&name).await?;
+        if !self.store.user_unlock(user.id).await? {
+            return Err(Error::conflict(format!("user `{}` is already unlocked", user.username)));
+        }
+        self.read(&user.username).await
+    }
+
+    pub async fn user_delete(&self, name: Username) -> Result<User> {
+        let row = self.user_row(&name).await?;
+        reject_bootstrap_admin(&row, "be deleted")?;
+        if row.id == self.user_id() {
+            return Err(Error::bad_request("you can't delete yourself"));
+        }
+        let user = self.read(&row.username).await?;
+        self.store.user_delete(row.id).await?;
+        Ok(user)
+    }
+
+    pub async fn user_group_get(&self, name: GroupName, options: GetData) -> Result<UserGroup> {
+        let resource = Resource::USER_GROUPS.with_data(options._get_data);
+        Ok(self.store.resource_get(resource, &TenantScope::All, &name).await?)
+    }
+
+    pub async fn user_group_create(&self, request: CreateUserGroup) -> Result<UserGroup> {
+        let role = check_role(request.role.as_deref().unwrap_or("default"), "system_role")?;
+        self.store
+            .user_group_create(&request.group_name, role, non_empty(request.ldap_group_dn.as_deref()))
+            .await?;
+        self.read(&request.group_name).await
+    }
+
+    pub async fn user_group_update(&self, name: GroupName, request: UpdateUserGroup) -> Result<UserGroup> {
+        self.store
+            .user_group_update(&name, check_role(&request.role, "system_role")?)
+            .await?;
+        self.get(name).await
+    }
+
+    pub async fn user_group_delete(&self, name: GroupName) -> Result<UserGroup> {
+        let group = self.read(&name).await?;
+        self.store.user_group_delete(&name).await?;
+        Ok(group)
+    }
+
+    pub async fn user_group_add(&self, request: GroupMembership) -> Result<UserGroup> {
+        self.store
+            .user_group_add(&request.group_name, &request.username)
+            .await?;
+        self.get(request.group_name).await
+    }
+
+    pub async fn user_group_remove(&self, request: GroupMembership) -> Result<UserGroup> {
+        self.store
+            .user_group_remove(&request.group_name, &request.username)
+            .await?;
+        self.get(request.group_name).await
+    }
+}
+
+/// Rejects an action on the bootstrap administrator, so that one user always has full permissions.
+fn reject_bootstrap_admin(user: &UserRow, action: &str) -> Result<()> {
+    if user.id == 0 {
+        return Err(Error::bad_request(format!(
+            "`{}`, the first administrator, can't {action}",
+            user.username
+        )));
+    }
+    Ok(())
+}
+
+async fn validate_and_hash(password: &str) -> Result<String> {
+    if !(5..=256).contains(&password.chars().count()) {
+        return Err(Error::bad_request("a password must have 5 to 256 characters"));
+    }
+    let password = password.to_owned();
+    Ok(tokio::task::spawn_blocking(move || hash_password(&password)).await?)
+}

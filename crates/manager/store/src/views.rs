@@ -1,0 +1,44 @@
+//! Keeps the database's views equal to their definitions in `views/`.
+//!
+//! A view holds no data, so it needs no history: its file is its only current definition. The definitions in older
+//! migrations are replaced at startup. If a change removes a column or changes its type, a migration must first drop
+//! the view.
+
+use crate::StoreError;
+use crate::connection::Connection;
+
+macro_rules! definitions {
+    ($($name:ident)*) => {
+        [$((stringify!($name), include_str!(concat!("../views/", stringify!($name), ".sql")))),*]
+    };
+}
+
+/// Each view comes after those that it uses.
+const VIEWS: &[(&str, &str)] = &definitions! {
+    tenant_roles managed_tenants deployment_parents deployment_states api_executions api_agents api_audit_log
+    api_blueprints api_blueprints_filters api_deployment_groups api_deployment_modifications api_deployment_updates
+    api_deployments api_deployments_filters api_event_counts api_events api_execution_groups api_execution_schedules
+    api_inter_deployment_dependencies api_log_bundles api_node_instances api_nodes api_operations api_plugins
+    api_plugins_updates api_secrets api_secrets_providers api_sites api_snapshots api_switches api_tasks_graphs
+    api_tenants api_tenants_with_data api_tokens api_user_groups api_user_groups_with_data api_users
+    api_users_with_data
+};
+
+/// Replaces the views whose definition has changed. A view's comment is the text that created it.
+pub(crate) async fn update(client: &Connection) -> Result<(), StoreError> {
+    for (name, definition) in VIEWS {
+        let sql = "SELECT format('COMMENT ON VIEW %I IS %L', $1::text, $2::text)
+            WHERE obj_description(to_regclass($1), 'pg_class') IS DISTINCT FROM $2";
+        if let Some(row) = client.read_opt(sql, &[name, definition]).await? {
+            // Both statements run in one transaction. Repeating it is harmless, so a lost connection is not a write error.
+            let statements = format!("{definition}{}", row.get::<_, &str>(0));
+            client.batch_execute(&statements).await.map_err(StoreError::from_read)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+pub(crate) fn names() -> std::collections::BTreeSet<String> {
+    VIEWS.iter().map(|(name, _)| (*name).to_owned()).collect()
+}
