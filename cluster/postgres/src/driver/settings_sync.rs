@@ -54,7 +54,9 @@ impl DriverTask {
         match goal {
             Goal::Standby { .. } | Goal::Drain { .. } | Goal::Wait => StartupRole::Standby,
             _ if self.shared.state.borrow().nodes().len() <= 1 => StartupRole::Standalone,
-            Goal::Initialize | Goal::Primary { .. } => StartupRole::Primary,
+            // A new database has no standbys yet, so it need not keep the low limits of `initdb`.
+            Goal::Initialize => StartupRole::Standalone,
+            Goal::Primary { .. } => StartupRole::Primary,
             // A candidate is started in recovery.
             Goal::Promote { .. } => StartupRole::Standby,
         }
