@@ -20,6 +20,7 @@ pub(crate) enum BlueprintCommand {
     #[command(after_help = "Example:\n  conclave blueprint plan app.yaml --inputs inputs.yaml --deployment")]
     Plan {
         /// The blueprint's main file.
+        #[arg(value_parser = main_file)]
         file: PathBuf,
         /// Input values to validate: a YAML or JSON file, a directory of such files, `key=value;key=value`, or
         /// inline YAML or JSON.
@@ -36,6 +37,7 @@ pub(crate) enum BlueprintCommand {
     #[command(after_help = "Example:\n  conclave blueprint show app.yaml -o topology.svg")]
     Show {
         /// The blueprint's main file.
+        #[arg(value_parser = main_file)]
         file: PathBuf,
         /// Write the drawing to this file [default: standard output].
         #[arg(long, short)]
@@ -171,6 +173,17 @@ fn draw(plan: &Plan, output: Option<&Path>) -> ExitCode {
     }
 }
 
+/// A directory stands for the `blueprint.yaml` in it.
+#[allow(clippy::unnecessary_wraps, reason = "clap requires this signature")]
+fn main_file(argument: &str) -> Result<PathBuf, std::convert::Infallible> {
+    let path = PathBuf::from(argument);
+    Ok(if path.is_dir() {
+        path.join("blueprint.yaml")
+    } else {
+        path
+    })
+}
+
 fn parse_blueprint(file: &Path, resolve: &[PathBuf]) -> Result<Plan, Diagnostics> {
     let (name, resolver) = resolver(file, resolve);
     parse(&name, &resolver)
@@ -209,10 +222,7 @@ fn print_errors(main: &Path, diagnostics: Diagnostics) -> ExitCode {
     let mut errors = diagnostics.0;
     errors.sort_by(|a, b| (&a.file, a.line, a.column).cmp(&(&b.file, b.line, b.column)));
     for diagnostic in &errors {
-        let code = diagnostic
-            .code
-            .map_or_else(|| diagnostic.class.name().to_owned(), |code| code.to_string());
-        eprintln!("{}", render_diagnostic(main, &format!("error[{code}]"), diagnostic));
+        eprintln!("{}", render_diagnostic(main, "error", diagnostic));
     }
     let count = errors.len();
     eprintln!(

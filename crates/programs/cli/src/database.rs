@@ -94,7 +94,12 @@ async fn login(command: LoginCommand) -> Result<()> {
                     )
                 })
                 .collect();
-            node.print_result(&json!(all), &lines.join("\n"));
+            let text = if lines.is_empty() {
+                "there are no database logins".to_owned()
+            } else {
+                lines.join("\n")
+            };
+            node.print_result(&json!(all), &text);
         }
         LoginCommand::Remove { node, name } => {
             open_logins(&node).await?.0.remove(&name).await?;

@@ -34,13 +34,15 @@ pub(super) async fn nodes(node: &NodeArgs) -> Result<()> {
             Some(replication) if replication.quorum_members.contains(&record.id) => "standby",
             _ => "-",
         };
+        // A node that is down is still a member, but it has neither role.
+        let [raft_text, database_text] = if record.alive { [raft, database] } else { ["down"; 2] };
         lines.push(format!(
-            "{:<4} {:<16} {:<16} {:<6} {raft:<10} {database:<9} {}",
+            "{:<4} {:<16} {:<16} {:<6} {raft_text:<10} {database_text:<9} {}",
             record.id.0,
             record.name,
             record.address,
             if record.alive { "yes" } else { "no" },
-            record.joined_at
+            record.joined_at.strftime("%Y-%m-%d %H:%M:%S UTC")
         ));
         items.push(json!({
             "id": record.id, "name": record.name, "address": record.address, "ports": record.ports, "alive": record.alive,
@@ -89,12 +91,13 @@ fn backlog(files: &Value) -> String {
     }
 }
 
-/// Formats an LSN as PostgreSQL does.
-fn format_lsn(lsn: &Value) -> String {
-    lsn.as_u64().map_or_else(
-        || "?".to_owned(),
-        |lsn| conclave_cluster_state::database::Lsn(lsn).to_string(),
-    )
+/// Formats the replication lag of a standby, which the primary reports.
+fn format_lag(status: &Value, standby: &Value) -> String {
+    let nodes = status["nodes"].as_array().into_iter().flatten();
+    let mut lags =
+        nodes.map(|node| &node["report"]["parts"]["postgres"]["details"]["lag"][standby.as_str().unwrap_or_default()]);
+    lags.find_map(|lag| lag["bytes"].as_f64())
+        .map_or_else(|| "-".to_owned(), |bytes| format!("{:.0} kB", bytes / 1024.0))
 }
 
 /// Formats a byte count in MB or GB.
@@ -128,7 +131,7 @@ fn format_status(status: &Value) -> String {
     )];
     lines.push(format!(
         "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {}",
-        "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LSN", "FREE DISK", "CERTIFICATE UNTIL"
+        "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LAG", "FREE DISK", "CERTIFICATE UNTIL"
     ));
     for node in status["nodes"].as_array().into_iter().flatten() {
         let components = &node["report"]["parts"];
@@ -140,7 +143,7 @@ fn format_status(status: &Value) -> String {
             components["raft"]["details"]["role"].as_str().unwrap_or("?"),
             components["postgres"]["details"]["role"].as_str().unwrap_or("?"),
             backlog(&components["files"]["details"]),
-            format_lsn(&components["postgres"]["details"]["lsn"]),
+            format_lag(status, &node["name"]),
             format_size(&components["disk"]["details"]["free_bytes"]),
             components["certificate"]["details"]["until"].as_str().unwrap_or("?"),
         ));
