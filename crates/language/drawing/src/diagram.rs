@@ -64,7 +64,14 @@ pub fn lay_out(plan: &Plan, content_size: impl Fn(&Node) -> (f64, f64)) -> Diagr
         label.width = label.width.max(width);
         label.extra_height = height;
     }
-    let layout = Layout::new(&tree, &labels);
+    // The direction that needs less shrinking to fit a landscape screen is used.
+    let overflow = |layout: &Layout| (layout.boxes[tree.root()].width / 1.9).max(layout.boxes[tree.root()].height);
+    let [vertical, horizontal] = [false, true].map(|is_horizontal| Layout::new(&tree, &labels, is_horizontal));
+    let layout = if overflow(&horizontal) < overflow(&vertical) {
+        horizontal
+    } else {
+        vertical
+    };
     let mut depths = vec![0; tree.parents.len()];
     for id in &tree.order {
         if let Some(parent) = tree.parents[*id] {

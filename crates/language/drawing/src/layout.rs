@@ -18,6 +18,7 @@ const BOX_WIDTH_MIN: f64 = 150.0;
 const BOX_WIDTH_MAX: f64 = 420.0;
 /// Maximum width of a row of unconnected siblings, unless a single sibling is wider.
 const ROW_WIDTH: f64 = 1_100.0;
+const COLUMN_BOXES_MAX: usize = 6;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Rect {
@@ -47,6 +48,8 @@ pub(crate) struct Layout {
     pub(crate) boxes: Vec<Rect>,
     /// For each arrow, its waypoints between the outermost boxes that contain its two ends.
     pub(crate) points: Vec<Vec<(f64, f64)>>,
+    /// Whether the outermost layers run from left to right instead of downwards.
+    pub(crate) is_horizontal: bool,
 }
 
 /// The layout of a box's children, relative to its top-left corner. It is computed before the box itself is positioned.
@@ -76,7 +79,7 @@ pub(crate) struct Label {
 }
 
 impl Layout {
-    pub(crate) fn new(tree: &Tree, labels: &[Label]) -> Self {
+    pub(crate) fn new(tree: &Tree, labels: &[Label], is_horizontal: bool) -> Self {
         let mut arrows: Vec<Vec<(usize, BoxId, BoxId)>> = vec![Vec::new(); tree.children.len()];
         for (index, arrow) in tree.arrows.iter().enumerate() {
             if let Some((container, source, target)) = tree.siblings(*arrow) {
@@ -102,11 +105,18 @@ impl Layout {
                 _ if tree.is_group(id) => GROUP_HEADER,
                 _ => height,
             };
-            let (inner, size) = place_children(&tree.children[id], &arrows[id], &sizes, header);
+            let (inner, size) = match is_horizontal && id == tree.root() {
+                true => place_horizontally(&tree.children[id], &arrows[id], &sizes),
+                // In a single column, no sibling is in the way of an arrow that leaves sideways.
+                false => place_children(&tree.children[id], &arrows[id], &sizes, header, is_horizontal),
+            };
             inner_layouts[id] = inner;
             sizes[id] = (size.0.max(width), size.1.max(height));
         }
-        Self::from_inner_layouts(tree, &sizes, inner_layouts)
+        Self {
+            is_horizontal,
+            ..Self::from_inner_layouts(tree, &sizes, inner_layouts)
+        }
     }
 
     fn from_inner_layouts(tree: &Tree, sizes: &[(f64, f64)], inner_layouts: Vec<InnerLayout>) -> Self {
@@ -120,6 +130,7 @@ impl Layout {
                 })
                 .collect(),
             points: vec![Vec::new(); tree.arrows.len()],
+            is_horizontal: false,
         };
         for id in &tree.order {
             let Rect { x, y, .. } = layout.boxes[*id];
@@ -135,6 +146,24 @@ impl Layout {
     }
 }
 
+/// Like [`place_children`], with the axes swapped.
+fn place_horizontally(
+    children: &[BoxId],
+    arrows: &[(usize, BoxId, BoxId)],
+    sizes: &[(f64, f64)],
+) -> (InnerLayout, (f64, f64)) {
+    let swapped: Vec<_> = sizes.iter().map(|(width, height)| (*height, *width)).collect();
+    let (mut inner, (height, width)) = place_children(children, arrows, &swapped, 0.0, false);
+    let corners = inner.corners.iter_mut().map(|(_, x, y)| (x, y));
+    let points = inner
+        .points
+        .iter_mut()
+        .flat_map(|(_, points)| points)
+        .map(|(x, y)| (x, y));
+    corners.chain(points).for_each(|(x, y)| std::mem::swap(x, y));
+    (inner, (width, height))
+}
+
 /// Positions siblings below a header: connected ones in layers, the others in rows. Returns their positions and the
 /// total size.
 fn place_children(
@@ -142,6 +171,7 @@ fn place_children(
     arrows: &[(usize, BoxId, BoxId)],
     sizes: &[(f64, f64)],
     header: f64,
+    prefers_column: bool,
 ) -> (InnerLayout, (f64, f64)) {
     let position = |id: BoxId| children.binary_search(&id).unwrap_or_default();
     // Children are sorted by ID. Several arrows between the same pair count once for the arrangement.
@@ -163,7 +193,14 @@ fn place_children(
         .filter(|(_, placed)| !placed)
         .map(|(id, _)| *id)
         .collect();
-    let rows = place_rows(&unconnected, sizes, layered.1, layered.0, &mut inner);
+    let rows = place_rows(
+        &unconnected,
+        sizes,
+        layered.1,
+        layered.0,
+        prefers_column && unconnected.len() <= COLUMN_BOXES_MAX,
+        &mut inner,
+    );
     let width = layered.0.max(rows.0);
     let height = rows.1.max(layered.1);
     (inner, (width + 2.0 * PADDING, height + PADDING))
@@ -244,6 +281,7 @@ fn place_rows(
     sizes: &[(f64, f64)],
     top: f64,
     width: f64,
+    is_column: bool,
     inner: &mut InnerLayout,
 ) -> (f64, f64) {
     if unconnected.is_empty() {
@@ -260,7 +298,7 @@ fn place_rows(
     let (mut left, mut height, mut used) = (PADDING, 0.0_f64, 0.0_f64);
     for id in unconnected {
         let (own_width, own_height) = sizes[*id];
-        if left > PADDING && left + own_width > PADDING + target_width {
+        if left > PADDING && (is_column || left + own_width > PADDING + target_width) {
             top += height + GAP;
             (left, height) = (PADDING, 0.0);
         }

@@ -19,7 +19,7 @@ pub use diagram::{Arrow, BoxKind, Diagram, PlacedBox, lay_out};
 /// Renders a plan's topology as an SVG document.
 pub fn svg(plan: &Plan) -> String {
     let tree = tree::Tree::new(plan);
-    let layout = layout::Layout::new(&tree, &svg::labels(plan));
+    let layout = layout::Layout::new(&tree, &svg::labels(plan), false);
     svg::write(plan, &tree, &layout)
 }
 

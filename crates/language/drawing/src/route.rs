@@ -32,6 +32,25 @@ pub(crate) fn paths(tree: &Tree, layout: &Layout) -> Vec<String> {
         .zip(&layout.points)
         .map(|(arrow, points)| {
             let (source, target) = (layout.boxes[arrow.source], layout.boxes[arrow.target]);
+            if layout.is_horizontal
+                && tree
+                    .siblings(*arrow)
+                    .is_some_and(|(container, ..)| container == tree.root())
+            {
+                let sideways = |own: &Rect, other: &Rect, next: Option<&(f64, f64)>| Endpoint {
+                    side: if other.x >= own.right() {
+                        Side::Right
+                    } else {
+                        Side::Left
+                    },
+                    towards: next.map_or(middle_of(other), |point| point.1),
+                    at: (0.0, 0.0),
+                };
+                return [
+                    sideways(&source, &target, points.first()),
+                    sideways(&target, &source, points.last()),
+                ];
+            }
             let first = points.first().copied().unwrap_or((target.middle(), middle_of(&target)));
             let last = points.last().copied().unwrap_or((source.middle(), middle_of(&source)));
             [end(&source, &target, first), end(&target, &source, last)]
@@ -137,11 +156,15 @@ fn path(ends: &[Endpoint; 2], points: &[(f64, f64)]) -> String {
         .chain([(finish, Some(&ends[1]))]);
     for (stop, end) in stops {
         let distance = control_distance(current, stop);
-        let down = if stop.1 >= current.1 { distance } else { -distance };
+        // A waypoint is passed in the direction in which the arrow leaves its source.
+        let (across, down) = match ends[0].side {
+            Side::Left | Side::Right => (distance.copysign(stop.0 - current.0), 0.0),
+            Side::Top | Side::Bottom => (0.0, distance.copysign(stop.1 - current.1)),
+        };
         let first = next_control.unwrap_or_else(|| control_point(&ends[0], distance));
         let second = match end {
             Some(end) => control_point(end, distance),
-            None => (stop.0, stop.1 - down),
+            None => (stop.0 - across, stop.1 - down),
         };
         let _ = write!(
             d,
@@ -149,7 +172,7 @@ fn path(ends: &[Endpoint; 2], points: &[(f64, f64)]) -> String {
             first.0, first.1, second.0, second.1, stop.0, stop.1
         );
         current = stop;
-        next_control = Some((stop.0, stop.1 + down));
+        next_control = Some((stop.0 + across, stop.1 + down));
     }
     d
 }

@@ -55,7 +55,7 @@ proptest! {
     #[test]
     fn boxes_fit_their_container_and_do_not_overlap_siblings(plan in topologies()) {
         let tree = tree::Tree::new(&plan);
-        let layout = layout::Layout::new(&tree, &svg::labels(&plan));
+        let layout = layout::Layout::new(&tree, &svg::labels(&plan), false);
         prop_assert_eq!(tree.order.len(), tree.children.len(), "every box is in the diagram");
         for id in &tree.order {
             let outer = layout.boxes[*id];
