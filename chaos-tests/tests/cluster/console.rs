@@ -2,7 +2,10 @@
 
 pub(crate) mod browser;
 mod cluster_page;
+mod estate;
 mod forms;
+mod health;
+mod jobs;
 mod page_failover;
 
 use conclave_localcluster::Progress;

@@ -81,6 +81,17 @@ impl Browser {
         self.run("await page.fill(a, b)", &[selector, text]);
     }
 
+    pub(crate) fn select(&self, selector: &str, value: &str) {
+        self.run("await page.selectOption(a, b)", &[selector, value]);
+    }
+
+    /// Clicks a link, and returns the start of the file that it downloads.
+    pub(crate) fn download(&self, selector: &str) -> String {
+        let code = "const [file] = await Promise.all([page.waitForEvent('download'), page.click(a)]);
+            return Buffer.concat(await (await file.createReadStream()).toArray()).toString('latin1')";
+        self.run(code, &[selector]).as_str().unwrap().to_owned()
+    }
+
     /// Selects a file or directory in a file input.
     pub(crate) fn choose_file(&self, selector: &str, path: &str) {
         self.run("await page.setInputFiles(a, b)", &[selector, path]);

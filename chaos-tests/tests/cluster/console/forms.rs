@@ -58,7 +58,7 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
     browser.fill("#id", "greeter");
     browser.choose_file("#archive", &invalid);
     browser.press("#upload button");
-    browser.wait_for_text("h1", "Validation failed");
+    browser.wait_for_text(".head", "Validation failed");
     browser.wait_for_text(".source .at mark", "hello.nodes.Pag");
     browser.wait_for_text(".fault p", "hello.nodes.Page");
     browser.screenshot("faults");
@@ -94,11 +94,6 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
     browser.fill_and_submit("[id='input.operation']", "cloudify.interfaces.lifecycle.start");
     browser.wait_for_text(".say", "Succeeded");
 
-    browser.goto(&url("/deployments/greeter"));
-    browser.press(".head a:text('Update')");
-    browser.fill_and_submit("[id='input.blueprint_id']", "greeter");
-    browser.wait_for_text("tbody", "Successful");
-
     // The overview links to a failed execution, which succeeds when it is resumed.
     let files = [
         ("blueprint.yaml", GATE.to_owned()),
@@ -111,8 +106,7 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
     install(&client, "gate", "gate").await.unwrap();
     browser.goto(&url(""));
     browser.press(".needs a[href*='/executions/']");
-    browser.wait_for_text(".say", ": exit code 1, stdout: the gate is locked");
-    browser.screenshot("execution");
+    browser.wait_for_text(".say", ": the gate is locked (exit code 1)");
     browser.press("button[value=resume]");
     browser.wait_for_text(".say", "Succeeded");
 
@@ -148,7 +142,9 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
 
     // Ctrl+K navigates to any page.
     browser.keys("Control+k");
-    browser.fill_and_submit("#wanted", "snap");
+    browser.fill("#wanted", "snap");
+    browser.wait_for_text("#suggestions", "Snapshots");
+    browser.press("#wanted");
     browser.wait_for_text(".head", "No snapshots");
     browser.press(".head .button");
     browser.wait_for_text("#new", "New snapshot");
@@ -185,12 +181,12 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
 
 fn check_bulk_workflow(browser: &Browser, list: &str) {
     browser.goto(list);
-    browser.press(".head .button");
+    browser.press(".pick a");
     browser.wait_for_text("h1", "on 2 deployments");
     browser.run("await page.selectOption(a, b)", &["#workflow", "uninstall"]);
     assert_eq!(browser.accessibility_violations(), Vec::<String>::new());
     browser.screenshot_into("CONCLAVE_ALL_PICTURES", "bulk");
-    browser.fill_and_submit("#many", "2");
+    browser.fill_and_submit("[name=confirmation]", "2");
     browser.wait_for_text(".head", "2 executions in this group");
     for name in ["gate", "greeter"] {
         browser.wait_for_text(&format!("tr:has-text('{name}')"), "Succeeded");

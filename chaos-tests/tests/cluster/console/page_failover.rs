@@ -49,7 +49,7 @@ async fn open_page_survives_the_loss_of_its_node() {
     browser.click("a[href$='workflow=restart']");
     browser.wait_for_text("h1", "Run restart");
     browser.run(DROP_FIRST_RESPONSE, &[]);
-    browser.click("form button.main");
+    browser.click("form.form button.main");
     browser.wait_for_text(".say", "Succeeded");
     browser.wait_for_text("#log", "workflow execution succeeded");
     let restarts = call(&client, "GET", "/api/v3.1/executions?workflow_id=restart", Value::Null)
@@ -70,22 +70,22 @@ async fn open_page_survives_the_loss_of_its_node() {
         browser.run("return page.inputValue(a)", &["input[type=search]"]),
         "second"
     );
-    browser.click(".find button");
+    browser.click(".find > button");
     browser.wait_for_text(".head", "1 deployment");
-    browser.click("td a");
+    browser.click("td.name a");
     browser.wait_for_text(".say", "Not installed");
     browser.click(".head .danger");
     browser.fill_and_submit(".sure input[pattern]", "second");
     browser.wait_for_text(".head", "2 deployments");
     browser.click("#nav > a[href$=cluster]");
-    browser.wait_for_text("h1", "Another node failure will stop writes");
+    browser.wait_for_text(".head", "Another node failure will stop writes");
 
     test.assert_status_matches_loss_of(1).await;
 
     // A new page lists the nodes that it cannot fail over to, and shows the age of its data when no node responds.
     browser.log_in(&test.cluster.node(2).rest, &admin.username, &admin.password);
     browser.wait_for_text("#ways", &format!("Cannot fail over to {}:", node.address));
-    browser.wait_for_text("h1", "The cluster needs attention");
+    browser.wait_for_text(".head", "Degraded: node1 is down");
     test.cluster.kill(2);
     test.cluster.kill(3);
     browser.wait_for_text("#ways", "Offline. Last updated at");

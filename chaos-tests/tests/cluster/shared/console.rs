@@ -24,7 +24,7 @@ const FETCH_LINKS: &str = "
         .map((link) => new URL(link.getAttribute('href'), request.responseURL))
         .filter((url) => url.pathname.startsWith(tenant));
     for (const url of links) {
-        for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span']) url.searchParams.delete(name);
+        for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span', 'sort', 'key', 'username', 'deployment_id']) url.searchParams.delete(name);
     }
     return [request.status, links.map((url) => url.pathname + url.search)];";
 
@@ -90,6 +90,7 @@ async fn pages_match_role_permissions_and_are_accessible() {
 
     // The administrator came last and saw every page. All workflows share one form, so only `scale` is checked.
     pages.retain(|page| !page.contains("workflow=") || page.ends_with("=scale"));
+    pages.retain(|page| !page.contains("file=") || page.ends_with("=blueprint.yaml"));
     let mut failures = Vec::new();
     for (number, page) in pages.iter().enumerate() {
         browser.goto(&format!("{base}{page}"));
@@ -115,9 +116,4 @@ async fn pages_match_role_permissions_and_are_accessible() {
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert_eq!(browser.page_errors(), Vec::<String>::new());
-    browser.resize(1280, 660);
-    for (name, page) in [("overview", ""), ("deployment", "/deployments/hello-world?node=page")] {
-        browser.goto(&format!("{base}{TENANT}{page}"));
-        browser.screenshot(name);
-    }
 }

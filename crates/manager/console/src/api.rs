@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 
 use axum::Router;
 use axum::body::Body;
+use conclave_model::{ErrorBody, List};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tower::ServiceExt;
 
@@ -26,8 +28,7 @@ pub(crate) struct ApiError {
     pub(crate) message: String,
     /// The method, path, error code and the request ID that identifies the request in the manager log.
     trace: Box<str>,
-    /// The complete response body.
-    pub(crate) body: Value,
+    pub(crate) body: Option<Box<ErrorBody>>,
 }
 
 impl ApiError {
@@ -35,11 +36,14 @@ impl ApiError {
         Self {
             status,
             message: message.into(),
-            body: Value::Null,
+            body: None,
             trace: Box::default(),
         }
     }
 }
+
+/// A REST API request: method, path and body.
+pub(crate) type ApiRequest = (Method, String, Value);
 
 /// An API client for one user and one tenant.
 #[derive(Clone)]
@@ -62,57 +66,96 @@ pub(crate) fn encode(text: &str) -> String {
     utf8_percent_encode(text, ENCODED).to_string()
 }
 
+/// Returns the API path of a resource.
+pub(crate) fn resource_path(collection: &str, id: &str) -> String {
+    format!("/{collection}/{}", encode(id))
+}
+
+/// Returns a query string without the parameters that are empty.
+pub(crate) fn query_string(query: &[(&str, &str)]) -> String {
+    let pairs = query.iter().filter(|(_, value)| !value.is_empty());
+    pairs
+        .map(|(name, value)| format!("{name}={}", encode(value)))
+        .collect::<Vec<_>>()
+        .join("&")
+}
+
 impl Api {
-    /// Sends a GET request. `path` is relative to `/api/v3.1`.
-    pub(crate) async fn get(&self, path: &str, query: &[(&str, &str)]) -> Result<Value, ApiError> {
-        let pairs: Vec<String> = query
-            .iter()
-            .map(|(name, value)| format!("{name}={}", encode(value)))
-            .collect();
-        let path = format!("{path}?{}", pairs.join("&"));
-        self.call(Method::GET, &path, JSON, Body::empty()).await
+    /// Sends a GET request. `path` is relative to `/api/v3.1`. Empty parameters are omitted.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T, ApiError> {
+        self.call(
+            Method::GET,
+            &format!("{path}?{}", query_string(query)),
+            JSON,
+            Body::empty(),
+        )
+        .await
     }
 
-    pub(crate) async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Value, ApiError> {
-        let result = self
-            .call(method.clone(), path, JSON, Body::from(body.to_string()))
-            .await;
-        result.map_err(|error| {
-            let (request_id, code) = (
-                format!("{:x}", conclave_runtime::clock::now().as_microsecond()),
-                text(&error.body, "error_code"),
-            );
-            tracing::info!(request_id, %method, path, code, "the REST API rejected a console request");
-            ApiError {
-                trace: format!(" ({method} {path}: {code}, request {request_id})").into(),
-                ..error
-            }
-        })
+    pub(crate) async fn list<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &[(&str, &str)],
+    ) -> Result<List<T>, ApiError> {
+        self.get(path, query).await
+    }
+
+    /// Returns one string field of the first thousand items of a list.
+    pub(crate) async fn names(&self, path: &str, field: &str) -> Result<Vec<String>, ApiError> {
+        let query = [("_include", field), ("_sort", field), ("_size", "1000")];
+        let items = self
+            .list::<std::collections::BTreeMap<String, String>>(path, &query)
+            .await?
+            .items;
+        Ok(items
+            .into_iter()
+            .flat_map(std::collections::BTreeMap::into_values)
+            .collect())
+    }
+
+    pub(crate) async fn send<T: DeserializeOwned>(&self, (method, path, body): ApiRequest) -> Result<T, ApiError> {
+        self.call(method, &path, JSON, Body::from(body.to_string())).await
+    }
+
+    /// Sends a request whose response does not matter.
+    pub(crate) async fn execute(&self, request: ApiRequest) -> Result<(), ApiError> {
+        self.send::<serde::de::IgnoredAny>(request).await.map(drop)
     }
 
     /// Streams a file to the API.
-    pub(crate) async fn upload(&self, method: Method, path: &str, file: Body) -> Result<Value, ApiError> {
-        self.call(method, path, "application/octet-stream", file).await
+    pub(crate) async fn upload(&self, method: Method, path: &str, file: Body) -> Result<(), ApiError> {
+        self.call::<serde::de::IgnoredAny>(method, path, "application/octet-stream", file)
+            .await
+            .map(drop)
     }
 
-    /// Returns the streaming response for a file download.
+    /// Returns the streaming response for a file. `path` is absolute.
     pub(crate) async fn download(&self, path: &str) -> Result<axum::response::Response, ApiError> {
-        let Ok(response) = self
-            .rest
-            .clone()
-            .oneshot(self.request(Method::GET, path, JSON, Body::empty())?)
-            .await;
-        Ok(response)
+        request(&self.rest, self.request(Method::GET, path, JSON, Body::empty())?).await
     }
 
-    async fn call(&self, method: Method, path: &str, content_type: &str, body: Body) -> Result<Value, ApiError> {
-        request_json(&self.rest, self.request(method, path, content_type, body)?).await
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        content_type: &str,
+        body: Body,
+    ) -> Result<T, ApiError> {
+        // An administrator must be able to log in during maintenance, in order to end it.
+        let is_for_session = path.starts_with("/user?") || path.starts_with("/tenants?") || path == "/tokens";
+        let mut request = self.request(method, &format!("/api/v3.1{path}"), content_type, body)?;
+        if is_for_session {
+            request
+                .headers_mut()
+                .insert("x-bypass-maintenance", http::HeaderValue::from_static("true"));
+        }
+        request_json(&self.rest, request).await
     }
 
     fn request(&self, method: Method, path: &str, content_type: &str, body: Body) -> Result<Request<Body>, ApiError> {
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("/api/v3.1{path}"))
+            .uri(path)
             .extension(self.client_addr)
             .header(&self.credentials.0, &self.credentials.1);
         for address in &self.forwarded_for {
@@ -127,45 +170,69 @@ impl Api {
     }
 }
 
-/// Sends a request to `router` and parses the JSON response.
-pub(crate) async fn request_json(router: &Router, request: Request<Body>) -> Result<Value, ApiError> {
+fn internal(error: impl std::fmt::Display) -> ApiError {
+    ApiError::new(
+        StatusCode::INTERNAL_SERVER_ERROR,
+        format!("failed to read the API's response: {error}"),
+    )
+}
+
+pub(crate) async fn read_body(body: Body) -> Result<bytes::Bytes, ApiError> {
+    Ok(Limited::new(body, MAX_RESPONSE_BYTES)
+        .collect()
+        .await
+        .map_err(internal)?
+        .to_bytes())
+}
+
+/// Sends a request to `router`, and converts an error status to an error.
+pub(crate) async fn request(router: &Router, request: Request<Body>) -> Result<axum::response::Response, ApiError> {
+    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let Ok(response) = router.clone().oneshot(request).await;
     let status = response.status();
-    let failed = |message: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message);
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-    let body = body.map_err(|error| failed(error.to_string()))?.to_bytes();
-    let value = match body.as_ref() {
-        [] => Value::Null,
-        text => serde_json::from_slice(text).map_err(|error| failed(error.to_string()))?,
-    };
-    if status.is_success() {
-        return Ok(value);
+    if status.is_success() || status == StatusCode::NOT_MODIFIED {
+        return Ok(response);
     }
-    let message = value["message"]
-        .as_str()
-        .unwrap_or("the manager returned no error message");
+    let id = response
+        .headers()
+        .get("x-request-id")
+        .and_then(|id| id.to_str().ok())
+        .unwrap_or_default()
+        .to_owned();
+    let bytes = read_body(response.into_body()).await?;
+    let Ok(body) = serde_json::from_slice::<ErrorBody>(&bytes) else {
+        return Err(ApiError::new(status, String::from_utf8_lossy(&bytes)));
+    };
+    // The ID is omitted for reads, because it would make a live page differ each time that it is rendered.
+    let trace = if method.is_safe() {
+        String::new()
+    } else {
+        format!(" ({method} {path}: {}, request {id})", body.error_code)
+    };
     Err(ApiError {
         status,
-        message: message.to_owned(),
-        body: value,
-        trace: Box::default(),
+        message: body.message.clone(),
+        trace: trace.into(),
+        body: Some(body.into()),
     })
 }
 
-/// Returns a string field of a JSON object, or an empty string if it is missing.
+/// Sends a request to `router` and parses the JSON response.
+pub(crate) async fn request_json<T: DeserializeOwned>(router: &Router, sent: Request<Body>) -> Result<T, ApiError> {
+    parse_response(request(router, sent).await?).await
+}
+
+pub(crate) async fn parse_response<T: DeserializeOwned>(response: axum::response::Response) -> Result<T, ApiError> {
+    let body = read_body(response.into_body()).await?;
+    serde_json::from_slice(if body.is_empty() { b"null" } else { &body }).map_err(internal)
+}
+
+/// Returns a string field of an object whose shape a blueprint or a form defines, or an empty string.
 pub(crate) fn text<'v>(value: &'v Value, name: &str) -> &'v str {
     value[name].as_str().unwrap_or_default()
 }
 
-/// Returns the items of a list response.
-pub(crate) fn items(response: &Value) -> &[Value] {
-    response["items"].as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Returns the total number of items of a list response, across all pages.
-pub(crate) fn total(response: &Value) -> usize {
-    let total = response["metadata"]["pagination"]["total"].as_u64();
-    total.map_or(items(response).len(), |total| {
-        usize::try_from(total).unwrap_or(usize::MAX)
-    })
+/// Returns the number of items on all pages of a list.
+pub(crate) fn total<T>(list: &List<T>) -> usize {
+    usize::try_from(list.metadata.pagination.total).unwrap_or_default()
 }

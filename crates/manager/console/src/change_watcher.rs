@@ -8,7 +8,6 @@ use conclave_runtime::{Shutdown, Tasks};
 use conclave_store::Store;
 use tokio::sync::watch;
 
-use crate::api::text;
 use crate::cluster_status::ClusterStatusCache;
 
 /// Interval between polls of the database revision, and thus the maximum delay before a commit is noticed.
@@ -64,12 +63,17 @@ impl ChangeWatcher {
 
 /// Returns a hash that changes when the leader or the health of a node changes.
 async fn health_hash(cluster: &ClusterStatusCache) -> u64 {
-    let status = cluster.status().await.unwrap_or_default();
     let mut hasher = DefaultHasher::new();
-    text(&status["leader"], "name").hash(&mut hasher);
-    status["causes"].to_string().hash(&mut hasher);
-    for node in status["nodes"].as_array().into_iter().flatten() {
-        text(node, "status").hash(&mut hasher);
+    if let Ok(status) = cluster.status().await {
+        status.leader.as_ref().map(|leader| &leader.name).hash(&mut hasher);
+        status
+            .causes
+            .iter()
+            .for_each(|cause| (&cause.what, &cause.why).hash(&mut hasher));
+        status
+            .nodes
+            .iter()
+            .for_each(|node| (node.status as u8).hash(&mut hasher));
     }
     hasher.finish()
 }

@@ -5,18 +5,20 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
+use conclave_consul_api::ClusterStatus;
 use http::Request;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
+
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use crate::api::{ApiError, request_json};
+use crate::api::{ApiError, parse_response, request};
 
 /// Maximum age of a cached status.
 const CACHE_TTL: Duration = Duration::from_millis(500);
 
 /// A status and the time at which it was fetched.
-type CachedStatus = (Instant, Arc<Value>);
+type CachedStatus = (Instant, Arc<ClusterStatus>);
 
 /// The cluster status API and its most recent response.
 #[derive(Clone)]
@@ -37,27 +39,41 @@ impl ClusterStatusCache {
 
     /// Returns the status for the page layout. Falls back to the cached status if a refresh is slow, so that an
     /// unresponsive node does not delay pages.
-    pub(crate) async fn status_or_stale(&self) -> Arc<Value> {
+    pub(crate) async fn status_or_stale(&self) -> Option<Arc<ClusterStatus>> {
         let Some((_, last)) = self.last.borrow().clone() else {
-            return self.status().await.unwrap_or_default();
+            return self.status().await.ok();
         };
         tokio::time::timeout(CACHE_TTL / 10, self.status())
             .await
             .ok()
             .and_then(Result::ok)
-            .unwrap_or(last)
+            .or(Some(last))
+    }
+
+    /// Sends a GET request to the status API. `path` is relative to `/v1/cluster`.
+    pub(crate) async fn fetch(&self, path: &str) -> Result<axum::response::Response, ApiError> {
+        request(
+            &self.api,
+            Request::get(format!("/v1/cluster{path}"))
+                .body(Body::empty())
+                .unwrap_or_default(),
+        )
+        .await
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        parse_response(self.fetch(path).await?).await
     }
 
     /// Returns the response of `/v1/cluster/status`, from the cache if it is fresh.
-    pub(crate) async fn status(&self) -> Result<Arc<Value>, ApiError> {
+    pub(crate) async fn status(&self) -> Result<Arc<ClusterStatus>, ApiError> {
         let _permit = self.refresh_lock.lock().await;
         if let Some((at, status)) = &*self.last.borrow()
             && at.elapsed() < CACHE_TTL
         {
             return Ok(Arc::clone(status));
         }
-        let request = Request::get("/v1/cluster/status").body(Body::empty());
-        let status = Arc::new(request_json(&self.api, request.unwrap_or_default()).await?);
+        let status = Arc::new(self.get("/status").await?);
         self.last.send_replace(Some((Instant::now(), Arc::clone(&status))));
         Ok(status)
     }

@@ -14,6 +14,11 @@ impl FormData {
         found.map(|(_, value)| value.as_str())
     }
 
+    /// Returns whether a checkbox is checked.
+    pub(crate) fn is_checked(&self, name: &str) -> bool {
+        self.get(name) == "true"
+    }
+
     /// Returns a field's value, or an empty string if it is missing.
     pub(crate) fn get(&self, name: &str) -> &str {
         self.get_optional(name).unwrap_or_default()

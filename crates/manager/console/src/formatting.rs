@@ -2,16 +2,13 @@
 
 use jiff::Timestamp;
 use maud::{Markup, html};
-use serde_json::Value;
-
-const SMALL_NUMBERS: [&str; 13] = ["no", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12"];
 
 /// Formats a count with its noun, such as `48 deployments`. The plural is formed by adding `s`.
 pub(crate) fn pluralize(number: usize, noun: &str) -> String {
     let suffix = if number == 1 { "" } else { "s" };
-    match SMALL_NUMBERS.get(number) {
-        Some(word) => format!("{word} {noun}{suffix}"),
-        None => format!("{} {noun}{suffix}", format_number(number)),
+    match number {
+        0 => format!("no {noun}s"),
+        _ => format!("{} {noun}{suffix}", format_number(number)),
     }
 }
 
@@ -43,9 +40,13 @@ pub(crate) fn format_number(number: usize) -> String {
     text
 }
 
-/// Parses a timestamp from an API response.
-pub(crate) fn parse_time(value: &Value) -> Option<Timestamp> {
-    value.as_str()?.parse().ok()
+/// Formats a byte count: `512 B`, `120 MB`.
+pub(crate) fn format_bytes(bytes: u64) -> String {
+    let (shift, unit) = [(30, "GB"), (20, "MB"), (10, "kB")]
+        .into_iter()
+        .find(|(shift, _)| bytes >> shift >= 2)
+        .unwrap_or((0, "B"));
+    format!("{} {unit}", bytes >> shift)
 }
 
 /// Formats the duration between two times: `12 s`, `4 min`, `3 h` or `6 days`.
@@ -68,28 +69,15 @@ pub(crate) fn ago(at: Timestamp, now: Timestamp) -> String {
     }
 }
 
-/// Renders a time of day, which the script converts to the user's time zone.
+/// Renders a date and time, which the script converts to the user's time zone.
 pub(crate) fn render_time(at: Timestamp) -> Markup {
-    html! { time datetime=(at) title={(at.strftime("%Y-%m-%d %H:%M:%S")) " UTC"} { (at.strftime("%H:%M:%S")) } }
+    html! { time.nowrap datetime=(at) title={(at.strftime("%Y-%m-%d %H:%M:%S")) " UTC"} { (at.strftime("%-d %b %Y, %H:%M:%S")) } }
 }
 
-/// Summarizes an error in one line, without the function and file in which it occurred.
-pub(crate) fn summarize_error(error: &str) -> String {
-    let line = error.lines().next().unwrap_or_default();
-    let task_error = || {
-        let (location, message) = line
-            .strip_prefix("Task failed: ")?
-            .split_once(" (")?
-            .1
-            .split_once("): ")?;
-        let (instance, operation) = location.split_once(':')?;
-        let message = match message.split_once(", exit_code: ") {
-            Some((_, end)) => format!("exit code {}", end.trim_end_matches('`')),
-            None => message.to_owned(),
-        };
-        Some(format!("{} on {instance}: {message}", operation.rsplit('.').next()?))
-    };
-    task_error().unwrap_or_else(|| line.to_owned())
+/// Converts the value of a `datetime-local` field, given the browser's offset from UTC in minutes.
+pub(crate) fn parse_local_time(text: &str, offset_minutes: &str) -> Option<Timestamp> {
+    let offset = jiff::tz::Offset::from_seconds(offset_minutes.parse::<i16>().map_or(0, i32::from) * 60).ok()?;
+    offset.to_timestamp(text.parse().ok()?).ok()
 }
 
 #[cfg(test)]

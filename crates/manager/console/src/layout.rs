@@ -1,12 +1,12 @@
 //! The layout around every page: navigation, cluster health and the user menu.
 
+use conclave_consul_api::{ClusterStatus, NodeStatus};
 use maud::{Markup, html};
-use serde_json::Value;
 
-use crate::api::{ApiError, items, text};
-use crate::pages::{ResourceType, resource_types};
+use crate::api::ApiError;
+use crate::pages::menu_entries;
 use crate::permissions::Permissions;
-use crate::status_icons::{self, StatusIcon};
+use crate::status_icons::{self, node_status};
 use crate::visitor::{Visitor, tenant_url};
 
 /// The navigation section that a page belongs to.
@@ -57,7 +57,12 @@ impl Page {
 
 /// Builds the error page for a failed request.
 pub(crate) fn error_page(error: &ApiError) -> Page {
+    let is_maintenance = error
+        .body
+        .as_ref()
+        .is_some_and(|body| body.error_code == conclave_model::ErrorCode::InMaintenance);
     let title = match error.status.as_u16() {
+        _ if is_maintenance => "Maintenance mode",
         404 => "Not found",
         403 => "Access denied",
         503 => "Service unavailable",
@@ -68,7 +73,7 @@ pub(crate) fn error_page(error: &ApiError) -> Page {
         tab: None,
         is_active: false,
         main: html! {
-            div.head { div { h1 { (title) } p { (error) } } }
+            div.head { div { h1 { (title) } @if is_maintenance { p { "An administrator can end it on the Cluster page." } } @else { p { (error) } } } }
         },
     }
 }
@@ -86,29 +91,23 @@ pub(crate) struct RenderedPage {
 }
 
 /// Returns the origins of all nodes, including this one.
-pub(crate) fn nodes(cluster: &Value) -> Vec<String> {
-    let address = |node: &Value| match (text(node, "address"), node["ports"]["rest"].as_u64()) {
-        ("", _) | (_, None) => None,
-        (address, Some(443)) => Some(format!("https://{address}")),
-        (address, Some(port)) => Some(format!("https://{address}:{port}")),
+pub(crate) fn nodes(cluster: Option<&ClusterStatus>) -> Vec<String> {
+    let origin = |node: &NodeStatus| match node.ports.rest {
+        443 => format!("https://{}", node.address),
+        port => format!("https://{}:{port}", node.address),
     };
-    cluster["nodes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(address)
-        .collect()
+    cluster.iter().flat_map(|cluster| &cluster.nodes).map(origin).collect()
 }
 
 pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage {
     let (cluster, tenants, permissions) = tokio::join!(
         visitor.console.cluster.status_or_stale(),
-        visitor.api.get("/tenants", &[("_include", "name")]),
+        visitor.api.names("/tenants", "name"),
         visitor.permissions(),
     );
     // Errors are ignored here, because an incomplete top bar is better than no page.
     let tenants = tenants.unwrap_or_default();
-    let permissions = permissions.ok();
+    let (permissions, cluster) = (permissions.ok(), cluster.as_deref());
     let username = permissions.map_or("", |permissions| &permissions.username);
     let aria_current = |tab: Tab| (page.tab == Some(tab)).then_some("page");
     let html = html! {
@@ -123,18 +122,20 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
                 }
                 (render_menu(visitor, permissions, "Resources", Tab::Resources, aria_current(Tab::Resources)))
                 (render_menu(visitor, permissions, "Access", Tab::Access, aria_current(Tab::Access)))
-                a href=(visitor.page_url("/cluster")) aria-current=[aria_current(Tab::Cluster)] { "Cluster " (render_node_icons(&cluster)) }
+                a href=(visitor.page_url("/cluster")) aria-current=[aria_current(Tab::Cluster)] { "Cluster " (render_node_icons(cluster)) }
             }
-            p.notice role="status" { @if visitor.is_failed_over { "Connected to " (text(&cluster, "answered_by")) } }
+            p.notice role="status" { @if let Some(cluster) = cluster.filter(|_| visitor.is_failed_over) { "Connected to " (cluster.answered_by) } }
             button.quiet.wideonly type="button" popovertarget="go-to" { "Search " kbd { "Ctrl K" } }
             details.drop name="menu" {
                 summary.dim { (visitor.tenant) " / " (username) }
                 div.menu.end {
-                    @for tenant in items(&tenants).iter().map(|tenant| text(tenant, "name")) {
-                        @if tenant != visitor.tenant {
+                    @for tenant in &tenants {
+                        @if *tenant != visitor.tenant {
                             a href=(tenant_url(tenant, "")) { "Switch to " (tenant) }
                         }
                     }
+                    a href=(visitor.page_url("/password")) { "Change password" }
+                    a href=(visitor.page_url("/ca.pem")) download { "Download CA certificate" }
                     a href=(visitor.page_url("/api")) { "REST API" }
                     button type="button" popovertarget="keys" { "Keyboard shortcuts" }
                     button type="button" data-theme-switch { "Toggle theme" }
@@ -150,14 +151,14 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
     RenderedPage {
         title: page.title,
         html,
-        nodes: nodes(&cluster),
+        nodes: nodes(cluster),
         is_static: visitor.is_submission,
         is_active: page.is_active,
     }
 }
 
 const SHORTCUTS: [(&str, &str); 8] = [
-    ("Ctrl K", "Search deployments, blueprints and pages"),
+    ("Ctrl K", "Search deployments, blueprints, executions and pages"),
     ("/", "Search this page"),
     ("j, k", "Next or previous row"),
     ("g d", "Go to Deployments"),
@@ -171,8 +172,10 @@ const SHORTCUTS: [(&str, &str); 8] = [
 fn render_shortcut_popovers(visitor: &Visitor) -> Markup {
     html! {
         form.sure.field #go-to popover action=(visitor.page_url("/go")) role="search" {
-            label for="wanted" { "Search deployments, blueprints and pages" }
+            label for="wanted" { "Search deployments, blueprints, executions and pages" }
             input #wanted name="search" autocomplete="off" required autofocus;
+            // The script fills in suggestions.
+            div #suggestions data-own {}
         }
         section.sure #keys popover aria-label="Keyboard shortcuts" {
             dl.pairs.keys { @for (key, description) in SHORTCUTS { dt { kbd { (key) } } dd { (description) } } }
@@ -189,10 +192,11 @@ fn render_menu(
     tab: Tab,
     current: Option<&str>,
 ) -> Markup {
-    let is_visible = |kind: &&ResourceType| {
-        kind.tab == tab && permissions.is_some_and(|permissions| permissions.allows(kind.permission))
-    };
-    let kinds: Vec<&ResourceType> = resource_types().filter(is_visible).collect();
+    let kinds: Vec<_> = permissions
+        .into_iter()
+        .flat_map(menu_entries)
+        .filter(|entry| entry.tab == tab)
+        .collect();
     html! {
         @if !kinds.is_empty() {
             details.drop name="menu" aria-current=[current] {
@@ -204,23 +208,13 @@ fn render_menu(
 }
 
 /// Renders one status icon per node.
-fn render_node_icons(cluster: &Value) -> Markup {
-    let nodes = cluster["nodes"].as_array().into_iter().flatten();
+fn render_node_icons(cluster: Option<&ClusterStatus>) -> Markup {
     html! {
         span.trio {
-            @for node in nodes {
+            @for node in cluster.iter().flat_map(|cluster| &cluster.nodes) {
                 @let (icon, description) = node_status(node);
-                (icon.with_aria_label(&format!("{}: {description}", text(node, "name"))))
+                (icon.with_aria_label(&format!("{}: {description}", node.name)))
             }
         }
-    }
-}
-
-/// Returns the status icon and label of a node.
-pub(crate) fn node_status(node: &Value) -> (StatusIcon, &'static str) {
-    match text(node, "status") {
-        "healthy" => (StatusIcon::Active, "Healthy"),
-        "degraded" => (StatusIcon::Warning, "Degraded"),
-        _ => (StatusIcon::Failed, "Unavailable"),
     }
 }

@@ -8,6 +8,7 @@ mod api;
 mod assets;
 mod change_watcher;
 mod cluster_status;
+mod components;
 mod failover_token;
 mod form_data;
 mod formatting;

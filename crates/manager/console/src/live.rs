@@ -141,7 +141,7 @@ async fn long_poll(visitor: Arc<Visitor>, current_version: String, render: Rende
         .console
         .failover_tokens
         .issue(&visitor.api.credentials.1, clock::now());
-    let nodes = nodes(&*visitor.console.cluster.status_or_stale().await).join(" ");
+    let nodes = nodes(visitor.console.cluster.status_or_stale().await.as_deref()).join(" ");
     let failover_headers = [
         (FAILOVER_TOKEN_HEADER, failover_token),
         (NODES_HEADER, HeaderValue::try_from(nodes).ok()),

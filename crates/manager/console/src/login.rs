@@ -12,7 +12,7 @@ use maud::{Markup, html};
 use serde_json::json;
 
 use crate::Console;
-use crate::api::{Api, forwarded_for, text};
+use crate::api::{Api, forwarded_for};
 use crate::form_data::FormData;
 use crate::layout::RenderedPage;
 use crate::live::document_response;
@@ -72,11 +72,21 @@ fn page(html: Markup) -> RenderedPage {
     }
 }
 
-async fn login_page(RawQuery(query): RawQuery) -> Response {
+/// Explains an outage, during which nobody can log in to see the cluster page. The status API is public.
+async fn render_outage(console: &Console) -> Markup {
+    let status = console.cluster.status_or_stale().await;
+    html! {
+        @if let Some(status) = status.filter(|status| status.status == conclave_consul_api::Health::Unavailable) {
+            aside.outage.stack aria-label="Cluster status" { (crate::pages::render_cluster_status(&status)) (crate::pages::render_causes(&status)) }
+        }
+    }
+}
+
+async fn login_page(State(console): State<Console>, RawQuery(query): RawQuery) -> Response {
     let fields = FormData(serde_urlencoded::from_str(&query.unwrap_or_default()).unwrap_or_default());
     document_response(
         StatusCode::OK,
-        page(render_login_form("", redirect_target(&fields), None)),
+        page(html! { (render_login_form("", redirect_target(&fields), None)) (render_outage(&console).await) }),
     )
 }
 
@@ -102,17 +112,24 @@ async fn log_in(
         return reject(StatusCode::BAD_REQUEST, "Invalid username or password.");
     };
     let api = Api {
-        rest: console.rest,
+        rest: console.rest.clone(),
         client_addr,
         credentials: (header::AUTHORIZATION, credentials),
         tenant: None,
         forwarded_for: forwarded_for(&headers),
     };
     let body = json!({"description": conclave_store::CONSOLE_SESSION, "expiration_date": LIFETIME.0});
-    match api.send(Method::POST, "/tokens", &body).await {
+    match api
+        .send::<conclave_model::Token>((Method::POST, "/tokens".into(), body))
+        .await
+    {
         Ok(token) => {
-            let cookie = cookie(text(&token, "value"), LIFETIME.1);
+            let cookie = cookie(&token.value, LIFETIME.1);
             ([(header::SET_COOKIE, cookie)], Redirect::to(redirect_target(&fields))).into_response()
+        }
+        Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
+            let form = render_login_form(username, redirect_target(&fields), Some(&error.message));
+            document_response(error.status, page(html! { (form) (render_outage(&console).await) }))
         }
         Err(error) => reject(error.status, &error.message),
     }
@@ -139,7 +156,7 @@ async fn log_out(
             tenant: None,
             forwarded_for: forwarded_for(&headers),
         };
-        if let Err(error) = api.send(Method::DELETE, &format!("/tokens/{id}"), &json!({})).await {
+        if let Err(error) = api.execute((Method::DELETE, format!("/tokens/{id}"), json!({}))).await {
             tracing::info!(%error, "failed to delete the session token on logout; it stays valid until it expires");
         }
     }

@@ -1,39 +1,34 @@
 //! A user's permissions, which determine the actions that pages offer. The API checks them again on every request.
 
-use serde_json::Value;
+use std::collections::BTreeMap;
 
-use crate::api::{Api, ApiError, text};
+use conclave_model::{Config, CountOr, User};
+
+use crate::api::{Api, ApiError};
 
 /// A user's roles and permissions in one tenant.
-#[derive(Default)]
 pub(crate) struct Permissions {
     pub(crate) username: String,
     roles: Vec<String>,
     /// The roles that have each permission.
-    permissions: Value,
+    permissions: BTreeMap<String, Vec<String>>,
 }
 
 impl Permissions {
     pub(crate) async fn load(api: &Api, tenant: &str) -> Result<Self, ApiError> {
-        let authorization = [("scope", "authorization")];
         let (user, config) = tokio::join!(
-            api.get("/user", &[("_get_data", "true")]),
-            api.get("/config", &authorization)
+            api.get::<User>("/user", &[("_get_data", "true")]),
+            api.get::<Config>("/config", &[("scope", "authorization")])
         );
         let (user, config) = (user?, config?);
-        let mut roles = vec![text(&user, "role").to_owned()];
-        roles.extend(
-            user["group_system_roles"]
-                .as_object()
-                .into_iter()
-                .flat_map(|roles| roles.keys().cloned()),
-        );
-        let tenant_roles = user["tenants"][tenant]["roles"].as_array().into_iter().flatten();
-        roles.extend(tenant_roles.filter_map(Value::as_str).map(str::to_owned));
+        let mut roles: Vec<_> = user.group_system_roles.into_keys().chain([user.role]).collect();
+        if let CountOr::Data(mut tenants) = user.tenants {
+            roles.extend(tenants.remove(tenant).into_iter().flat_map(|granted| granted.roles));
+        }
         Ok(Self {
-            username: text(&user, "username").to_owned(),
+            username: user.username.0,
             roles,
-            permissions: config["authorization"]["permissions"].clone(),
+            permissions: config.authorization.map(|all| all.permissions).unwrap_or_default(),
         })
     }
 
@@ -42,7 +37,10 @@ impl Permissions {
         if permission == "snapshot_restore" {
             return self.username == "admin";
         }
-        let mut allowed = self.permissions[permission].as_array().into_iter().flatten();
-        allowed.any(|role| self.roles.iter().any(|user_role| role == user_role))
+        self.permissions
+            .get(permission)
+            .into_iter()
+            .flatten()
+            .any(|role| self.roles.contains(role))
     }
 }

@@ -1,9 +1,8 @@
 //! Status icons. Each status has the same icon on every page.
 
+use conclave_consul_api::{Health, NodeStatus};
+use conclave_model::{Event, Execution, ExecutionStatus, HealthStatus, Operation, OperationState};
 use maud::{Markup, PreEscaped, html};
-use serde_json::Value;
-
-use crate::api::text;
 
 /// The icon and colour of a status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,38 +72,39 @@ impl StatusIcon {
     }
 }
 
-/// Returns the icon and label for an execution's status.
-pub(crate) fn execution_status(execution: &Value) -> (StatusIcon, &'static str) {
-    match text(execution, "status") {
-        "terminated" => (StatusIcon::Succeeded, "Succeeded"),
-        "failed" => (StatusIcon::Failed, "Failed"),
-        "cancelled" => (StatusIcon::Stopped, "Cancelled"),
-        "cancelling" | "force_cancelling" | "kill_cancelling" => (StatusIcon::Stopping, "Cancelling"),
-        "queued" => (StatusIcon::Waiting, "Queued"),
-        "scheduled" => (StatusIcon::Waiting, "Scheduled"),
-        "pending" => (StatusIcon::Waiting, "Pending"),
-        _ if is_retrying(execution) => (StatusIcon::Retrying, "Retrying"),
-        _ => (StatusIcon::InProgress, "Running"),
+pub(crate) fn execution_status(execution: &Execution) -> (StatusIcon, &'static str) {
+    use ExecutionStatus::*;
+    match execution.status {
+        Terminated => (StatusIcon::Succeeded, "Succeeded"),
+        Failed => (StatusIcon::Failed, "Failed"),
+        Cancelled => (StatusIcon::Stopped, "Cancelled"),
+        Cancelling | ForceCancelling | KillCancelling => (StatusIcon::Stopping, "Cancelling"),
+        Queued => (StatusIcon::Waiting, "Queued"),
+        Scheduled => (StatusIcon::Waiting, "Scheduled"),
+        Pending => (StatusIcon::Waiting, "Pending"),
+        Started if execution.retry.is_some() => (StatusIcon::Retrying, "Retrying"),
+        Started => (StatusIcon::InProgress, "Running"),
     }
 }
 
-/// Returns whether the execution is waiting to retry an operation.
-fn is_retrying(execution: &Value) -> bool {
-    let awaited = execution["waits_for"].as_array().into_iter().flatten();
-    awaited
-        .into_iter()
-        .any(|blocker| text(blocker, "what").starts_with("another attempt"))
+pub(crate) fn health_status(status: HealthStatus) -> (StatusIcon, &'static str) {
+    match status {
+        HealthStatus::Failed => (StatusIcon::Failed, "Failed"),
+        HealthStatus::Retrying => (StatusIcon::Retrying, "Retrying"),
+        HealthStatus::Drifted => (StatusIcon::Warning, "Drifted"),
+        HealthStatus::InProgress => (StatusIcon::InProgress, "In progress"),
+        HealthStatus::Queued => (StatusIcon::Waiting, "Queued"),
+        HealthStatus::Healthy => (StatusIcon::Active, "Healthy"),
+        HealthStatus::NotInstalled => (StatusIcon::NotCreated, "Not installed"),
+    }
 }
 
-/// Returns the icon and label for a deployment's status.
-pub(crate) fn deployment_status(deployment: &Value) -> (StatusIcon, &'static str) {
-    let is_installed = text(deployment, "installation_status") == "active";
-    match text(deployment, "latest_execution_status") {
-        "in_progress" => (StatusIcon::InProgress, "in progress"),
-        "failed" => (StatusIcon::Failed, "failed"),
-        _ if is_installed => (StatusIcon::Active, "active"),
-        "cancelled" => (StatusIcon::Stopped, "cancelled"),
-        _ => (StatusIcon::NotCreated, "not installed"),
+pub(crate) fn node_status(node: &NodeStatus) -> (StatusIcon, &'static str) {
+    match node.status {
+        _ if node.report.is_none() => (StatusIcon::Failed, "Down"),
+        Health::Healthy => (StatusIcon::Active, "Healthy"),
+        Health::Degraded => (StatusIcon::Warning, "Degraded"),
+        Health::Unavailable => (StatusIcon::Failed, "Unavailable"),
     }
 }
 
@@ -120,25 +120,24 @@ pub(crate) fn instance_icon(state: &str, is_busy: bool) -> StatusIcon {
     }
 }
 
-/// Returns the icon and label for an operation's state.
-pub(crate) fn operation_status(operation: &Value) -> (StatusIcon, &'static str) {
-    match text(operation, "state") {
-        "succeeded" => (StatusIcon::Succeeded, "succeeded"),
-        "failed" => (StatusIcon::Failed, "failed"),
-        "rescheduled" => (StatusIcon::Retrying, "failed and retried"),
-        "started" => (StatusIcon::InProgress, "running"),
-        _ if !operation["execute_after"].is_null() => (StatusIcon::Retrying, "waiting to retry"),
+pub(crate) fn operation_status(operation: &Operation) -> (StatusIcon, &'static str) {
+    match operation.state {
+        OperationState::Succeeded => (StatusIcon::Succeeded, "succeeded"),
+        OperationState::Failed => (StatusIcon::Failed, "failed"),
+        OperationState::Rescheduled => (StatusIcon::Retrying, "failed and retried"),
+        OperationState::Started => (StatusIcon::InProgress, "running"),
+        _ if operation.execute_after.is_some() => (StatusIcon::Retrying, "retrying"),
         _ => (StatusIcon::Waiting, "waiting"),
     }
 }
 
 /// Returns the icon and label for a log entry that reports a failure, retry or warning.
-pub(crate) fn event_status(event: &Value) -> Option<(StatusIcon, &'static str)> {
-    match (text(event, "event_type"), text(event, "level")) {
-        (kind, _) if kind.ends_with("_failed") => Some((StatusIcon::Failed, "failure")),
-        ("task_rescheduled", _) => Some((StatusIcon::Retrying, "retry")),
-        (_, "error" | "critical") => Some((StatusIcon::Failed, "error")),
-        (_, "warning" | "warn") => Some((StatusIcon::Warning, "warning")),
+pub(crate) fn event_status(event: &Event) -> Option<(StatusIcon, &'static str)> {
+    match event.event_type.as_deref().or(event.level.as_deref())? {
+        "task_failed" | "workflow_failed" => Some((StatusIcon::Failed, "failure")),
+        "task_rescheduled" => Some((StatusIcon::Retrying, "retry")),
+        "error" | "critical" => Some((StatusIcon::Failed, "error")),
+        "warning" | "warn" => Some((StatusIcon::Warning, "warning")),
         _ => None,
     }
 }

@@ -78,14 +78,29 @@ impl Visitor {
         self.page_url(&format!("/{kind}/{}", encode(id)))
     }
 
-    /// Returns the current page's query string with one parameter replaced.
+    /// Returns the current page's query string with one parameter replaced. A list then starts at its first page.
     pub(crate) fn with_param(&self, name: &str, value: &str) -> String {
         let kept = self
             .query
             .iter()
-            .filter(|(other, _)| other != name)
+            .filter(|(other, _)| other != name && other != "from")
             .map(|(name, value)| format!("{}={}&", encode(name), encode(value)));
         format!("?{}{name}={}", kept.collect::<String>(), encode(value))
+    }
+
+    /// Returns the resource of this kind that the URL names.
+    pub(crate) async fn resource<T: serde::de::DeserializeOwned>(&self, collection: &str) -> Result<T, ApiError> {
+        self.api
+            .get(&crate::api::resource_path(collection, &self.id), &[])
+            .await
+    }
+
+    /// Renders a link to the list of a resource and, below it, to the resource that the URL names.
+    pub(crate) fn breadcrumbs(&self, collection: &str, name: Option<&str>) -> maud::Markup {
+        maud::html! { p.crumb {
+            a.plain href=(self.page_url(&format!("/{collection}"))) { (crate::formatting::capitalize(collection)) }
+            @if let Some(name) = name { " / " a.plain href=(self.resource_url(collection, &self.id)) { (name) } }
+        } }
     }
 
     /// Returns a query parameter, or an empty string if it is missing.

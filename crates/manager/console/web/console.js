@@ -63,11 +63,19 @@ function patch(old, next) {
   oldChildren.slice(newChildren.length).forEach((rest) => rest.remove());
 }
 
+/** Formats a time with its date. The current year is omitted. @param {Date} at */
+const formatTime = (at) => at.toLocaleString('en-GB', {
+  day: 'numeric', month: 'short', year: at.getFullYear() === new Date().getFullYear() ? undefined : 'numeric', hour: '2-digit', minute: '2-digit', second: '2-digit',
+});
+
+/** @param {string} selector */
+const all = (selector) => /** @type {HTMLInputElement[]} */ ([...document.querySelectorAll(selector)]);
+
 /** Converts times from UTC to the user's time zone. The tooltip keeps the UTC value. @param {ParentNode} within */
 function localise(within) {
   for (const time of within.querySelectorAll('time[datetime]')) {
     const at = new Date(time.getAttribute('datetime') ?? '');
-    time.textContent = at.toLocaleTimeString(undefined, { hour12: false });
+    time.textContent = formatTime(at);
   }
 }
 
@@ -125,18 +133,28 @@ function markStale(isStale) {
   if (!isStale) lastConfirmed = new Date();
   if (isStale === root.hasAttribute('data-stale')) return;
   root.toggleAttribute('data-stale', isStale);
-  age.textContent = isStale ? `Offline. Last updated at ${lastConfirmed.toLocaleTimeString(undefined, { hour12: false })}.` : '';
+  age.textContent = isStale ? `Offline. Last updated at ${formatTime(lastConfirmed)}.` : '';
   probeNodes();
 }
 
 /** @param {string} text */
 const parse = (text) => new DOMParser().parseFromString(/** @type {any} */ (policy.createHTML(text)), 'text/html');
 
+const ROW_CHECKBOXES = 'td.tickcol input';
+
 /** @param {HTMLElement} body */
 function show(body) {
   localise(body);
+  // A selection follows its rows when they move.
+  const selected = all(`${ROW_CHECKBOXES}:checked`).map(({ name }) => name);
   patch(document.body, body);
+  for (const box of all(ROW_CHECKBOXES)) box.checked = selected.includes(box.name);
+  countSelection();
   root.toggleAttribute('data-outdated', body.dataset.script !== document.scripts[0].getAttribute('src'));
+}
+
+function countSelection() {
+  for (const title of all('#selected')) title.textContent = `${all(`${ROW_CHECKBOXES}:checked`).length} selected`;
 }
 
 /** Long-polls the current node and returns the page's new body, or an empty string if it has not changed. */
@@ -215,7 +233,7 @@ async function submitWithRetry(address, body) {
 }
 
 /** Replaces the current page with a response. @param {Response} response */
-async function showResponse(response) {
+async function showResponse(response, keepsPosition = false) {
   const page = parse(await response.text());
   const { pathname, search, hash } = new URL(response.url);
   if (pathname + search !== location.pathname + location.search) history.pushState(null, '', pathname + search + hash);
@@ -224,7 +242,7 @@ async function showResponse(response) {
   // Removing the element restarts the 30-second timer for the next revealed secret.
   document.querySelector('.revealed')?.remove();
   show(page.body);
-  scrollTo(0, 0);
+  if (!keepsPosition) scrollTo(0, 0);
   longPoll.abort();
 }
 
@@ -238,8 +256,21 @@ document.addEventListener('click', (event) => {
   navigate(to.pathname + to.search);
 });
 
+/** Browsers refuse to read a file that has changed since it was selected. It must be selected again. @param {HTMLFormElement} form */
+async function hasUnreadableFile(form) {
+  for (const field of all('[type=file]').filter((candidate) => candidate.form === form)) {
+    const reads = await Promise.allSettled([...field.files ?? []].map((file) => file.slice(0, 1).arrayBuffer()));
+    if (reads.every(({ status }) => status === 'fulfilled')) continue;
+    field.value = '';
+    return true;
+  }
+  return false;
+}
+
 document.addEventListener('submit', async (event) => {
   const form = /** @type {HTMLFormElement} */ (event.target);
+  // The server converts a local time with the offset that applies on its date.
+  for (const time of all('[type=datetime-local]')) /** @type {HTMLInputElement} */ (time.nextElementSibling).value = `${-new Date(time.value).getTimezoneOffset() || 0}`;
   const isPageForm = form.method === 'post' && form.closest('.bar ~ main');
   if (connection.node === HOME && !isPageForm) return;
   event.preventDefault();
@@ -249,14 +280,16 @@ document.addEventListener('submit', async (event) => {
   // A button named "action" shadows `form.action`.
   const { pathname, search } = new URL(form.getAttribute('action') ?? '', location.href);
   root.removeAttribute('data-unsure');
+  root.removeAttribute('data-unreadable');
   form.setAttribute('aria-busy', 'true');
   try {
     if (form.method !== 'post') return await navigate(`${pathname}?${fields}`);
+    if (await hasUnreadableFile(form)) return root.setAttribute('data-unreadable', '');
     const body = form.enctype === 'multipart/form-data' ? formData : fields;
     const response = await (form.hasAttribute('data-once') ? submitWithRetry(pathname + search, fields) : request(pathname + search, { method: 'POST', body }));
     if (response.redirected && connection.node === HOME && !form.hasAttribute('data-stay')) return location.assign(response.url);
     // An error response is patched in around the form, which preserves typed input and selected files.
-    await showResponse(response);
+    await showResponse(response, form.hasAttribute('data-preview') && response.ok);
   } catch {
     root.setAttribute('data-unsure', '');
   } finally {
@@ -290,10 +323,24 @@ if (announced) {
   }, 5000);
 }
 
+/** Scales the topology by a factor, or fits it to the page if the factor is 0. @param {number} factor */
+function zoom(factor) {
+  const width = Math.min(Math.max(all('.plan')[0].getBoundingClientRect().width * factor, 200), 20_000);
+  root.style.setProperty('--plan-width', factor ? `${width}px` : '');
+  root.style.setProperty('--plan-limit', factor ? 'none' : '100%');
+}
+
+// The topology scrolls to the selected instance, without moving the page.
+for (const ring of all('.topology .ring')) {
+  const [frame, target] = [all('.topology')[0].getBoundingClientRect(), ring.getBoundingClientRect()];
+  all('.topology')[0].scrollBy(target.x - frame.x - frame.width / 2, target.y - frame.y - frame.height / 2);
+}
+
 document.addEventListener('click', (event) => {
   const target = /** @type {Element} */ (event.target);
   const button = target.closest('button');
   if (button?.hasAttribute('data-copy')) navigator.clipboard?.writeText(button.previousElementSibling?.textContent ?? '');
+  if (button?.dataset.zoom) zoom(Number(button.dataset.zoom));
   if (button?.hasAttribute('data-theme-switch')) {
     const dark = root.dataset.theme ? root.dataset.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches;
     root.dataset.theme = dark ? 'light' : 'dark';
@@ -304,27 +351,44 @@ document.addEventListener('click', (event) => {
   }
 });
 
-/** @param {string} selector */
-const all = (selector) => /** @type {HTMLElement[]} */ ([...document.querySelectorAll(selector)]);
 let lastKey = '';
 
 /** Runs a single-key shortcut, and returns whether the key has one. @param {string} key */
 function press(key) {
-  const [before, rows] = [lastKey, all('main tbody td:first-child a')];
+  const [before, rows] = [lastKey, all('main tbody tr').flatMap((row) => row.querySelector('a') ?? [])];
   const at = rows.findIndex((row) => row === document.activeElement);
   lastKey = key;
   if (before === 'g' && SHORTCUT_PAGES[key]) all(`#nav > a[href$="/${SHORTCUT_PAGES[key]}"]`)[0].click();
-  else if (key === '/') /** @type {HTMLInputElement} */ (all('[aria-keyshortcuts="/"]')[0])?.select();
+  else if (key === '/') all('[aria-keyshortcuts="/"]')[0]?.select();
   else if (key === '?') all('#keys')[0].togglePopover();
   else if (key === 'j' || key === 'k') rows[at + (key === 'j' ? 1 : -1)]?.focus();
   else return false;
   return true;
 }
 
-// Only the most recently selected archive or directory is uploaded.
-document.addEventListener('change', ({ target }) => {
-  const choices = /** @type {HTMLInputElement[]} */ (all('.drop-here'));
-  if (choices.some((choice) => choice === target)) choices.filter((choice) => choice !== target).forEach((other) => { other.value = ''; });
+document.addEventListener('change', async (event) => {
+  const field = /** @type {HTMLInputElement} */ (event.target);
+  countSelection();
+  // Only the most recently selected archive or directory is uploaded.
+  if (field.matches('.drop-here')) all('.drop-here').filter((other) => other !== field).forEach((other) => { other.value = ''; });
+  if (field.dataset.load) all(`#${field.dataset.load}`)[0].value = await field.files?.[0]?.text() ?? '';
+  if (field.form?.hasAttribute('data-preview') && field.name !== 'confirmation') {
+    while (field.form?.hasAttribute('aria-busy')) await sleep(RETRY_DELAYS[0]);
+    all('[value=preview]')[0]?.click();
+  }
+});
+
+/** Suggests pages and resources while the user types in the search dialog. */
+document.addEventListener('input', async (event) => {
+  const field = /** @type {HTMLInputElement} */ (event.target);
+  const term = field.value;
+  if (field.id !== 'wanted') return;
+  await sleep(RETRY_DELAYS[0]);
+  if (field.value !== term) return;
+  const address = `${field.form?.getAttribute('action')?.replace(/go$/, 'find')}?${new URLSearchParams({ search: term })}`;
+  // Without suggestions, Enter still searches.
+  const page = await request(address, {}).then((response) => response.text(), () => '');
+  if (field.value === term) all('#suggestions')[0].replaceChildren(...[...parse(page).querySelectorAll('main td a')].slice(0, 8));
 });
 
 document.addEventListener('keydown', (event) => {

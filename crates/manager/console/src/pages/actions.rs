@@ -1,27 +1,26 @@
-//! Handlers for action buttons. Each redirects to the page that shows the result.
+//! Buttons that several pages share, and their handlers. Each handler redirects to the page that shows the result.
 
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
 use http::Method;
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::commands::{ApiRequest, render_commands};
-use crate::api::{ApiError, encode};
+use super::commands::render_commands;
+use crate::api::{ApiError, ApiRequest, encode, resource_path};
 use crate::form_data::FormData;
-use crate::formatting::capitalize;
 use crate::live::error_response;
 use crate::visitor::Visitor;
 
-/// Redirects to the URL that `page` returns if the request succeeded, and shows an error page otherwise.
-pub(super) async fn redirect_or_error(
-    visitor: &Visitor,
-    result: Result<Value, ApiError>,
-    page: impl FnOnce(&Value) -> String,
-) -> Response {
-    match result {
-        Ok(response) => Redirect::to(&page(&response)).into_response(),
+/// Redirects to `url` if there is one, and shows an error page otherwise.
+pub(super) async fn redirect_or_error(visitor: &Visitor, url: Result<String, ApiError>) -> Response {
+    response_or_error(visitor, url.map(|url| Redirect::to(&url).into_response())).await
+}
+
+pub(super) async fn response_or_error(visitor: &Visitor, response: Result<Response, ApiError>) -> Response {
+    match response {
+        Ok(response) => response,
         Err(error) => error_response(visitor, &error).await,
     }
 }
@@ -41,7 +40,7 @@ pub(super) fn confirm_button(
         button.danger type="button" popovertarget=(id) { (caption) }
         form.sure id=(id) popover method="post" {
             h2 { (caption) " " (name) "?" }
-            p { (capitalize(warning)) }
+            p { (warning) }
             input type="hidden" name="of" value=(target);
             label.field { "Type " (name) " to confirm" input required autofocus autocomplete="off" pattern=(name.escape_unicode()); }
             div.row {
@@ -53,56 +52,96 @@ pub(super) fn confirm_button(
     }
 }
 
+fn delete_request(visitor: &Visitor, kind: &str, is_forced: bool) -> ApiRequest {
+    (
+        Method::DELETE,
+        resource_path(kind, &visitor.id) + if is_forced { "?force=true" } else { "" },
+        json!({}),
+    )
+}
+
 /// Renders the button for [`delete`].
-pub(super) fn delete_button(visitor: &Visitor, kind: &str, warning: &str) -> Markup {
-    let request = (Method::DELETE, format!("/{kind}/{}", encode(&visitor.id)), Value::Null);
-    confirm_button(visitor, "Delete", "", &visitor.id, warning, request)
+pub(super) fn delete_button(visitor: &Visitor, kind: &str, warning: &str, is_forced: bool) -> Markup {
+    let (caption, target) = if is_forced {
+        ("Force delete", "force")
+    } else {
+        ("Delete", "")
+    };
+    confirm_button(
+        visitor,
+        caption,
+        target,
+        &visitor.id,
+        warning,
+        delete_request(visitor, kind, is_forced),
+    )
+}
+
+/// Deletes the blueprint or deployment that the page shows.
+pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str, fields: FormData) -> Response {
+    let result = visitor
+        .api
+        .execute(delete_request(&visitor, kind, fields.get("of") == "force"))
+        .await;
+    redirect_or_error(&visitor, result.map(|()| visitor.page_url(&format!("/{kind}")))).await
+}
+
+/// Renders a button that resumes an execution from any page.
+pub(super) fn resume_button(
+    visitor: &Visitor,
+    execution: conclave_model::ExecutionId,
+    caption: &str,
+    is_main: bool,
+) -> Markup {
+    html! {
+        form method="post" action=(visitor.resource_url("executions", &execution.to_string())) {
+            button.main[is_main] name="action" value="resume" { (caption) }
+        }
+    }
 }
 
 /// Cancels or resumes an execution.
 pub(super) async fn execution_action(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let path = format!("/executions/{}", encode(&visitor.id));
-    let body = json!({"action": fields.get("action")});
-    let result = visitor.api.send(Method::POST, &path, &body).await;
-    redirect_or_error(&visitor, result, |_| visitor.resource_url("executions", &visitor.id)).await
+    let request = (
+        Method::POST,
+        resource_path("executions", &visitor.id),
+        json!({"action": fields.get("action")}),
+    );
+    let result = visitor.api.execute(request).await;
+    redirect_or_error(
+        &visitor,
+        result.map(|()| visitor.resource_url("executions", &visitor.id)),
+    )
+    .await
 }
 
-/// Deletes the blueprint or deployment that the page shows.
-pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str) -> Response {
-    let path = format!("/{kind}/{}", encode(&visitor.id));
-    let result = visitor.api.send(Method::DELETE, &path, &json!({})).await;
-    redirect_or_error(&visitor, result, |_| visitor.page_url(&format!("/{kind}"))).await
-}
-
-fn remove_node_request(node: &str) -> ApiRequest {
-    (Method::DELETE, format!("/cluster/nodes/{}", encode(node)), json!({}))
-}
-
-/// Renders the button that removes a node from the cluster.
-pub(super) fn remove_node_button(visitor: &Visitor, node: &str) -> Markup {
-    let warning =
-        "The node's manager will stop, and the cluster will lose one replica. It can rejoin only as a new node.";
-    confirm_button(visitor, "Remove", node, node, warning, remove_node_request(node))
-}
-
-/// Removes a node or makes it the active node.
-pub(super) async fn change_cluster(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let (method, path, body) = match fields.get_optional("of") {
-        Some(node) => remove_node_request(node),
-        None => (Method::PATCH, "/cluster".into(), json!({"master": fields.get("node")})),
-    };
-    let result = visitor.api.send(method, &path, &body).await;
-    redirect_or_error(&visitor, result, |_| visitor.page_url("/cluster")).await
-}
-
-/// Downloads the archive of a snapshot or log bundle.
+/// Downloads the archive of a blueprint, snapshot or log bundle.
 pub(super) async fn download(visitor: Arc<Visitor>, kind: &str) -> Response {
-    match visitor
-        .api
-        .download(&format!("/{kind}/{}/archive", encode(&visitor.id)))
-        .await
-    {
-        Ok(response) => response,
-        Err(error) => error_response(&visitor, &error).await,
-    }
+    let path = format!("/api/v3.1{}/archive", resource_path(kind, &visitor.id));
+    response_or_error(&visitor, visitor.api.download(&path).await).await
+}
+
+/// Downloads the cluster's CA certificate.
+pub(super) async fn download_ca(visitor: Arc<Visitor>) -> Response {
+    let managers = visitor.api.list::<conclave_model::Manager>("/managers", &[]).await;
+    let pem = managers.map(|list| {
+        list.items
+            .into_iter()
+            .next()
+            .map(|manager| manager.ca_cert_content)
+            .unwrap_or_default()
+    });
+    response_or_error(&visitor, pem.map(|pem| attachment("ca.pem", pem))).await
+}
+
+/// Returns a text file that the browser saves.
+pub(super) fn attachment(name: &str, body: impl Into<axum::body::Body>) -> Response {
+    let headers = [
+        (http::header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned()),
+        (
+            http::header::CONTENT_DISPOSITION,
+            format!("attachment; filename=\"{name}\""),
+        ),
+    ];
+    (headers, body.into()).into_response()
 }

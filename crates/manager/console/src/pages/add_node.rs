@@ -7,12 +7,12 @@ use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::json;
 
-use super::overview::copy_button;
-use crate::api::{ApiError, encode, text};
+use crate::api::{ApiError, resource_path};
+use crate::components::{alert, copy_button};
 use crate::form_data::FormData;
 use crate::layout::{Page, Tab};
 use crate::live::page_response;
-use crate::status_icons::StatusIcon;
+
 use crate::visitor::Visitor;
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
@@ -31,7 +31,7 @@ fn render(visitor: &Visitor, content: &Markup) -> Page {
 fn render_form(fields: &FormData, error: Option<&ApiError>) -> Markup {
     html! {
         form.form method="post" {
-            @if let Some(error) = error { p.say role="alert" { (StatusIcon::Failed.decorative()) span { (error) } } }
+            (alert(error.map(ApiError::to_string)))
             @for (name, caption) in [("name", "Name"), ("address", "Address")] {
                 div.field { label for=(name) { (caption) } input id=(name) name=(name) value=(fields.get(name)) required autocomplete="off"; }
             }
@@ -44,9 +44,9 @@ fn render_form(fields: &FormData, error: Option<&ApiError>) -> Markup {
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
     let name = fields.get("name").trim();
     let body = json!({"node_name": name, "host_ip": fields.get("address").trim()});
-    let invitation = match visitor
+    let invitation: conclave_model::ClusterNode = match visitor
         .api
-        .send(Method::PUT, &format!("/cluster/nodes/{}", encode(name)), &body)
+        .send((Method::PUT, resource_path("cluster/nodes", name), body))
         .await
     {
         Ok(invitation) => invitation,
@@ -59,7 +59,10 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
             .await;
         }
     };
-    let (token, peer) = (text(&invitation, "credentials"), text(&invitation["required"], "peer"));
+    let (token, peer) = (
+        invitation.credentials.unwrap_or_default(),
+        invitation.required.map(|address| address.peer).unwrap_or_default(),
+    );
     let content = html! {
         section.area.told role="status" {
             h2 { "Run this command on " (name) ", then start its manager" }

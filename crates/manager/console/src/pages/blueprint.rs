@@ -1,66 +1,81 @@
-//! The blueprint page: topology, inputs, missing secrets and deployments.
+//! The blueprint page: topology, source, inputs, missing secrets and deployments.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conclave_blueprint::Plan;
-use conclave_runtime::clock;
+use conclave_model::{Blueprint, HealthReport};
 use maud::{Markup, html};
 use serde_json::Value;
 
 use super::actions::delete_button;
-use super::overview::display_name;
+use super::deployments::render_links;
 use super::topology::render_topology;
-use crate::api::{ApiError, encode, items, text};
-use crate::formatting::{ago, capitalize, parse_time, pluralize};
+use crate::api::{ApiError, encode, parse_response, read_body, text};
+use crate::components::status_line;
+use crate::formatting::{capitalize, pluralize, render_time};
 use crate::layout::{Page, Tab};
-use crate::status_icons::deployment_status;
+use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
 /// Maximum number of nodes for which a topology is drawn.
 pub(super) const MAX_DRAWN_NODES: usize = 300;
+/// Maximum size of a file that is shown.
+const SOURCE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let path = format!("/blueprints/{}", encode(&visitor.id));
-    let deployments_query = [("blueprint_id", visitor.id.as_str()), ("_size", "100"), ("_sort", "id")];
-    let secrets = [("_include", "key"), ("_size", "10000")];
+    let deployments_query = [("blueprint_id", visitor.id.as_str()), ("_size", "100")];
     let (blueprint, deployments, secrets, permissions) = tokio::join!(
-        visitor.api.get(&path, &[]),
-        visitor.api.get("/deployments", &deployments_query),
-        visitor.api.get("/secrets", &secrets),
+        visitor.resource::<Blueprint>("blueprints"),
+        visitor
+            .api
+            .get::<HealthReport>("/deployment-health", &deployments_query),
+        visitor.api.names("/secrets", "key"),
         visitor.permissions(),
     );
-    let (blueprint, deployments, permissions) = (blueprint?, deployments?, permissions?);
-    let id = text(&blueprint, "id");
-    let plan = Plan::from_json(&blueprint["plan"]).unwrap_or_default();
-    let missing_keys = match &secrets {
-        Ok(secrets) => missing_secrets(&blueprint["plan"], items(secrets)),
-        Err(_) => BTreeSet::new(),
+    let (mut blueprint, deployments, permissions) = (blueprint?, deployments?.page.items, permissions?);
+    let (declared, url) = (
+        blueprint.plan.take().unwrap_or_default(),
+        visitor.resource_url("blueprints", &visitor.id),
+    );
+    let (plan, is_usable) = (Plan::from_json(&declared).unwrap_or_default(), !declared.is_null());
+    // The list of secrets is incomplete if it has a thousand entries.
+    let secrets = secrets.ok().filter(|secrets| secrets.len() < 1000);
+    let missing_keys = secrets
+        .map(|secrets| missing_secrets(&declared, &secrets))
+        .unwrap_or_default();
+    let source = match visitor.param("file") {
+        "" => None,
+        file => Some(render_source(&visitor, &blueprint, file).await?),
     };
-    let uploaded = parse_time(&blueprint["created_at"]).map(|at| ago(at, clock::now()));
     let main = html! {
-        p.crumb { a.plain href=(visitor.page_url("/blueprints")) { "Blueprints" } }
+        (visitor.breadcrumbs("blueprints", None))
         div.head {
             div {
-                h1 { (id) }
-                p { (text(&blueprint, "description")) }
-                p.dim {
-                    (capitalize(&pluralize(plan.nodes.len(), "node"))) ", uploaded " (uploaded.unwrap_or_default()) " by " (text(&blueprint, "created_by"))
-                }
+                h1 { (blueprint.id) }
+                @if let Some(error) = &blueprint.error { (status_line(StatusIcon::Failed, "Invalid:", error)) }
+                @if let Some(description) = &blueprint.description { p { (description) } }
+                p.dim { (capitalize(&pluralize(plan.nodes.len(), "node"))) " · Uploaded " (render_time(blueprint.created_at.0)) " by " (blueprint.owner.created_by.as_deref().unwrap_or_default()) }
             }
             div.row {
-                @if permissions.allows("deployment_create") { a.button.main href={(visitor.resource_url("blueprints", id)) "/deploy"} { "Create deployment" } }
-                @if permissions.allows("blueprint_delete") { (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted.")) }
+                @if is_usable && permissions.allows("deployment_create") { a.button.main href={(url) "/deploy"} { "Create deployment" } }
+                @if is_usable && permissions.allows("blueprint_download") { a.button href={(url) "/archive"} download { "Download" } }
+                @if permissions.allows("blueprint_delete") { (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted.", false)) }
             }
         }
-        div.split {
-            section aria-labelledby="makes" {
-                h2 #makes { "Topology" }
+        @if is_usable {
+            nav.tabs aria-label="Views" {
+                a href=(url) aria-current=[source.is_none().then_some("page")] { "Topology" }
+                a href={(url) "?file=" (encode(blueprint.main_file_name.as_deref().unwrap_or_default()))} aria-current=[source.is_some().then_some("page")] { "Source" }
+            }
+        }
+        @if let Some(source) = source { (source) } @else { div.split {
+            section aria-label="Topology" {
                 @if plan.nodes.is_empty() { p.dim { "No nodes." } }
                 @else if plan.nodes.len() > MAX_DRAWN_NODES { p.dim { "The topology is too large to display (" (plan.nodes.len()) " nodes)." } }
                 @else { (render_topology(&plan, None)) }
             }
-            aside.stack {
+            aside.stack aria-label="Details" {
                 @if !missing_keys.is_empty() {
                     section aria-labelledby="missing" {
                         h2 #missing { "Missing dependencies" }
@@ -70,34 +85,63 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         } } } }
                     }
                 }
-                section aria-labelledby="inputs" { h2 #inputs { "Inputs" } (render_inputs(&blueprint["plan"]["inputs"])) }
+                section aria-labelledby="inputs" { h2 #inputs { "Inputs" } (render_inputs(&declared["inputs"])) }
                 section aria-labelledby="made" {
                     h2 #made { "Deployments" }
-                    @if items(&deployments).is_empty() { p.dim { "No deployments yet." } }
-                    ul.many { @for deployment in items(&deployments) {
-                        @let (icon, status_text) = deployment_status(deployment);
-                        li { a href=(visitor.resource_url("deployments", text(deployment, "id"))) { (icon.with_aria_label(status_text)) (display_name(deployment)) } }
-                    } }
+                    @if deployments.is_empty() { p.dim { "No deployments yet." } } @else { (render_links(&visitor, &deployments)) }
                 }
             }
-        }
+        } }
     };
-    Ok(Page::new(id, Tab::Blueprints, main))
+    Ok(Page::new(&visitor.id, Tab::Blueprints, main))
+}
+
+/// Renders one of the blueprint's files, and a list of the others.
+async fn render_source(visitor: &Visitor, blueprint: &Blueprint, file: &str) -> Result<Markup, ApiError> {
+    let dir = format!(
+        "/resources/blueprints/{}/{}/",
+        encode(&blueprint.owner.tenant_name),
+        encode(&blueprint.id)
+    );
+    let files: BTreeMap<String, String> = parse_response(visitor.api.download(&dir).await?).await?;
+    let response = visitor.api.download(&format!("{dir}{}", encode(file))).await?;
+    let size = response
+        .headers()
+        .get(http::header::CONTENT_LENGTH)
+        .and_then(|size| size.to_str().ok()?.parse::<u64>().ok());
+    let content = match size.is_some_and(|size| size <= SOURCE_BYTES_MAX) {
+        true => String::from_utf8(read_body(response.into_body()).await?.into()).ok(),
+        false => None,
+    };
+    Ok(html! { div.split {
+        section aria-labelledby="file" {
+            h2.mono #file { (file) }
+            @match content {
+                Some(content) => ol.source tabindex="0" aria-label=(file) { @for (number, line) in (1..).zip(content.lines()) { li data-n=(number) { span { (line) } } } },
+                None => p.dim { "This file is binary or too large to display. Download the blueprint to see it." },
+            }
+        }
+        aside.area aria-labelledby="files" {
+            h2 #files { "Files" }
+            ul.files { @for name in files.keys().take(1000) { li { a href=(visitor.with_param("file", name)) aria-current=[(name == file).then_some("true")] { (name) } } } }
+        }
+    } })
 }
 
 /// Returns the secrets that the plan requires and that do not exist. If a reference is a path, its first element is the
 /// key. Computed keys are skipped.
-fn missing_secrets<'p>(plan: &'p Value, existing: &[Value]) -> BTreeSet<&'p str> {
-    let existing: BTreeSet<&str> = existing.iter().map(|secret| text(secret, "key")).collect();
+fn missing_secrets<'p>(plan: &'p Value, existing: &[String]) -> BTreeSet<&'p str> {
     let needed = plan["requirements"]["secrets"].as_array().into_iter().flatten();
     let needed = needed.filter_map(|secret| secret.as_str().or_else(|| secret[0].as_str()));
-    needed.filter(|key| !existing.contains(key)).collect()
+    needed
+        .filter(|key| !existing.iter().any(|secret| secret == key))
+        .collect()
 }
 
 fn render_inputs(declared: &Value) -> Markup {
-    let declared = declared.as_object().filter(|declared| !declared.is_empty());
+    let declared: BTreeMap<_, _> = declared.as_object().into_iter().flatten().collect();
     html! {
-        @if let Some(declared) = declared {
+        @if !declared.is_empty() {
             dl.pairs { @for (name, schema) in declared {
                 dt { (name) }
                 dd {
@@ -123,7 +167,7 @@ mod tests {
     #[test]
     fn missing_secrets_are_listed_once() {
         let plan = json!({"requirements": {"secrets": ["a", ["b", "part"], "b", {"get_input": "x"}, "c"]}});
-        let found = missing_secrets(&plan, &[json!({"key": "c"})]);
+        let found = missing_secrets(&plan, &["c".into()]);
         assert_eq!(found.into_iter().collect::<Vec<_>>(), ["a", "b"]);
     }
 }

@@ -62,10 +62,8 @@ pub(super) async fn render_for_managers(visitor: &Visitor) -> Markup {
     section(visitor, "_managers", "", &MANAGER_CHARTS).await
 }
 
-pub(super) async fn render_for_instance(visitor: &Visitor, instance: &Value) -> Markup {
-    let prefix = ["deployment_id", "node_id", "id"]
-        .map(|name| format!("{}.", text(instance, name)))
-        .concat();
+pub(super) async fn render_for_instance(visitor: &Visitor, instance: &conclave_model::NodeInstance) -> Markup {
+    let prefix = format!("{}.{}.{}.", instance.deployment_id, instance.node_id, instance.id);
     section(
         visitor,
         &visitor.tenant,
@@ -89,7 +87,7 @@ async fn section(visitor: &Visitor, database: &str, prefix: &str, charts: &[Char
         )
     };
     let queries: String = charts.iter().map(query).collect();
-    let response = visitor
+    let response: Value = visitor
         .api
         .get("/metrics/query", &[("db", database), ("epoch", "s"), ("q", &queries)])
         .await

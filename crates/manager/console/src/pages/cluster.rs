@@ -1,24 +1,28 @@
-//! The cluster page: health, failure tolerance, nodes and failover history.
+//! The cluster page: health, failure tolerance, nodes, and the history of failovers, drills and backups.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use conclave_consul_api::{ClusterStatus, ComponentHealth, Health, NodeStatus};
+use conclave_model::{Maintenance, MaintenanceStatus, RestartStatus, RollingRestart, Switch};
 use conclave_runtime::clock;
-use jiff::Timestamp;
 use maud::{Markup, html};
-use serde_json::Value;
+use serde::Deserialize;
 
-use super::{actions, charts, failover_history};
-use crate::api::{ApiError, text};
-use crate::formatting::{format_duration, format_number, parse_time, pluralize};
-use crate::layout::{Page, Tab, node_status};
-use crate::status_icons::StatusIcon;
+use super::{charts, cluster_actions, failover_history};
+use crate::api::ApiError;
+use crate::components::status_line;
+use crate::formatting::{capitalize, format_bytes, format_duration, format_number, pluralize, render_time};
+use crate::layout::{Page, Tab};
+use crate::status_icons::{StatusIcon, node_status};
 use crate::visitor::Visitor;
 
 /// The components of a node and their labels, in order of importance.
-const COMPONENTS: [(&str, &str); 11] = [
+const COMPONENTS: [(&str, &str); 12] = [
     ("postgres", "PostgreSQL"),
     ("raft", "Raft"),
     ("files", "Files"),
+    ("executor", "Executions"),
     ("broker", "Broker"),
     ("store", "Database"),
     ("metrics", "Metrics"),
@@ -29,166 +33,237 @@ const COMPONENTS: [(&str, &str); 11] = [
     ("certificate", "Certificate"),
 ];
 
+/// The details that the page shows. Each component has some of them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Details {
+    role: Option<String>,
+    term: Option<u64>,
+    lag: Option<BTreeMap<String, Lag>>,
+    files: Option<usize>,
+    free_bytes: Option<u64>,
+    until: Option<String>,
+    running: Option<usize>,
+    operations: Option<usize>,
+    drained: Option<bool>,
+}
+
+#[derive(Deserialize)]
+struct Lag {
+    bytes: f64,
+    seconds: f64,
+}
+
+fn details(node: &NodeStatus, component: &str) -> Details {
+    let component = node.report.as_ref().and_then(|report| report.parts.get(component));
+    component
+        .and_then(|component| Details::deserialize(&component.details).ok())
+        .unwrap_or_default()
+}
+
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let history = visitor
-        .api
-        .get("/cluster/switches", &[("_sort", "-at"), ("_size", "20")]);
-    let (status, permissions, history, charts) = tokio::join!(
+    let (status, permissions, switches, maintenance, restart, charts) = tokio::join!(
         visitor.console.cluster.status(),
         visitor.permissions(),
-        history,
+        visitor
+            .api
+            .list::<Switch>("/cluster/switches", &[("_sort", "-at"), ("_size", "20")]),
+        visitor.api.get::<Maintenance>("/maintenance", &[]),
+        visitor.api.get::<RollingRestart>("/cluster/restart", &[]),
         charts::render_for_managers(&visitor)
     );
     visitor.check_session()?;
-    let status = status?;
-    // This page must work during a database outage. If the permissions cannot be loaded, it offers no actions.
+    // This page must work during a database outage. It then omits what needs the database, including all actions.
+    let (status, switches, maintenance, restart) = (status?, switches.ok(), maintenance.ok(), restart.ok());
     let may = |permission| {
         permissions
             .as_ref()
             .is_ok_and(|permissions| permissions.allows(permission))
     };
-    let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
-    let (headline, tolerance) = summarize_status(&status, nodes);
-    let causes = status["causes"].as_array().map_or(&[][..], Vec::as_slice);
-    let now = clock::now();
-    let buttons = |node: &Value| {
+    let maintenance = maintenance.filter(|maintenance| maintenance.status != MaintenanceStatus::Deactivated);
+    let is_restarting = restart
+        .as_ref()
+        .is_some_and(|restart| restart.status == RestartStatus::Running);
+    let buttons = |node: &NodeStatus, is_active: bool| {
+        let (is_up, is_drained) = (node.report.is_some(), details(node, "executor").drained == Some(true));
         html! {
-            @if let Ok(history) = &history {
-                @if may("cluster_config_update") && node_status(node).0 != StatusIcon::Failed { (failover_history::switchover_button(text(node, "name"), history)) }
+            @if may("cluster_config_update") && is_up && !is_active && !is_drained {
+                (cluster_actions::switchover_button(&node.name, switches.iter().flat_map(|list| &list.items).find(|switch| switch.is_planned)))
             }
-            @if may("cluster_node_remove") { (actions::remove_node_button(&visitor, text(node, "name"))) }
+            @if may("cluster_node_config_update") && is_up && status.nodes.len() > 1 { (cluster_actions::drain_button(&node.name, is_drained)) }
+            @if may("cluster_node_remove") && !is_active { (cluster_actions::remove_node_button(&visitor, &node.name)) }
         }
     };
+    let records = failover_history::render_records(&visitor, switches.as_ref(), may("snapshot_list")).await?;
     let main = html! {
         div.head {
-            div { h1 { (headline) " " span.dim { (tolerance) } } }
-            div.row { @if may("cluster_node_validate") { a.button href=(visitor.page_url("/cluster/invite")) { "Add node" } } }
+            div {
+                h1 { "Cluster" }
+                (render_status(&status))
+                @if let Some(maintenance) = &maintenance { (render_maintenance(maintenance)) }
+                @if let Some(restart) = &restart { (render_restart(restart)) }
+            }
+            div.row {
+                @if may("cluster_node_validate") { a.button href=(visitor.page_url("/cluster/invite")) { "Add node" } }
+                @if may("cluster_config_update") && !is_restarting { (cluster_actions::restart_button()) }
+                @if may("maintenance_mode_set") { (cluster_actions::maintenance_button(maintenance.is_some())) }
+            }
         }
         div.stack {
-            @if !causes.is_empty() {
-                ul.needs {
-                    @for cause in causes {
-                        li {
-                            (StatusIcon::Warning.with_aria_label("Warning"))
-                            div {
-                                h3 { (text(cause, "what")) }
-                                p { (text(cause, "why")) }
-                                @if let Some(since) = parse_time(&cause["since"]) { p.dim.small { "Duration: " (format_duration(since, now)) } }
-                            }
-                        }
-                    }
-                }
-            }
-            ul.nodes {
-                @for node in nodes { (render_node_card(&status, node, &buttons(node), now)) }
-            }
-            @if let Ok(history) = &history { (failover_history::render_history(history)) }
+            (render_causes(&status))
+            ul.nodes { @for node in &status.nodes {
+                @let is_active = status.leader.as_ref().is_some_and(|leader| leader.id == node.id);
+                (render_node_card(&status, node, is_active, &buttons(node, is_active)))
+            } }
+            (records)
             (charts)
         }
     };
-    Ok(Page::new("Cluster", Tab::Cluster, main).with_activity(!causes.is_empty()))
+    Ok(Page::new("Cluster", Tab::Cluster, main).with_activity(!status.causes.is_empty() || is_restarting))
 }
 
-/// Returns the cluster's status and a sentence about how many node failures it tolerates.
-fn summarize_status(status: &Value, nodes: &[Value]) -> (&'static str, String) {
-    let alive = nodes
+/// Renders the cluster's status, and how many node failures it tolerates.
+pub(crate) fn render_status(status: &ClusterStatus) -> Markup {
+    let down: Vec<_> = status
+        .nodes
         .iter()
-        .filter(|node| node["alive"] == true && text(node, "status") != "unavailable")
-        .count();
-    let needed = nodes.len() / 2 + 1;
-    let headline = match text(status, "status") {
-        "healthy" => "Healthy.",
-        "degraded" => "Degraded.",
-        _ => "Unavailable.",
+        .filter(|node| node.report.is_none())
+        .map(|node| node.name.as_str())
+        .collect();
+    let (icon, headline) = match status.status {
+        Health::Healthy => (StatusIcon::Active, "Healthy"),
+        Health::Degraded if down.is_empty() => (StatusIcon::Warning, "Degraded"),
+        Health::Degraded => (StatusIcon::Failed, "Degraded"),
+        Health::Unavailable => (StatusIcon::Failed, "Unavailable"),
     };
-    let tolerance = match alive.checked_sub(needed) {
-        _ if nodes.len() == 1 => "Single node: failover is not available.".to_owned(),
-        None => format!("No quorum: {} of {} nodes available.", alive, nodes.len()),
-        Some(0) => "Another node failure will stop writes.".to_owned(),
-        Some(1) => "Tolerates 1 node failure.".to_owned(),
-        Some(spare) => format!("Tolerates {}.", pluralize(spare, "node failure")),
+    let tolerance = match status.failure_tolerance {
+        _ if status.minority => format!(
+            "No quorum: {} of {} nodes respond.",
+            status.nodes.len() - down.len(),
+            status.nodes.len()
+        ),
+        _ if status.status == Health::Unavailable => "Writes are failing.".to_owned(),
+        _ if status.nodes.len() == 1 => "Single node: failover is not available.".to_owned(),
+        0 => "Another node failure will stop writes.".to_owned(),
+        spare => format!("Tolerates {}.", pluralize(spare, "node failure")),
     };
-    (headline, tolerance)
+    let verb = if down.len() == 1 { " is down" } else { " are down" };
+    status_line(
+        icon,
+        html! { (headline) @if !down.is_empty() { ": " (down.join(", ")) (verb) } "." },
+        tolerance,
+    )
 }
 
-/// Renders a node's card. The active node has no action buttons.
-fn render_node_card(status: &Value, node: &Value, buttons: &Markup, now: Timestamp) -> Markup {
-    let (icon, caption) = node_status(node);
-    let name = text(node, "name");
-    let is_leader = text(&status["leader"], "name") == name;
-    let report = &node["report"];
+/// Renders each problem with its remedy.
+pub(crate) fn render_causes(status: &ClusterStatus) -> Markup {
+    html! { @if !status.causes.is_empty() { section #causes aria-labelledby="recommended" {
+        h2 #recommended { "Recommended actions" }
+        ul.todo { @for cause in &status.causes {
+            @let is_down = status.nodes.iter().any(|node| node.name == cause.what && node.report.is_none());
+            li {
+                h3 { @if is_down { (cause.what) " is down" } @else { (cause.what) ": " (cause.why) } }
+                p { (cause.remedy) }
+                p.dim.small { code { (cause.runbook) } @if let Some(since) = cause.since { " · Since " (render_time(since)) } }
+            }
+        } }
+    } } }
+}
+
+fn render_maintenance(maintenance: &Maintenance) -> Markup {
+    let remaining = maintenance.remaining_executions.as_ref().map_or(0, Vec::len);
+    match maintenance.status {
+        MaintenanceStatus::Activated => status_line(
+            StatusIcon::Warning,
+            "Maintenance mode is active.",
+            format!("Requested by {}.", maintenance.requested_by),
+        ),
+        _ => status_line(
+            StatusIcon::Waiting,
+            "Entering maintenance mode.",
+            format!("Waiting for {}.", pluralize(remaining, "execution")),
+        ),
+    }
+}
+
+fn render_restart(restart: &RollingRestart) -> Markup {
+    let (icon, caption) = match restart.status {
+        RestartStatus::Running => (StatusIcon::InProgress, "Rolling restart in progress:"),
+        RestartStatus::Finished => (StatusIcon::Succeeded, "Rolling restart finished:"),
+        RestartStatus::Failed => (StatusIcon::Failed, "Rolling restart failed:"),
+    };
+    let is_recent = clock::now().duration_since(restart.updated_at).as_hours() < 1;
+    html! { @if is_recent { (status_line(icon, caption, html! { (restart.message) " (" (render_time(restart.updated_at)) ")" })) } }
+}
+
+fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, buttons: &Markup) -> Markup {
+    let ((icon, caption), now) = (node_status(node), clock::now());
+    let down_since = node
+        .causes
+        .iter()
+        .find_map(|cause| cause.since)
+        .filter(|_| node.report.is_none());
     html! {
         li.area {
             div {
                 div.title {
-                    h2 { span.state { (icon.with_aria_label(caption)) (name) } }
-                    @if is_leader { span.tag.on { "Active" } } @else if text(status, "answered_by") == name { span.dim { "Current connection" } }
+                    h2 { span.state { (icon.with_aria_label(caption)) (node.name) } }
+                    @if node.report.is_none() { span.ill { "Down" @if let Some(since) = down_since { " for " (format_duration(since, now)) } } }
+                    @else if is_active { span.tag.on { "Active" } }
+                    @else if details(node, "executor").drained == Some(true) { span.tag { "Drained" } }
                 }
                 p.dim {
-                    (text(node, "address"))
-                    @if let Some(started) = parse_time(&report["started_at"]) { " · Uptime: " (format_duration(started, now)) }
+                    (node.address)
+                    @if let Some(since) = down_since { " · Last seen " (render_time(since)) }
+                    @if let Some(started) = node.report.as_ref().and_then(|report| report.started_at) { " · Uptime: " (format_duration(started, now)) }
+                    @if status.answered_by == node.name { " · Current connection" }
                 }
             }
-            dl.pairs {
-                @for (component, caption) in COMPONENTS {
-                    @let component_report = &report["parts"][component];
-                    @if !component_report.is_null() { dt { (caption) } dd { (render_component_status(component, component_report)) } }
-                }
+            @if let Some(report) = &node.report {
+                dl.pairs { @for (name, caption) in COMPONENTS {
+                    @if let Some(component) = report.parts.get(name) { dt { (caption) } dd { (render_component(status, node, name, component)) } }
+                } }
+                p.dim.small { "Version " (report.version) }
+            } @else {
+                p { "The node does not respond. If its disk is intact, it rejoins when it restarts. Otherwise, remove it and add a new node." }
+                div {}
             }
-            div { @if !report.is_null() { p.dim.small { "Version " (text(report, "version")) } } }
-            div.row { @if !is_leader { (buttons) } }
+            div.row { (buttons) }
         }
     }
 }
 
-/// Renders a component's status: the cause if it is unhealthy, and otherwise its most important detail.
-fn render_component_status(component: &str, report: &Value) -> Markup {
-    let details = &report["details"];
-    if report["healthy"] != true {
-        return html! { span.retry { (text(report, "cause")) } };
-    }
-    let number = |name: &str| details[name].as_u64().and_then(|number| usize::try_from(number).ok());
-    let summary = match component {
-        "postgres" => text(details, "role").to_owned(),
-        "archive" if details.is_null() => "Not configured".to_owned(),
-        "metrics" => text(details, "influxdb").to_owned(),
-        "disk" => number("free_bytes")
-            .map(|bytes| format!("{} GiB free", bytes >> 30))
-            .unwrap_or_default(),
-        "raft" => format!("{}, term {}", text(details, "role"), details["term"]),
-        "files" => number("files")
-            .map(|files| format!("In sync ({})", format_number(files)))
-            .unwrap_or_default(),
-        "certificate" => text(details, "until")
-            .split('T')
-            .next()
-            .map(|day| format!("Expires {day}"))
-            .unwrap_or_default(),
-        _ => String::new(),
+/// Renders a component's status: the cause if it is unhealthy, and otherwise its most important details.
+fn render_component(status: &ClusterStatus, node: &NodeStatus, name: &str, component: &ComponentHealth) -> Markup {
+    let own = details(node, name);
+    let role = capitalize(own.role.as_deref().unwrap_or_default());
+    let lag = || {
+        status
+            .nodes
+            .iter()
+            .find_map(|primary| details(primary, "postgres").lag?.remove(&node.name))
     };
-    html! { @if summary.is_empty() { "OK" } @else { (summary) } }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn summary_reports_failure_tolerance() {
-        let node = |alive: bool| json!({"alive": alive, "status": if alive { "healthy" } else { "unavailable" }});
-        let tolerance = |nodes: &[bool]| {
-            let nodes: Vec<Value> = nodes.iter().map(|alive| node(*alive)).collect();
-            summarize_status(&json!({"status": "healthy"}), &nodes).1
-        };
-        assert_eq!(tolerance(&[true, true, true]), "Tolerates 1 node failure.");
-        assert_eq!(
-            tolerance(&[true, false, true]),
-            "Another node failure will stop writes."
-        );
-        assert_eq!(tolerance(&[true, false, false]), "No quorum: 1 of 3 nodes available.");
-        assert_eq!(tolerance(&[true; 5]), "Tolerates 2 node failures.");
-        assert!(tolerance(&[true]).starts_with("Single node"));
+    let summary = match name {
+        "executor" => own.running.map(|running| {
+            format!(
+                "{running} running, {}",
+                pluralize(own.operations.unwrap_or_default(), "operation")
+            )
+        }),
+        _ if !component.healthy => None,
+        "postgres" => Some(lag().map_or(role.clone(), |lag| {
+            format!("{role}, lag {} ({:.1} s)", format_bytes(lag.bytes as u64), lag.seconds)
+        })),
+        "raft" => own.term.map(|term| format!("{role}, term {term}")),
+        "archive" => component.details.is_null().then(|| "Not configured".to_owned()),
+        "disk" => own.free_bytes.map(|bytes| format!("{} free", format_bytes(bytes))),
+        "files" => own.files.map(|files| format!("In sync ({})", format_number(files))),
+        "certificate" => own.until.map(|until| format!("Expires {until:.10}")),
+        _ => None,
+    };
+    match summary.filter(|summary| !summary.is_empty()) {
+        Some(summary) => html! { (summary) },
+        None if component.healthy => html! { "OK" },
+        None => html! { span.retry { (component.cause.as_deref().unwrap_or_default()) } },
     }
 }

@@ -1,19 +1,33 @@
 //! Shows the `cfy` and `curl` commands that are equivalent to a button.
 
-use http::Method;
 use maud::{Markup, html};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use super::overview::copy_button;
+use crate::api::ApiRequest;
+use crate::components::copy_button;
 use crate::visitor::Visitor;
-
-/// A REST API request: method, path and body.
-pub(super) type ApiRequest = (Method, String, Value);
 
 /// Request patterns and their `cfy` commands. The first match wins. `*` is a path segment, `key=value` is a condition
 /// on the body, and `$key` is a body field.
-const CFY_COMMANDS: [(&str, &str); 29] = [
+const CFY_COMMANDS: &[(&str, &str)] = &[
+    (
+        "POST /executions",
+        "executions start $workflow_id -d $deployment_id -p $parameters",
+    ),
+    ("PATCH /secrets/*", "secrets update * -s $value"),
+    ("POST /users/*", "users set-password * -p $password"),
+    ("POST /tokens", "tokens create"),
+    ("POST /maintenance/*", "maintenance-mode *"),
+    (
+        "PUT /tenants/user-groups",
+        "tenants add-user-group $group_name -r $role -t $tenant_name",
+    ),
+    (
+        "DELETE /tenants/user-groups",
+        "tenants remove-user-group $group_name -t $tenant_name",
+    ),
+    ("DELETE /deployments/* force=true", "deployments delete * --force"),
     ("POST /executions", "executions start $workflow_id -d $deployment_id"),
     ("POST /executions/* action=force-cancel", "executions cancel * --force"),
     ("POST /executions/* action=kill", "executions cancel * --kill"),
@@ -121,7 +135,7 @@ fn cfy((method, address, body): &ApiRequest) -> Option<String> {
     })
 }
 
-fn curl(tenant: &str, (method, path, body): &ApiRequest) -> String {
+pub(super) fn curl(tenant: &str, (method, path, body): &ApiRequest) -> String {
     let body = body
         .as_object()
         .filter(|fields| !fields.is_empty())
@@ -151,7 +165,8 @@ pub(super) fn render_commands(visitor: &Visitor, requests: &[ApiRequest]) -> Mar
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use http::Method;
+    use serde_json::{Value, json};
 
     use super::*;
 

@@ -3,55 +3,54 @@
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_model::{Blueprint, Deployment, Execution};
 use conclave_runtime::clock;
-use http::Method;
+use http::{Method, StatusCode};
 use maud::html;
 use serde_json::{Value, json};
 
+use super::actions::redirect_or_error;
 use super::commands::render_commands;
-use super::inputs::Form;
-use crate::api::{ApiError, encode, text};
+use super::inputs::{Form, parse_structured};
+use crate::api::{ApiError, resource_path};
+use crate::components::alert;
 use crate::form_data::FormData;
-use crate::formatting::{capitalize, parse_time, pluralize};
+use crate::formatting::{capitalize, pluralize};
 use crate::layout::{Page, Tab};
 use crate::live::{error_response, page_response};
-use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
-async fn declared_inputs(visitor: &Visitor) -> Result<Value, ApiError> {
-    let path = format!("/blueprints/{}", encode(&visitor.id));
-    let mut blueprint = visitor.api.get(&path, &[]).await?;
-    Ok(blueprint["plan"]["inputs"].take())
+async fn input_form(visitor: &Visitor) -> Result<Form, ApiError> {
+    let plan = visitor
+        .resource::<Blueprint>("blueprints")
+        .await?
+        .plan
+        .unwrap_or_default();
+    Ok(Form::for_inputs(&plan["inputs"], &plan["data_types"]).sorted())
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let declared = declared_inputs(&visitor).await?;
-    let mut form = Form::for_inputs(&declared);
+    let mut form = input_form(&visitor).await?;
     form.load_suggestions(&visitor).await?;
-    Ok(render(&visitor, &form, &visitor.id, None))
+    Ok(render(&visitor, &form, &FormData::default(), None))
 }
 
-fn render(visitor: &Visitor, form: &Form<'_>, id: &str, error: Option<&str>) -> Page {
-    let needed = form.required_count();
+fn render(visitor: &Visitor, form: &Form, fields: &FormData, error: Option<&str>) -> Page {
+    let is_yaml = visitor.param("show") == "yaml";
     let main = html! {
-        p.crumb {
-            a.plain href=(visitor.page_url("/blueprints")) { "Blueprints" } " / "
-            a.plain href=(visitor.resource_url("blueprints", &visitor.id)) { (visitor.id) }
-        }
-        div.head { div {
-            h1 { "Create deployment" }
-            p.dim {
-                @match needed {
-                    0 => "No required inputs.",
-                    1 => "1 required input. All other inputs are optional.",
-                    _ => { (capitalize(&pluralize(needed, "required input"))) ". All other inputs are optional." },
-                }
-            }
-        } }
+        (visitor.breadcrumbs("blueprints", Some(&visitor.id)))
+        div.head { div { h1 { "Create deployment" } p.dim { (capitalize(&pluralize(form.required_count(), "required input"))) "." } } }
         form.form method="post" data-once {
-            @if let Some(error) = error { p.say role="alert" { (StatusIcon::Failed.decorative()) span { (error) } } }
-            div.field { label for="id" { "Name" } input #id name="id" value=(id) required autocomplete="off"; }
-            (form.html())
+            (alert(error))
+            div.cols {
+                div.field { label for="id" { "ID" } input #id name="id" value=(fields.get_optional("id").unwrap_or(&visitor.id)) required autocomplete="off"; }
+                div.field { label for="name" { "Display name " span.dim { "(optional)" } } input #name name="display_name" value=(fields.get("display_name")) autocomplete="off"; }
+            }
+            div.title { h2 { "Inputs" } a.dim href=(visitor.with_param("show", if is_yaml { "" } else { "yaml" })) { @if is_yaml { "Edit in a form" } @else { "Edit as YAML or load a file" } } }
+            @if is_yaml {
+                label.field { "Inputs file" input type="file" accept=".yaml,.yml,.json" data-load="yaml"; }
+                label.field { "Inputs as YAML" textarea.mono #yaml name="yaml" rows="12" { (fields.get("yaml")) } }
+            } @else { (form.html()) }
             div.row { button.main name="then" value="install" { "Create and install" } button name="then" value="" { "Create" } }
             (render_commands(visitor, &[(Method::PUT, "/deployments/NAME".into(), json!({"blueprint_id": visitor.id, "inputs": {}}))]))
         }
@@ -61,50 +60,57 @@ fn render(visitor: &Visitor, form: &Form<'_>, id: &str, error: Option<&str>) -> 
 
 /// Creates the deployment, and redirects to its install execution or to its page.
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let declared = match declared_inputs(&visitor).await {
-        Ok(declared) => declared,
+    let mut form = match input_form(&visitor).await {
+        Ok(form) => form,
         Err(error) => return error_response(&visitor, &error).await,
     };
-    let mut form = Form::for_inputs(&declared);
-    let id = fields.get("id").trim();
-    let error = match form.parse(&fields) {
-        None => None,
-        Some(inputs) => match create(&visitor, id, &inputs, fields.get_optional("again").is_some()).await {
-            Ok(_) if fields.get("then") == "install" => return install(&visitor, id, &fields).await,
-            Ok(_) => return Redirect::to(&visitor.resource_url("deployments", id)).into_response(),
+    let (id, yaml) = (fields.get("id").trim(), fields.get_optional("yaml"));
+    let inputs = match yaml {
+        Some(yaml) => parse_structured(yaml).map_err(|message| Some(ApiError::new(StatusCode::BAD_REQUEST, message))),
+        None => form.parse(&fields).ok_or(None),
+    };
+    let error = match inputs {
+        Err(error) => error,
+        Ok(inputs) => match create(&visitor, id, inputs, &fields).await {
+            Ok(()) if fields.get("then") == "install" => return install(&visitor, id, &fields).await,
+            Ok(()) => return Redirect::to(&visitor.resource_url("deployments", id)).into_response(),
             Err(error) => Some(error),
         },
     };
-    let (status, message) = form.prepare_redisplay(&visitor, error).await;
-    let page = render(&visitor, &form, id, message.as_deref());
-    page_response(&visitor, status, page).await
+    let (status, message) = match error {
+        Some(error) if yaml.is_some() => (error.status, Some(error.to_string())),
+        error => form.prepare_redisplay(&visitor, error).await,
+    };
+    page_response(&visitor, status, render(&visitor, &form, &fields, message.as_deref())).await
 }
 
 /// Creates the deployment. If a retried submission conflicts with the deployment that its first attempt created, it
 /// succeeds.
-async fn create(visitor: &Visitor, id: &str, inputs: &Value, is_retry: bool) -> Result<Value, ApiError> {
-    let (path, body) = (
-        format!("/deployments/{}", encode(id)),
-        json!({"blueprint_id": visitor.id, "inputs": inputs}),
-    );
-    match visitor.api.send(Method::PUT, &path, &body).await {
-        Err(error) if is_retry && error.status == http::StatusCode::CONFLICT => {
-            let existing = visitor.api.get(&path, &[]).await?;
-            let is_new =
-                parse_time(&existing["created_at"]).is_some_and(|at| clock::now().duration_since(at).as_secs() < 30);
-            let is_own = existing["blueprint_id"] == visitor.id
-                && existing["created_by"] == visitor.permissions().await?.username;
-            (is_new && is_own).then_some(existing).ok_or(error)
+async fn create(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> Result<(), ApiError> {
+    let path = resource_path("deployments", id);
+    let body = json!({"blueprint_id": visitor.id, "inputs": inputs, "display_name": fields.get("display_name").trim()});
+    match visitor.api.execute((Method::PUT, path.clone(), body)).await {
+        Err(error) if fields.is_checked("again") && error.status == StatusCode::CONFLICT => {
+            let existing: Deployment = visitor.api.get(&path, &[]).await?;
+            let is_new = clock::now().duration_since(existing.created_at.0).as_secs() < 30;
+            let is_own = *existing.blueprint_id == visitor.id
+                && existing.owner.created_by.as_deref() == Some(&visitor.permissions().await?.username);
+            (is_new && is_own).then_some(()).ok_or(error)
         }
         result => result,
     }
 }
 
+/// If this fails, the deployment still exists, and the user can install it from its page.
 pub(super) async fn install(visitor: &Visitor, id: &str, fields: &FormData) -> Response {
     let body = json!({"deployment_id": id, "workflow_id": "install", "id": fields.get_optional("once")});
-    match visitor.api.send(Method::POST, "/executions", &body).await {
-        Ok(execution) => Redirect::to(&visitor.resource_url("executions", text(&execution, "id"))).into_response(),
-        // The deployment exists, so the user can still install it from its page.
-        Err(error) => error_response(visitor, &error).await,
-    }
+    let execution = visitor
+        .api
+        .send::<Execution>((Method::POST, "/executions".into(), body))
+        .await;
+    redirect_or_error(
+        visitor,
+        execution.map(|execution| visitor.resource_url("executions", &execution.id.to_string())),
+    )
+    .await
 }

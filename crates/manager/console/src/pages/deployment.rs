@@ -2,18 +2,23 @@
 
 use std::sync::Arc;
 
+use conclave_model::{
+    Deployment, DeploymentCapabilities, DeploymentHealth, DeploymentOutputs, ExecutionStatus, HealthReport,
+    HealthStatus,
+};
 use conclave_runtime::clock;
-use jiff::Timestamp;
+use http::StatusCode;
 use maud::{Markup, html};
-use serde_json::Value;
 
-use super::actions::delete_button;
-use super::overview::display_name;
-use super::{executions, instances, log, run};
-use crate::api::{ApiError, encode, items, text};
-use crate::formatting::{ago, capitalize, parse_time, summarize_error};
+use super::actions::{delete_button, resume_button};
+use super::deployments::{render_labels, render_links};
+use super::{executions, instances, log};
+use crate::api::{ApiError, encode, resource_path};
+use crate::components::{render_pairs, status_line};
+use crate::formatting::ago;
 use crate::layout::{Page, Tab};
-use crate::status_icons::{StatusIcon, deployment_status};
+use crate::permissions::Permissions;
+use crate::status_icons::health_status;
 use crate::visitor::Visitor;
 
 const VIEWS: [(&str, &str); 4] = [
@@ -22,90 +27,140 @@ const VIEWS: [(&str, &str); 4] = [
     ("log", "Logs"),
     ("values", "Inputs and outputs"),
 ];
+const PARENT_LABEL: &str = "csys-obj-parent";
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let path = format!("/deployments/{}", encode(&visitor.id));
-    let (deployment, permissions) = tokio::join!(visitor.api.get(&path, &[]), visitor.permissions());
-    let (deployment, permissions) = (deployment?, permissions?);
-    let latest = text(&deployment, "latest_execution");
-    let latest = match latest {
-        "" => Value::Null,
-        id => visitor.api.get(&format!("/executions/{id}"), &[]).await?,
-    };
+    let own = [("id", visitor.id.as_str())];
+    let (deployment, report, counts, permissions) = tokio::join!(
+        visitor.resource::<Deployment>("deployments"),
+        visitor.api.get::<HealthReport>("/deployment-health", &own),
+        instances::node_counts(&visitor),
+        visitor.permissions()
+    );
+    let (deployment, counts, permissions) = (deployment?, counts?, permissions?);
+    let health = report?
+        .page
+        .items
+        .pop()
+        .ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "The deployment was deleted."))?;
     let selected = visitor.param("show");
     let view = match selected {
         "executions" => render_executions(&visitor).await?,
         "log" => log::section(&visitor, &[("deployment_id", &visitor.id)]).await?,
-        "values" => render_inputs_and_outputs(&visitor, &deployment).await?,
-        _ => instances::view(&visitor, &deployment).await?,
+        "values" => render_inputs_and_outputs(&visitor, &deployment).await,
+        _ => instances::view(&visitor, &deployment, &health, &counts).await?,
+    };
+    let children = match deployment.has_sub_deployments {
+        true => {
+            visitor
+                .api
+                .get::<HealthReport>(
+                    "/deployment-health",
+                    &[("label", &format!("{PARENT_LABEL}={}", visitor.id))],
+                )
+                .await?
+                .page
+                .items
+        }
+        false => Vec::new(),
     };
     let page_url = visitor.resource_url("deployments", &visitor.id);
     let main = html! {
-        p.crumb { a.plain href=(visitor.page_url("/deployments")) { "Deployments" } }
+        (visitor.breadcrumbs("deployments", None))
         div.head {
-            div { h1 { (display_name(&deployment)) } (render_status_line(&visitor, &deployment, &latest, clock::now())) }
-            div.row {
-                @if permissions.allows("execution_start") { (render_workflow_menu(&page_url, &deployment)) }
-                @if permissions.allows("deployment_update_create") {
-                    a.button href={(visitor.page_url("/deployment-updates")) "?new=Update&deployment_id=" (encode(&visitor.id))} { "Update" }
-                }
-                @if permissions.allows("deployment_delete") && text(&deployment, "installation_status") == "active" {
-                    button disabled { "Delete (uninstall first)" }
-                } @else if permissions.allows("deployment_delete") {
-                    (delete_button(&visitor, "deployments", "The deployment, its executions and their logs will be permanently deleted."))
-                }
-            }
+            div { h1 { (deployment.display_name) } (render_status(&visitor, &health)) (render_facts(&visitor, &deployment)) }
+            (render_actions(&visitor, &deployment, &health, permissions, instances::describe_live_instances(&counts)))
         }
-        nav.tabs aria-label=(display_name(&deployment)) {
-            @for (view, caption) in VIEWS {
-                a href={(page_url) "?show=" (view)} aria-current=[(view == selected).then_some("page")] { (caption) }
+        nav.tabs aria-label="Views" {
+            @for (view, caption) in VIEWS { a href={(page_url) "?show=" (view)} aria-current=[(view == selected).then_some("page")] { (caption) } }
+            @for (path, caption, permission) in [("/deployment-updates", "Updates", "deployment_update_list"), ("/execution-schedules", "Schedules", "execution_schedule_list")] {
+                @if permissions.allows(permission) { a href={(visitor.page_url(path)) "?deployment_id=" (encode(&visitor.id))} { (caption) } }
             }
         }
         (view)
+        @if !children.is_empty() {
+            section.after #children aria-labelledby="below" { h2 #below { "Child deployments (" (children.len()) ")" } (render_links(&visitor, &children)) }
+        }
     };
-    Ok(Page::new(display_name(&deployment), Tab::Deployments, main)
-        .with_activity(deployment_status(&deployment).0 == StatusIcon::InProgress))
+    Ok(Page::new(&deployment.display_name, Tab::Deployments, main)
+        .with_activity([HealthStatus::InProgress, HealthStatus::Retrying].contains(&health.status)))
 }
 
-/// Renders the deployment's status line.
-fn render_status_line(visitor: &Visitor, deployment: &Value, latest: &Value, now: Timestamp) -> Markup {
-    let (icon, caption) = deployment_status(deployment);
-    let address = visitor.resource_url("executions", text(latest, "id"));
-    let workflow = text(latest, "workflow_id");
-    let ended = parse_time(&latest["ended_at"])
-        .map(|at| ago(at, now))
-        .unwrap_or_default();
-    html! {
-        p.say {
-            (icon.decorative())
-            span {
-                @match icon {
-                    StatusIcon::Failed => { a href=(address) { (workflow) } " failed " (ended) ": " (summarize_error(text(latest, "error"))) },
-                    StatusIcon::InProgress => { a href=(address) { (workflow) } " is in progress." },
-                    _ => { (capitalize(caption)) "." },
-                }
+fn render_status(visitor: &Visitor, health: &DeploymentHealth) -> Markup {
+    let (icon, caption) = health_status(health.status);
+    let candidates = || health.deployment.execution.iter().chain(&health.deployment.last_change);
+    let execution = candidates()
+        .find(|execution| Some(execution.id) == health.execution_id)
+        .or_else(|| candidates().next());
+    let details = html! { @if let Some(execution) = execution {
+        "The " a href=(visitor.resource_url("executions", &execution.id.to_string())) { (execution.workflow_id) } " workflow "
+        @match execution.status {
+            ExecutionStatus::Terminated => "succeeded",
+            ExecutionStatus::Failed => "failed",
+            ExecutionStatus::Cancelled => "was cancelled",
+            ExecutionStatus::Queued => "is queued",
+            _ => "is running",
+        }
+        @if let Some(ended) = execution.ended_at { " " (ago(ended.0, clock::now())) } "."
+    } };
+    status_line(
+        icon,
+        html! { (caption) @if !health.reason.is_empty() { ": " (health.reason.trim_end_matches('.')) } "." },
+        details,
+    )
+}
+
+fn render_facts(visitor: &Visitor, deployment: &Deployment) -> Markup {
+    html! { p.row.dim.facts {
+        span { "ID: " code { (deployment.id) } }
+        span { "Blueprint: " a href=(visitor.resource_url("blueprints", &deployment.blueprint_id)) { (deployment.blueprint_id) } }
+        @if let Some(site) = &deployment.site_name { span { "Site: " a href={(visitor.page_url("/deployments?site_name=")) (encode(site))} { (site) } } }
+        @for parent in deployment.labels.iter().filter(|label| label.key == PARENT_LABEL) {
+            span { "Parent: " a href=(visitor.resource_url("deployments", &parent.value)) { (parent.value) } }
+        }
+        span { (render_labels(visitor, &deployment.labels)) }
+    } }
+}
+
+fn render_actions(
+    visitor: &Visitor,
+    deployment: &Deployment,
+    health: &DeploymentHealth,
+    permissions: &Permissions,
+    live: Option<String>,
+) -> Markup {
+    let url = visitor.resource_url("deployments", &visitor.id);
+    let mut workflows: Vec<&str> = deployment
+        .workflows
+        .iter()
+        .map(|workflow| workflow.name.as_str())
+        .collect();
+    workflows.sort_unstable();
+    let warning = format!(
+        "The deployment, its executions, their logs and its working directory will be permanently deleted.{}",
+        live.as_ref()
+            .map(|live| format!(
+                " It still has {live}. They will not be uninstalled, and the manager will forget them."
+            ))
+            .unwrap_or_default()
+    );
+    html! { div.row.actions {
+        @if let Some(failed) = health.deployment.last_change.as_ref().filter(|_| health.can_resume && permissions.allows("execution_cancel")) {
+            (resume_button(visitor, failed.id, &format!("Resume {}", failed.workflow_id), true))
+        }
+        @if permissions.allows("execution_start") {
+            @if health.status == HealthStatus::NotInstalled && workflows.contains(&"install") {
+                form method="post" action={(url) "/run"} data-once { button.main name="workflow" value="install" { "Install" } }
+            }
+            details.drop name="menu" {
+                summary.button { "Run workflow" }
+                div.menu.end { @for name in workflows { a href={(url) "/run?workflow=" (encode(name))} { (name) } } }
             }
         }
-    }
-}
-
-/// Renders the workflow menu, and an Install button if the deployment is not installed.
-fn render_workflow_menu(page_url: &str, deployment: &Value) -> Markup {
-    let names: Vec<&str> = run::workflows(deployment)
-        .iter()
-        .map(|workflow| text(workflow, "name"))
-        .collect();
-    let is_installed = text(deployment, "installation_status") == "active";
-    let next = if is_installed { "" } else { "install" };
-    html! {
-        @if names.contains(&next) {
-            form method="post" action={(page_url) "/run"} data-once { button.main name="workflow" value=(next) { "Install" } }
-        }
-        details.drop name="menu" {
-            summary.button { "Run workflow" }
-            div.menu.end { @for name in &names { a href={(page_url) "/run?workflow=" (encode(name))} { (name) } } }
-        }
-    }
+        @if permissions.allows("deployment_update_create") { a.button href={(url) "/update"} { "Update" } }
+        @if permissions.allows("deployment_update") { a.button href={(url) "/edit"} { "Edit" } }
+        @if permissions.allows("deployment_delete") { (delete_button(visitor, "deployments", &warning, live.is_some())) }
+    } }
 }
 
 async fn render_executions(visitor: &Visitor) -> Result<Markup, ApiError> {
@@ -114,39 +169,31 @@ async fn render_executions(visitor: &Visitor) -> Result<Markup, ApiError> {
         ("_sort", "-created_at"),
         ("_size", "100"),
     ];
-    let response = visitor.api.get("/executions", &query).await?;
-    Ok(executions::table(visitor, items(&response), clock::now()))
+    Ok(executions::table(
+        visitor,
+        &visitor.api.list("/executions", &query).await?.items,
+        clock::now(),
+    ))
 }
 
-async fn render_inputs_and_outputs(visitor: &Visitor, deployment: &Value) -> Result<Markup, ApiError> {
-    let path = format!("/deployments/{}", encode(&visitor.id));
-    let (outputs, capabilities) = (format!("{path}/outputs"), format!("{path}/capabilities"));
-    let (outputs, capabilities) = tokio::join!(visitor.api.get(&outputs, &[]), visitor.api.get(&capabilities, &[]));
-    // If evaluation fails, that section shows the error and the other sections are still shown.
-    let evaluated = |response: &Result<Value, ApiError>, name: &str| match response {
-        Ok(response) => render_pairs(&response[name], "None."),
-        Err(error) => html! { p.ill { (error.message) } },
-    };
-    Ok(html! {
-        div.two {
-            section { h2 { "Inputs" } (render_pairs(&deployment["inputs"], "No inputs.")) }
-            section { h2 { "Outputs" } (evaluated(&outputs, "outputs")) }
-            section { h2 { "Capabilities" } (evaluated(&capabilities, "capabilities")) }
-        }
-    })
-}
-
-/// Renders a JSON object as a list of names and values, or `empty_text` if it has no entries.
-pub(super) fn render_pairs(object: &Value, empty_text: &str) -> Markup {
-    let object = object.as_object().filter(|object| !object.is_empty());
+async fn render_inputs_and_outputs(visitor: &Visitor, deployment: &Deployment) -> Markup {
+    let [outputs, capabilities] =
+        ["/outputs", "/capabilities"].map(|part| resource_path("deployments", &visitor.id) + part);
+    let (outputs, capabilities) = tokio::join!(
+        visitor.api.get::<DeploymentOutputs>(&outputs, &[]),
+        visitor.api.get::<DeploymentCapabilities>(&capabilities, &[])
+    );
+    let evaluated = [
+        ("Outputs", outputs.map(|all| all.outputs)),
+        ("Capabilities", capabilities.map(|all| all.capabilities)),
+    ];
     html! {
-        @if let Some(object) = object {
-            dl.pairs {
-                @for (name, value) in object {
-                    dt { (name) }
-                    dd { @match value { Value::String(text) => (text), other => code { (other) } } }
-                }
-            }
-        } @else { p.dim { (empty_text) } }
+        div.two {
+            section { h2 { "Inputs" } (render_pairs(&deployment.inputs, "No inputs.")) }
+            @for (title, values) in evaluated { section {
+                h2 { (title) }
+                @match values { Ok(values) => (render_pairs(&values, "None.")), Err(error) => p.ill { (error.message) } }
+            } }
+        }
     }
 }

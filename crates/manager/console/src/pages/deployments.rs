@@ -1,68 +1,202 @@
-//! The list of deployments.
+//! The list of deployments, with filters, sorting and selection.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conclave_runtime::clock;
-use maud::html;
+use conclave_model::{DeploymentHealth, HealthReport, HealthStatus, InstanceCounts};
+use maud::{Markup, html};
 
-use super::lists::List;
-use super::overview::display_name;
-use crate::api::{ApiError, text};
-use crate::formatting::{ago, capitalize, parse_time, pluralize};
+use super::bulk::SELECTION_PREFIX;
+use super::lists::{ListPage, fetch_page};
+use crate::api::{ApiError, encode};
+use crate::components::status_line;
+use crate::formatting::{capitalize, format_number, pluralize, render_time, truncate};
 use crate::layout::{Page, Tab};
-use crate::status_icons::deployment_status;
+use crate::status_icons::{StatusIcon, health_status};
 use crate::visitor::Visitor;
 
-/// Returns the list's sort order and the site and blueprint filters that links from other pages set.
+/// The URL parameters that filter the list, with their captions.
+const FILTERS: [(&str, &str); 4] = [
+    ("status", "Status"),
+    ("label", "Label"),
+    ("site_name", "Site"),
+    ("blueprint_id", "Blueprint"),
+];
+const COLUMNS: [(&str, &str); 6] = [
+    ("display_name", "Name"),
+    ("status", "Status"),
+    ("instances", "Instances"),
+    ("execution", "Last execution"),
+    ("site_name", "Site"),
+    ("blueprint_id", "Blueprint"),
+];
+
+/// Returns the API parameters for the filters in the URL. A search term matches IDs and names.
 pub(super) fn list_query(visitor: &Visitor) -> Vec<(&str, &str)> {
-    let mut query = vec![("_sort", "id")];
-    query.extend(["site_name", "blueprint_id"].map(|name| (name, visitor.param(name))));
-    query.retain(|(_, value)| !value.is_empty());
-    query
+    let filters = FILTERS.iter().map(|(name, _)| (*name, visitor.param(name)));
+    filters
+        .chain([
+            ("_search_name", visitor.param("search")),
+            ("_sort", visitor.param("sort")),
+        ])
+        .collect()
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let list = List::load(&visitor, "/deployments", &list_query(&visitor)).await?;
-    let may_run = list.total() > 1 && visitor.permissions().await?.allows("execution_group_create");
-    let now = clock::now();
+    let report: HealthReport = fetch_page(&visitor, "/deployment-health", &list_query(&visitor)).await?;
+    let (list, permissions) = (ListPage::new("/deployments", report.page), visitor.permissions().await?);
+    let is_filtered = FILTERS
+        .iter()
+        .chain(&[("search", "")])
+        .any(|(name, _)| !visitor.param(name).is_empty());
+    let may_run = permissions.allows("execution_group_create");
+    let sort = Some(visitor.param("sort"))
+        .filter(|sort| !sort.is_empty())
+        .unwrap_or("status");
+    let details = capitalize(&pluralize(list.total, "deployment")) + if is_filtered { " found." } else { "." };
     let main = html! {
         div.head {
-            div { h1 { "Deployments" } p.dim { (capitalize(&pluralize(list.total(), "deployment"))) } }
-            div.row { @if may_run { a.button href={(visitor.page_url("/bulk")) (visitor.with_param("search", visitor.param("search")))} { "Run workflow on all" } } }
+            div { h1 { "Deployments" } (render_summary(&report.counts, &details)) }
+            @if permissions.allows("deployment_create") { a.button href=(visitor.page_url("/blueprints")) { "Create deployment" } }
         }
-        (list.search(&visitor, "Search by name"))
-        @if list.items().is_empty() {
-            (list.empty_state(&visitor, &html! {
-                h2 { "No deployments yet" }
-                p.dim { "Create a deployment from a blueprint." }
-                p.row { a.button href=(visitor.page_url("/blueprints")) { "Browse blueprints" } }
-            }))
+        (render_filters(&visitor, &report.counts, is_filtered))
+        @if list.items.is_empty() {
+            (list.empty_state(&visitor, &html! { h2 { "No deployments yet" } p.dim { "Create a deployment from a blueprint." } }))
         } @else {
-            div.scroll { table {
-                thead { tr { th { "Deployment" } th { "Status" } th { "Last execution" } th { "Blueprint" } th { "Site" } th { "Created" } th.wideonly { "Created by" } } }
-                tbody {
-                    @for deployment in list.items() {
-                        @let (icon, status_text) = deployment_status(deployment);
-                        tr {
-                            td.nowrap { a href=(visitor.resource_url("deployments", text(deployment, "id"))) { (display_name(deployment)) } }
-                            td { (icon.with_label(&capitalize(status_text))) }
-                            td.nowrap {
-                                @if !text(deployment, "latest_execution").is_empty() {
-                                    a.plain href=(visitor.resource_url("executions", text(deployment, "latest_execution"))) {
-                                        (text(deployment, "latest_execution_workflow_id"))
-                                    }
-                                }
+            form method="get" action=(visitor.page_url("/bulk")) {
+                @if may_run { div.pick {
+                    h2 #selected data-own { "0 selected" }
+                    button { "Run workflow on selection" }
+                    a href={(visitor.page_url("/bulk")) (visitor.with_param("all", "true"))} { "Select all " (format_number(list.total)) }
+                } }
+                div.scroll { table {
+                    thead { tr {
+                        @if may_run { th.tickcol { span.sr { "Selection" } } }
+                        @for (field, caption) in COLUMNS {
+                            @let order = (sort.trim_start_matches('-') == field).then_some(if sort == field { ("ascending", " ↑") } else { ("descending", " ↓") });
+                            th.wideonly[!["display_name", "status"].contains(&field)] aria-sort=[order.map(|order| order.0)] {
+                                a href=(visitor.with_param("sort", &format!("{}{field}", if sort == field { "-" } else { "" }))) { (caption) (order.unwrap_or_default().1) }
                             }
-                            td { (text(deployment, "blueprint_id")) }
-                            td { (text(deployment, "site_name")) }
-                            td.nowrap.dim { @if let Some(at) = parse_time(&deployment["created_at"]) { (ago(at, now)) } }
-                            td.dim.wideonly.nowrap { (text(deployment, "created_by")) }
                         }
-                    }
-                }
-            } }
+                        th.wideonly { "Labels" }
+                    } }
+                    tbody { @for health in &list.items { (render_row(&visitor, health, may_run)) } }
+                } }
+            }
             (list.pagination(&visitor))
         }
     };
     Ok(Page::new("Deployments", Tab::Deployments, main))
+}
+
+/// Renders how many deployments need attention.
+pub(super) fn render_summary(counts: &BTreeMap<HealthStatus, usize>, details: &str) -> Markup {
+    let mut urgent = counts.iter().filter(|(status, _)| status.needs_attention()).peekable();
+    let icon = urgent
+        .peek()
+        .map_or(StatusIcon::Active, |(status, _)| health_status(**status).0);
+    let count = urgent.map(|(_, count)| count).sum();
+    status_line(
+        icon,
+        format!(
+            "{} {} attention.",
+            capitalize(&pluralize(count, "deployment")),
+            if count == 1 { "needs" } else { "need" }
+        ),
+        details,
+    )
+}
+
+fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_filtered: bool) -> Markup {
+    html! {
+        form.find method="get" {
+            input type="search" name="search" value=(visitor.param("search")) placeholder="Search by name or ID" aria-label="Search by name or ID" aria-keyshortcuts="/";
+            input type="hidden" name="sort" value=(visitor.param("sort"));
+            details.drop name="menu" {
+                summary.button { "Filter" }
+                div.menu.form.filters {
+                    label.field { "Status" select name="status" {
+                        option value="" { "Any" }
+                        @for (status, count) in counts { option value=(status) selected[status.as_str() == visitor.param("status")] { (health_status(*status).1) " (" (count) ")" } }
+                    } }
+                    @for (name, caption) in &FILTERS[1..] {
+                        label.field { (caption) input name=(name) value=(visitor.param(name)) placeholder=[(*name == "label").then_some("key or key=value")]; }
+                    }
+                }
+            }
+            button { "Search" }
+            @for (name, caption) in FILTERS {
+                @if !visitor.param(name).is_empty() {
+                    a.button.chip href=(visitor.with_param(name, "")) { (caption) ": " strong { (truncate(visitor.param(name), 24)) } span role="img" aria-label="remove" { "×" } }
+                }
+            }
+            @if is_filtered { a href=(visitor.page_url("/deployments")) { "Clear filters" } }
+        }
+    }
+}
+
+fn render_row(visitor: &Visitor, health: &DeploymentHealth, is_selectable: bool) -> Markup {
+    let ((icon, caption), deployment) = (health_status(health.status), &health.deployment);
+    html! { tr {
+        @if is_selectable { td.tickcol { input type="checkbox" name={(SELECTION_PREFIX) (deployment.id)} aria-label={"Select " (deployment.display_name)}; } }
+        td.name { a href=(visitor.resource_url("deployments", &deployment.id)) { (deployment.display_name) } }
+        td.why { span.state { (icon.decorative()) span { (caption) @if !health.reason.is_empty() { span.dim.wideonly { ": " (truncate(&health.reason, 90)) } } } } }
+        td.wideonly { (render_instances(deployment.instances, health.status)) }
+        td.wideonly { @if let Some(execution) = &deployment.execution {
+            a.plain href=(visitor.resource_url("executions", &execution.id.to_string())) { (truncate(&execution.workflow_id.replace("_deployment_environment", ""), 18)) } " " span.dim { (render_time(execution.created_at.0)) }
+        } }
+        td.wideonly { (deployment.site_name.as_deref().unwrap_or_default()) }
+        td.wideonly.dim.nowrap { (deployment.blueprint_id) }
+        td.wideonly { (render_labels(visitor, &deployment.labels)) }
+    } }
+}
+
+/// Renders labels as links that filter the list. Those that the manager maintains are omitted.
+pub(super) fn render_labels(visitor: &Visitor, labels: &[conclave_model::Label]) -> Markup {
+    html! { @for label in labels.iter().filter(|label| !label.key.starts_with("csys-")) {
+        @let text = format!("{}={}", label.key, label.value);
+        a.tag.plain href={(visitor.page_url("/deployments")) "?label=" (encode(&text))} { (truncate(&text, 32)) } " "
+    } }
+}
+
+/// Renders a bar of the instances by state, and how many of them are started.
+fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
+    let InstanceCounts {
+        total,
+        started,
+        absent,
+        unavailable,
+        drifted,
+    } = counts;
+    let parts = [
+        ("bad", unavailable),
+        (
+            match status {
+                HealthStatus::Failed => "bad",
+                HealthStatus::Retrying => "late",
+                _ => "busy",
+            },
+            total - started - absent,
+        ),
+        ("late", drifted.min(started - unavailable)),
+        ("good", (started - unavailable).saturating_sub(drifted)),
+    ];
+    let percent = |count: usize| format!("{:.1}%", count as f64 * 100.0 / total.max(1) as f64);
+    html! { span.instances {
+        svg.meter aria-hidden="true" {
+            rect.bg width="100%" height="6" {}
+            @for (at, (class, count)) in parts.iter().enumerate().filter(|(_, part)| part.1 > 0) {
+                rect class=(class) x=(percent(parts[..at].iter().map(|part| part.1).sum())) width=(percent(*count)) height="6" {}
+            }
+        }
+        @if started < total { (format_number(started)) " of " } (format_number(total))
+    } }
+}
+
+/// Renders deployments as a compact list of links.
+pub(super) fn render_links(visitor: &Visitor, deployments: &[DeploymentHealth]) -> Markup {
+    html! { ul.many { @for health in deployments {
+        @let (icon, caption) = health_status(health.status);
+        li { a href=(visitor.resource_url("deployments", &health.deployment.id)) { (icon.with_aria_label(caption)) (health.deployment.display_name) } }
+    } } }
 }

@@ -1,57 +1,153 @@
-//! The failover history and the switchover dialog.
+//! The cluster's records: failovers with their timelines, other events, drills and backups.
 
+use std::sync::Arc;
+
+use axum::response::Response;
+use conclave_consul_api::{DrillReport, Severity};
+use conclave_model::{Backup, List, Switch};
+use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
-use serde_json::Value;
+use serde::Deserialize;
 
-use super::overview::copy_button;
-use super::resources::render_relative_time;
-use crate::api::{items, text, total};
-use crate::formatting::{capitalize, pluralize};
+use super::actions::response_or_error;
+use crate::api::{ApiError, encode, total};
+use crate::formatting::{capitalize, format_bytes, pluralize, render_time};
 use crate::status_icons::StatusIcon;
+use crate::visitor::Visitor;
 
-fn format_write_pause(change: &Value) -> String {
-    format!("{:.2} s", change["pause_ms"].as_f64().unwrap_or_default() / 1000.0)
+/// The events of a failover are those within this time of the change of the primary.
+const FAILOVER_WINDOW: SignedDuration = SignedDuration::from_secs(60);
+
+#[derive(Deserialize)]
+struct History {
+    items: Vec<HistoryEvent>,
 }
 
-/// Renders a `/cluster/switches` response, newest first.
-pub(super) fn render_history(changes: &Value) -> Markup {
-    html! {
+#[derive(Deserialize)]
+struct HistoryEvent {
+    at: Timestamp,
+    kind: String,
+    text: String,
+    severity: Option<Severity>,
+}
+
+impl HistoryEvent {
+    fn icon(&self) -> (StatusIcon, &'static str) {
+        match self.kind.as_str() {
+            "cause_started" if self.severity == Some(Severity::Warning) => (StatusIcon::Warning, "warning"),
+            "node_down" | "cause_started" => (StatusIcon::Failed, "problem"),
+            _ => (StatusIcon::Succeeded, "completed"),
+        }
+    }
+}
+
+pub(super) fn format_pause(switch: &Switch) -> String {
+    format!("{:.2} s", switch.pause_ms as f64 / 1000.0)
+}
+
+fn render_events<'e>(events: impl Iterator<Item = &'e HistoryEvent>) -> Markup {
+    html! { ol.log { @for event in events {
+        @let (icon, caption) = event.icon();
+        li { (render_time(event.at)) (icon.with_aria_label(caption)) span { (event.text) } }
+    } } }
+}
+
+/// Renders the newest events of the cluster.
+pub(super) async fn render_cluster_events(visitor: &Visitor) -> Result<Markup, ApiError> {
+    let history: History = visitor.console.cluster.get("/history").await?;
+    Ok(html! { section #log aria-label="Cluster events" {
+        @if history.items.is_empty() { p.dim { "No cluster events." } } @else { (render_events(history.items.iter().rev().take(200))) }
+    } })
+}
+
+pub(super) async fn render_records(
+    visitor: &Visitor,
+    switches: Option<&List<Switch>>,
+    shows_backups: bool,
+) -> Result<Markup, ApiError> {
+    let (history, drills): (History, Vec<DrillReport>) = (
+        visitor.console.cluster.get("/history").await?,
+        visitor.console.cluster.get("/drills").await?,
+    );
+    let backups = if shows_backups {
+        Some(visitor.api.list::<Backup>("/backups", &[("_size", "5")]).await)
+    } else {
+        None
+    };
+    Ok(html! {
         section #history {
-            div.title { h2 #active { "Failover history" } span.dim { (capitalize(&pluralize(total(changes), "primary change"))) } }
-            @if items(changes).is_empty() { p.dim { "No failovers yet." } } @else {
-                div.scroll tabindex="0" role="region" aria-labelledby="active" { table {
-                    thead { tr { th { "Time" } th { "Primary" } th { "Reason" } th.num { "Write pause" } th.num { "Epoch" } } }
-                    tbody { @for change in items(changes) { tr {
-                        td { (render_relative_time(&change["at"])) }
-                        td.nowrap { (text(change, "former")) " → " (text(change, "node")) }
-                        td { @if change["is_planned"] == true { (StatusIcon::Succeeded.with_label("Switchover")) } @else { (StatusIcon::Failed.with_label("Failover")) } }
-                        td.num { @if change["is_planned"] != true { span.dim { "detection time + " } } (format_write_pause(change)) }
-                        td.num.dim { (change["epoch"]) }
-                    } } }
-                } }
+            div.title {
+                h2 #active { "Failover history" }
+                span.dim {
+                    @if let Some(switches) = switches { (capitalize(&pluralize(total(switches), "primary change"))) " · " }
+                    a href=(visitor.page_url("/events?level=cluster")) { "All cluster events" }
+                }
+            }
+            @match switches.map(|list| &list.items[..]) {
+                Some([]) => p.dim { "No failovers yet." },
+                Some(switches) => (render_switches(switches, &history.items)),
+                None => (render_events(history.items.iter().rev().take(20))),
             }
         }
-    }
+        div.two {
+            section #drills aria-labelledby="drills-title" {
+                h2 #drills-title { "Failover drills" }
+                @if drills.is_empty() { p.dim { "No drills yet. Run " code { "conclave drill" } " on any node." } }
+                @else { table { tbody { @for drill in drills.iter().take(5) { tr {
+                    td { a href=(visitor.page_url(&format!("/cluster/drills/{}", drill.id))) { "Drill " (drill.id) } }
+                    td { @if drill.passed { (StatusIcon::Succeeded.with_label("Passed")) } @else { (StatusIcon::Failed.with_label("Failed")) } }
+                    td.dim.num { (render_time(drill.started_at)) }
+                } } } } }
+            }
+            @if let Some(backups) = backups { section #backups aria-labelledby="backups-title" {
+                h2 #backups-title { "Backups" }
+                @match backups.as_ref().map(|list| &list.items[..]) {
+                    Err(error) => p.dim { "Failed to list the backups: " (error.message) },
+                    Ok([]) => p.dim { "No backups yet. Set " code { "backup.target" } " on each node." },
+                    Ok(backups) => table { tbody { @for backup in backups { tr {
+                        td { (render_time(backup.created_at)) }
+                        td { @if backup.verified_at.is_some() { (StatusIcon::Succeeded.with_label("Verified")) } @else { span.dim { "Not verified" } } }
+                        td.num { (format_bytes(backup.bytes)) }
+                    } } } },
+                }
+            } }
+        }
+    })
 }
 
-/// Renders the switchover button and its confirmation dialog. The script highlights the current step.
-pub(super) fn switchover_button(node: &str, changes: &Value) -> Markup {
-    let id = format!("active-{node}");
-    html! {
-        button type="button" popovertarget=(id) { "Make active" }
-        form.sure id=(id) popover method="post" data-stay {
-            h2 { "Make " (node) " active?" }
-            p {
-                "Writes will pause briefly"
-                @if let Some(last) = items(changes).iter().find(|change| change["is_planned"] == true) { " (last switchover: " (format_write_pause(last)) ")" }
-                ". No data is lost, and running executions continue."
+/// Renders the changes of the primary, newest first. Each one has the events that are closer to it than to any other.
+fn render_switches(switches: &[Switch], events: &[HistoryEvent]) -> Markup {
+    let nearest = |event: &HistoryEvent| {
+        let distances = switches
+            .iter()
+            .map(|switch| (switch.at.0.duration_since(event.at).abs(), switch.epoch));
+        distances
+            .min()
+            .filter(|(distance, _)| *distance <= FAILOVER_WINDOW)
+            .map(|(_, epoch)| epoch)
+    };
+    html! { ul.todo { @for switch in switches { li {
+        div.title {
+            span.row {
+                @if switch.is_planned { (StatusIcon::Succeeded.with_label("Switchover")) } @else { (StatusIcon::Failed.with_label("Failover")) }
+                strong { (switch.former) " → " (switch.node) }
+                @if !switch.is_planned { span { (switch.former) " was unreachable or could not commit" } }
             }
-            ol.steps { li { "Stop writes and wait for " (node) " to catch up" } li { "Promote " (node) " to primary and reconnect the standbys" } }
-            div.cmd { code { "conclave cluster set-active " (node) } (copy_button()) }
-            div.row {
-                button.main name="node" value=(node) { "Make active" }
-                button type="button" popovertarget=(id) popovertargetaction="hide" { "Cancel" }
-            }
+            span.dim { "Write pause: " @if !switch.is_planned { "detection time + " } (format_pause(switch)) " · " (render_time(switch.at.0)) }
         }
-    }
+        details.fold { summary { "Timeline" } (render_events(events.iter().filter(|event| nearest(event) == Some(switch.epoch)))) }
+    } } } }
+}
+
+/// Sends the self-contained report of a drill.
+pub(super) async fn drill_report(visitor: Arc<Visitor>) -> Response {
+    let report = async {
+        visitor.permissions().await?;
+        visitor
+            .console
+            .cluster
+            .fetch(&format!("/drills/{}/report.html", encode(&visitor.id)))
+            .await
+    };
+    response_or_error(&visitor, report.await).await
 }

@@ -7,9 +7,9 @@ use http::{Method, StatusCode};
 use maud::html;
 use serde_json::json;
 
-use super::overview::copy_button;
 use super::{deploy, upload};
 use crate::api::ApiError;
+use crate::components::copy_button;
 use crate::form_data::FormData;
 use crate::layout::{Page, Tab};
 use crate::live::error_response;
@@ -40,8 +40,9 @@ pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
             }
             li { div {
                 h2 { "Use the CLI" }
-                div.cmd.area { code { "pip install cloudify==7.0.5" } (copy_button()) }
-                div.cmd.area { code { "cfy profiles use ADDRESS -u USER -p PASSWORD -t " (visitor.tenant) " --ssl" } (copy_button()) }
+                p.row { a.button href=(visitor.page_url("/ca.pem")) download { "Download CA certificate" } }
+                div.cmd.area { code { "pip install cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81'" } (copy_button()) }
+                div.cmd.area { code { "cfy profiles use ADDRESS -u USER -p PASSWORD -t " (visitor.tenant) " --ssl -c ca.pem" } (copy_button()) }
                 div.cmd.area { code { "cfy install blueprint.yaml -b hello -d hello" } (copy_button()) }
             } }
         }
@@ -79,7 +80,7 @@ async fn create(visitor: &Visitor) -> Result<(), ApiError> {
     ignore_conflict(
         visitor
             .api
-            .send(Method::PUT, &format!("/deployments/{EXAMPLE_ID}"), &body)
+            .execute((Method::PUT, format!("/deployments/{EXAMPLE_ID}"), body))
             .await,
     )
 }

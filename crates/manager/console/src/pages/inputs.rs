@@ -2,7 +2,7 @@
 
 mod field_kind;
 
-pub(super) use self::field_kind::{GROUP, PASSWORD, TENANT, USER};
+pub(super) use self::field_kind::{GROUP, PASSWORD, TENANT, USER, parse_structured};
 
 use conclave_blueprint::deployment::check_value;
 use conclave_blueprint::{ErrorClass, Map as PlanMap, Value as PlanValue};
@@ -11,17 +11,21 @@ use maud::{Markup, html};
 use serde_json::{Map, Value};
 
 use self::field_kind::{FieldKind, describe_constraints};
-use crate::api::{ApiError, items, text};
+use crate::api::{ApiError, text};
 use crate::form_data::FormData;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
 /// Prefix for field names, which prevents collisions with the page's other fields.
 const PREFIX: &str = "input.";
+/// The key of a declaration that maps valid values to captions. Only the console's own forms use it.
+pub(super) const CHOICE_LABELS: &str = "(labels)";
 
-struct Field<'d> {
-    name: &'d str,
-    schema: &'d Value,
+struct Field {
+    name: String,
+    /// The name of the input and of the property, if the field is one property of a data type.
+    property: Option<(String, String)>,
+    schema: Value,
     kind: FieldKind,
     is_required: bool,
     /// The submitted value, or `None` before the form is submitted.
@@ -30,38 +34,68 @@ struct Field<'d> {
 }
 
 /// A form with one field per declaration, including submitted values and validation errors.
-pub(super) struct Form<'d> {
-    fields: Vec<Field<'d>>,
+pub(super) struct Form {
+    fields: Vec<Field>,
     /// Autocomplete suggestions, by field type.
     suggestions: Vec<(&'static str, Vec<String>)>,
 }
 
-impl<'d> Form<'d> {
-    /// Builds a form for a blueprint's inputs, which are keyed by name.
-    pub(super) fn for_inputs(declared: &'d Value) -> Self {
-        Self::new(declared, |schema| schema["default"].is_null())
+impl Form {
+    /// Builds a form for inputs, which are keyed by name. An input of one of the `data_types` gets a field for each
+    /// property.
+    pub(super) fn for_inputs(declared: &Value, data_types: &Value) -> Self {
+        Self::new(declared, data_types, |schema| schema["default"].is_null())
     }
 
     /// Builds a form for a workflow's parameters, which are keyed by name. Unlike for inputs, `null` counts as a
     /// default.
-    pub(super) fn for_parameters(declared: &'d Value) -> Self {
-        Self::new(declared, |schema| schema.get("default").is_none())
+    pub(super) fn for_parameters(declared: &Value) -> Self {
+        Self::new(declared, &Value::Null, |schema| schema.get("default").is_none())
     }
 
     /// Builds a form with the required fields first. Hidden declarations are omitted.
-    fn new(declared: &'d Value, lacks_default: fn(&Value) -> bool) -> Self {
-        let declared = declared.as_object().into_iter().flatten();
-        let visible = declared.filter(|(_, schema)| schema["hidden"] != true);
-        let mut fields: Vec<Field<'d>> = visible
-            .map(|(name, schema)| Field {
-                name,
-                schema,
-                kind: FieldKind::from_schema(schema),
-                is_required: schema["required"] != false && lacks_default(schema),
-                submitted: None,
-                error: None,
-            })
-            .collect();
+    fn new(declared: &Value, data_types: &Value, lacks_default: fn(&Value) -> bool) -> Self {
+        let field = |name: String, property, schema: Value| Field {
+            name,
+            property,
+            kind: FieldKind::from_schema(&schema),
+            is_required: schema["required"] != false && lacks_default(&schema),
+            schema,
+            submitted: None,
+            error: None,
+        };
+        let mut fields = Vec::new();
+        for (name, schema) in declared
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|(_, schema)| schema["hidden"] != true)
+        {
+            let default = &schema["default"];
+            // A default with other keys is a function call, and an optional input can be omitted as a whole.
+            let properties = data_types[text(schema, "type")]["properties"]
+                .as_object()
+                .filter(|properties| {
+                    default.as_object().map_or(schema["required"] != false, |default| {
+                        default.keys().all(|key| properties.contains_key(key))
+                    })
+                });
+            let Some(properties) = properties else {
+                fields.push(field(name.clone(), None, schema.clone()));
+                continue;
+            };
+            for (property, schema) in properties {
+                let mut schema = schema.clone();
+                if let Some((default, schema)) = default.get(property).zip(schema.as_object_mut()) {
+                    schema.insert("default".into(), default.clone());
+                }
+                fields.push(field(
+                    format!("{name}.{property}"),
+                    Some((name.clone(), property.clone())),
+                    schema,
+                ));
+            }
+        }
         fields.sort_by_key(|field| !field.is_required);
         Self {
             fields,
@@ -69,10 +103,29 @@ impl<'d> Form<'d> {
         }
     }
 
+    /// Sorts the required and the optional fields by name, because a stored blueprint does not keep their order.
+    pub(super) fn sorted(mut self) -> Self {
+        self.fields
+            .sort_by_cached_key(|field| (!field.is_required, field.name.clone()));
+        self
+    }
+
+    /// Returns the fields that the CLI equivalent shows: placeholders for required values, and simple defaults.
+    pub(super) fn example(&self) -> Value {
+        let value = |field: &Field| match field.default() {
+            _ if field.is_required => Some(field.name.to_uppercase().into()),
+            default => (default.is_number() || default.is_boolean()).then(|| default.clone()),
+        };
+        self.fields
+            .iter()
+            .filter_map(|field| Some((field.name.as_str(), value(field)?)))
+            .collect()
+    }
+
     /// Prefills the fields from URL query parameters.
     pub(super) fn prefill(&mut self, params: &[(String, String)]) {
         for field in &mut self.fields {
-            let found = params.iter().find(|(name, _)| name == field.name);
+            let found = params.iter().find(|(name, _)| *name == field.name);
             field.submitted = found.map(|(_, value)| value.clone());
         }
     }
@@ -87,10 +140,8 @@ impl<'d> Form<'d> {
             (TENANT, "/tenants", "name"),
             (GROUP, "/user-groups", "name"),
         ] {
-            if self.fields.iter().any(|field| text(field.schema, "type") == kind) {
-                let response = visitor.api.get(path, &[("_include", key), ("_size", "1000")]).await?;
-                let names = items(&response).iter().map(|item| text(item, key).to_owned());
-                self.suggestions.push((kind, names.collect()));
+            if self.fields.iter().any(|field| text(&field.schema, "type") == kind) {
+                self.suggestions.push((kind, visitor.api.names(path, key).await?));
             }
         }
         Ok(())
@@ -112,10 +163,17 @@ impl<'d> Form<'d> {
                 || field.kind.format_value(field.default()),
                 |submitted| submitted.replace("\r\n", "\n"),
             );
-            match field.read(&submitted) {
-                Ok(Some(value)) => drop(values.insert(field.name.to_owned(), value)),
-                Ok(None) => {}
-                Err(error) => field.error = Some(error),
+            match (field.read(&submitted), &field.property) {
+                (Ok(Some(value)), None) => drop(values.insert(field.name.clone(), value)),
+                (Ok(None), None) => {}
+                // The value of a data type replaces its default as a whole.
+                (Ok(value), Some((input, property))) => {
+                    let object = values.entry(input).or_insert_with(|| Map::new().into());
+                    if let Some(value) = value.or_else(|| field.schema.get("default").cloned()) {
+                        object[property] = value;
+                    }
+                }
+                (Err(error), _) => field.error = Some(error),
             }
             field.submitted = Some(submitted);
         }
@@ -125,7 +183,7 @@ impl<'d> Form<'d> {
 
     /// Attaches an API error to the field that it mentions. Returns whether it mentions one.
     fn attach_error(&mut self, message: &str) -> bool {
-        let is_named = |field: &&mut Field<'_>| {
+        let is_named = |field: &&mut Field| {
             let quotes = [
                 format!("'{}'", field.name),
                 format!("`{}`", field.name),
@@ -164,7 +222,7 @@ impl<'d> Form<'d> {
     }
 }
 
-impl Field<'_> {
+impl Field {
     fn default(&self) -> &Value {
         &self.schema["default"]
     }
@@ -180,14 +238,14 @@ impl Field<'_> {
         if submitted.trim().is_empty() && !(self.kind.is_text() && self.default().is_string()) {
             return Ok(None);
         }
-        let value = self.kind.parse(self.schema, submitted)?;
+        let value = self.kind.parse(&self.schema, submitted)?;
         // The manager validates references to other resources.
         if !self.kind.is_name() {
-            let schema = PlanValue::from(self.schema);
+            let schema = PlanValue::from(&self.schema);
             let schema = schema.as_map().cloned().unwrap_or_else(PlanMap::new);
-            check_value(self.name, &schema, &PlanValue::from(&value), None).map_err(|error| {
+            check_value(&self.name, &schema, &PlanValue::from(&value), None).map_err(|error| {
                 // The description of a constraint is more helpful than the name of its operator.
-                let rules = describe_constraints(self.schema, self.kind);
+                let rules = describe_constraints(&self.schema, self.kind);
                 let use_description = error.class == ErrorClass::Constraint && !rules.is_empty();
                 if use_description { rules } else { error.message }
             })?;
@@ -196,8 +254,8 @@ impl Field<'_> {
     }
 
     fn label(&self) -> &str {
-        let label = text(self.schema, "display_label");
-        if label.is_empty() { self.name } else { label }
+        let label = text(&self.schema, "display_label");
+        if label.is_empty() { &self.name } else { label }
     }
 
     fn html(&self) -> Markup {
@@ -207,8 +265,8 @@ impl Field<'_> {
         let value = self.submitted.as_deref().unwrap_or(&default_text);
         let error = self.error.as_deref();
         let hint = [
-            text(self.schema, "description").trim().to_owned(),
-            describe_constraints(self.schema, self.kind),
+            text(&self.schema, "description").trim().to_owned(),
+            describe_constraints(&self.schema, self.kind),
         ];
         let hint: Vec<String> = hint.into_iter().filter(|part| !part.is_empty()).collect();
         let is_invalid = error.map(|_| "true");
@@ -230,12 +288,12 @@ impl Field<'_> {
                     FieldKind::Checkbox => {},
                     FieldKind::Choice => select id=(id) name=(id) required[is_required] aria-invalid=[is_invalid] aria-describedby=[describes] {
                         @if is_required || self.default().is_null() { option value="" { "Select a value" } }
-                        @for choice in field_kind::choices(self.schema).iter().map(field_kind::display_value) { option value=(choice) selected[choice == value] { (choice) } }
+                        @for choice in field_kind::choices(&self.schema).iter().map(field_kind::display_value) { option value=(choice) selected[choice == value] { (self.schema[CHOICE_LABELS][&choice].as_str().unwrap_or(&choice)) } }
                     },
-                    FieldKind::Multiline | FieldKind::Structured => textarea.mono[self.kind == FieldKind::Structured] id=(id) name=(id) rows=(field_kind::rows(self.schema, value))
+                    FieldKind::Multiline | FieldKind::Structured => textarea.mono[self.kind == FieldKind::Structured] id=(id) name=(id) rows=(field_kind::rows(&self.schema, value))
                         required[is_required] aria-invalid=[is_invalid] aria-describedby=[describes] { "\n" (value) },
                     _ => input id=(id) name=(id) value=(value) type=(self.kind.input_type()) step=[self.kind.step()] required[is_required]
-                        list=[self.kind.is_name().then(|| format!("known-{}", text(self.schema, "type")))]
+                        list=[self.kind.is_name().then(|| format!("known-{}", text(&self.schema, "type")))]
                         autocomplete=(if self.kind == FieldKind::Password { "new-password" } else { "off" }) aria-invalid=[is_invalid] aria-describedby=[describes];,
                 }
                 @if let Some(error) = error { p.say.ill id=(hint_id) { (StatusIcon::Failed.decorative()) span { (error) } } }
@@ -268,7 +326,7 @@ mod tests {
             "size": {"default": "small", "constraints": [{"valid_values": ["small", "large"]}]},
             "note": {"type": "string", "required": false},
         });
-        let mut form = Form::for_inputs(&declared);
+        let mut form = Form::for_inputs(&declared, &Value::Null);
         assert_eq!(form.required_count(), 1);
         let typed = [
             ("host", "a b"),
@@ -285,12 +343,24 @@ mod tests {
     }
 
     #[test]
+    fn data_type_gets_a_field_for_each_property() {
+        let types =
+            json!({"Db": {"properties": {"host": {"type": "string"}, "port": {"type": "integer", "default": 1}}}});
+        let mut form = Form::for_inputs(&json!({"db": {"type": "Db", "default": {"port": 2}}}), &types);
+        assert_eq!(form.required_count(), 1);
+        assert_eq!(
+            form.parse(&form_data(&[("db.host", "a")])),
+            Some(json!({"db": {"host": "a", "port": 2}}))
+        );
+    }
+
+    #[test]
     fn validation_errors_are_attached_to_their_fields() {
         let declared = json!({
             "host": {"type": "string"}, "count": {"type": "integer", "default": 2, "constraints": [{"in_range": [1, 60]}]},
             "tags": {"type": "dict", "default": {}},
         });
-        let mut form = Form::for_inputs(&declared);
+        let mut form = Form::for_inputs(&declared, &Value::Null);
         assert_eq!(
             form.parse(&form_data(&[("host", ""), ("count", "61"), ("tags", "[1]")])),
             None

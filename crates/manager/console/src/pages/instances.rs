@@ -1,76 +1,189 @@
 //! A deployment's topology tab, with a side panel for the selected node or instance.
 
+use conclave_model::{Deployment, DeploymentHealth, HealthStatus, Node, NodeInstance};
 use maud::{Markup, html};
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::blueprint::MAX_DRAWN_NODES;
-use super::deployment::render_pairs;
-use super::topology::{InstancesByNode, LiveState, plan_from_nodes, render_topology};
+use super::topology::{Cell, InstancesByNode, LiveState, NodeOutline, plan_from_nodes, render_topology};
 use super::{charts, log};
-use crate::api::{ApiError, encode, items, text, total};
+use crate::api::{ApiError, encode, resource_path, text};
+use crate::components::{render_pairs, status_line};
 use crate::formatting::{capitalize, format_number, pluralize};
-use crate::status_icons::{StatusIcon, deployment_status, instance_icon};
+use crate::status_icons::{StatusIcon, instance_icon};
 use crate::visitor::Visitor;
 
 /// Maximum number of instances that are listed per node. Beyond this limit, only failed or selected instances are
 /// listed.
 const MAX_LISTED_INSTANCES: usize = 60;
 const MAX_LOADED_INSTANCES: &str = "10000";
-const LEGEND: [(StatusIcon, &str); 5] = [
+const LEGEND: [(StatusIcon, &str); 7] = [
     (StatusIcon::Active, "started"),
     (StatusIcon::Failed, "failed"),
+    (StatusIcon::Retrying, "retrying"),
+    (StatusIcon::Warning, "drifted"),
     (StatusIcon::InProgress, "starting"),
     (StatusIcon::Stopping, "stopping"),
     (StatusIcon::NotCreated, "not created"),
 ];
 
-pub(super) async fn view(visitor: &Visitor, deployment: &Value) -> Result<Markup, ApiError> {
-    let entry = ("deployment_id", visitor.id.as_str());
-    let nodes = [
-        entry,
-        ("_size", "1000"),
-        ("_include", "id,type,type_hierarchy,relationships"),
+/// The number of a node's instances.
+#[derive(Deserialize)]
+pub(super) struct NodeCounts {
+    pub(super) node_id: String,
+    pub(super) node_instances: usize,
+    #[serde(rename = "by state")]
+    by_state: Vec<StateCount>,
+}
+
+#[derive(Deserialize)]
+struct StateCount {
+    state: String,
+    node_instances: usize,
+}
+
+/// The fields of an instance that its icon depends on.
+#[derive(Deserialize)]
+struct InstanceState {
+    id: String,
+    node_id: String,
+    state: String,
+    system_properties: serde_json::Value,
+    has_configuration_drift: bool,
+}
+
+impl InstanceState {
+    fn icon(&self, health: &DeploymentHealth) -> StatusIcon {
+        let retry = health
+            .deployment
+            .execution
+            .as_ref()
+            .and_then(|execution| execution.retry.as_ref());
+        match instance_icon(&self.state, is_busy(health)) {
+            _ if retry.is_some_and(|retry| retry.node_instance_id.as_ref() == Some(&self.id)) => StatusIcon::Retrying,
+            StatusIcon::Active if self.system_properties["status"]["ok"] == false => StatusIcon::Failed,
+            StatusIcon::Active if self.has_configuration_drift => StatusIcon::Warning,
+            icon => icon,
+        }
+    }
+}
+
+fn is_busy(health: &DeploymentHealth) -> bool {
+    [HealthStatus::InProgress, HealthStatus::Retrying].contains(&health.status)
+}
+
+/// Counts the instances of the deployment that the URL names.
+pub(super) async fn node_counts(visitor: &Visitor) -> Result<Vec<NodeCounts>, ApiError> {
+    let query = [
+        ("deployment_id", visitor.id.as_str()),
+        ("_target_field", "node_id"),
+        ("_sub_field", "state"),
     ];
-    let by_state = [entry, ("_target_field", "node_id"), ("_sub_field", "state")];
-    let (nodes, counts) = tokio::join!(
-        visitor.api.get("/nodes", &nodes),
-        visitor.api.get("/summary/node_instances", &by_state)
-    );
-    let (nodes, counts, node, instance) = (nodes?, counts?, visitor.param("node"), visitor.param("instance"));
-    // For a node with many instances, the diagram needs only the counts by state.
-    let is_summarized = |entry: &&Value| {
-        instance_count(entry) > MAX_LISTED_INSTANCES
-            && text(entry, "node_id") != node
-            && total(&nodes) <= MAX_DRAWN_NODES
+    Ok(visitor.api.list("/summary/node_instances", &query).await?.items)
+}
+
+/// Names the instances that have been created, such as `3 instances (2 of web, 1 of db)`.
+pub(super) fn describe_live_instances(counts: &[NodeCounts]) -> Option<String> {
+    let live = |node: &NodeCounts| -> usize {
+        node.by_state
+            .iter()
+            .filter(|count| instance_icon(&count.state, false) != StatusIcon::NotCreated)
+            .map(|count| count.node_instances)
+            .sum()
     };
-    let (many, few): (Vec<_>, Vec<_>) = items(&counts).iter().partition(is_summarized);
-    let mut query = vec![entry, ("_size", MAX_LOADED_INSTANCES), ("_include", "id,node_id,state")];
+    let nodes = counts.iter().filter(|node| live(node) > 0);
+    let mut parts: Vec<_> = nodes
+        .map(|node| format!("{} of {}", live(node), node.node_id))
+        .take(9)
+        .collect();
+    parts.iter_mut().skip(8).for_each(|part| *part = "and more".into());
+    (!parts.is_empty()).then(|| {
+        format!(
+            "{} ({})",
+            pluralize(counts.iter().map(live).sum(), "instance"),
+            parts.join(", ")
+        )
+    })
+}
+
+pub(super) async fn view(
+    visitor: &Visitor,
+    deployment: &Deployment,
+    health: &DeploymentHealth,
+    counts: &[NodeCounts],
+) -> Result<Markup, ApiError> {
+    let (own, node) = (("deployment_id", visitor.id.as_str()), visitor.param("node"));
+    let nodes = visitor
+        .api
+        .list::<NodeOutline>(
+            "/nodes",
+            &[
+                own,
+                ("_size", "1000"),
+                ("_include", "id,type,type_hierarchy,relationships"),
+            ],
+        )
+        .await?
+        .items;
+    // For a node with many instances, the diagram needs only the counts by state, unless checks have found problems.
+    let can_summarize = nodes.len() <= MAX_DRAWN_NODES
+        && health.deployment.instances.unavailable + health.deployment.instances.drifted == 0;
+    let (many, few): (Vec<_>, Vec<_>) = counts
+        .iter()
+        .partition(|counts| can_summarize && counts.node_instances > MAX_LISTED_INSTANCES && counts.node_id != node);
+    let mut query = vec![
+        own,
+        ("_size", MAX_LOADED_INSTANCES),
+        ("_include", "id,node_id,state,system_properties,has_configuration_drift"),
+    ];
     query.extend(
         few.iter()
             .filter(|_| !many.is_empty())
-            .map(|entry| ("node_id", text(entry, "node_id"))),
+            .map(|counts| ("node_id", &*counts.node_id)),
     );
-    let instances = if few.is_empty() {
-        Value::Null
+    let instances: Vec<InstanceState> = if few.is_empty() {
+        Vec::new()
     } else {
-        visitor.api.get("/node-instances", &query).await?
+        visitor.api.list("/node-instances", &query).await?.items
     };
-    let by_node = group_by_node(
-        items(&instances),
-        &many,
-        deployment_status(deployment).0 == StatusIcon::InProgress,
-    );
-    let node_instances = |node: &Value| by_node.get(text(node, "id")).map_or(&[][..], Vec::as_slice);
-    let panel = match (items(&nodes).iter().find(|known| text(known, "id") == node), instance) {
-        (_, id) if !id.is_empty() => Some(render_instance_panel(visitor, id).await?),
-        (Some(node), _) => Some(html! {
-            aside.area aria-labelledby="chosen" {
-                div.title { h2 #chosen { (text(node, "id")) } (render_close_link(visitor)) }
-                p.dim { (text(node, "type")) }
-                (instance_list(visitor, node_instances(node), ""))
-            }
-        }),
-        _ => None,
+    let mut by_node = InstancesByNode::new();
+    for instance in &instances {
+        by_node.entry(&instance.node_id).or_default().push(Cell {
+            icon: instance.icon(health),
+            id: &instance.id,
+            state: &instance.state,
+        });
+    }
+    for (node, count) in many
+        .iter()
+        .flat_map(|node| node.by_state.iter().map(move |count| (&*node.node_id, count)))
+    {
+        let cell = Cell {
+            icon: instance_icon(&count.state, is_busy(health)),
+            id: "",
+            state: &count.state,
+        };
+        by_node
+            .entry(node)
+            .or_default()
+            .extend(std::iter::repeat_n(cell, count.node_instances));
+    }
+    let cells = |node: &str| by_node.get(node).map_or(&[][..], Vec::as_slice);
+    // A page that selects nothing opens at the most urgent instance.
+    let is_unselected = visitor
+        .query
+        .iter()
+        .all(|(name, _)| name != "node" && name != "instance");
+    let urgent = by_node
+        .values()
+        .flatten()
+        .filter(|cell| is_unselected && cell.icon <= StatusIcon::Warning && !cell.id.is_empty())
+        .min_by_key(|cell| cell.icon);
+    let instance = urgent.map_or(visitor.param("instance"), |cell| cell.id);
+    let panel = match (node, instance) {
+        ("", "") => None,
+        (_, "") => Some(render_node_panel(visitor, node, cells(node)).await?),
+        _ => Some(render_instance_panel(visitor, instance, health).await?),
     };
     let page_url = visitor.resource_url("deployments", &visitor.id);
     let live = LiveState {
@@ -78,130 +191,113 @@ pub(super) async fn view(visitor: &Visitor, deployment: &Value) -> Result<Markup
         page: &page_url,
         selected: if instance.is_empty() { node } else { instance },
     };
-    let number = |expected: StatusIcon| by_node.values().flatten().filter(|(icon, _)| *icon == expected).count();
     Ok(html! {
         div.split[panel.is_some()] {
             section aria-labelledby="parts" {
                 div.title {
-                    h2 #parts { (capitalize(&pluralize(items(&counts).iter().map(instance_count).sum(), "instance"))) ", " (pluralize(total(&nodes), "node")) }
-                    span.legend {
-                        @for (icon, caption) in LEGEND {
-                            @let number = number(icon);
-                            @if number > 0 { span { (icon.decorative()) (format_number(number)) " " (caption) } }
-                        }
-                    }
+                    h2 #parts { (capitalize(&pluralize(health.deployment.instances.total, "instance"))) ", " (pluralize(nodes.len(), "node")) }
+                    span.legend { @for (icon, caption) in LEGEND {
+                        @let number = by_node.values().flatten().filter(|cell| cell.icon == icon).count();
+                        @if number > 0 { span { (icon.decorative()) (format_number(number)) " " (caption) } }
+                    } }
                 }
-                @if items(&nodes).len() <= MAX_DRAWN_NODES {
-                    (render_topology(&plan_from_nodes(items(&nodes), &deployment["scaling_groups"]), Some(&live)))
-                } @else {
-                    div.stack { @for node in items(&nodes) { (render_node(visitor, node, node_instances(node), instance)) } }
-                }
+                @if nodes.len() <= MAX_DRAWN_NODES { (render_topology(&plan_from_nodes(&nodes, &deployment.scaling_groups), Some(&live))) }
+                @else { div.stack { @for node in &nodes { section {
+                    div.row { h3 { (node.id) } span.dim.small { (node.type_name) } }
+                    (instance_list(visitor, cells(&node.id), instance))
+                } } } }
             }
             @if let Some(panel) = panel { (panel) }
         }
     })
 }
 
-fn instance_count(item: &Value) -> usize {
-    item["node_instances"].as_u64().unwrap_or_default() as usize
+fn instance_url(visitor: &Visitor, id: &str) -> String {
+    format!(
+        "{}?instance={}",
+        visitor.resource_url("deployments", &visitor.id),
+        encode(id)
+    )
 }
 
-/// Groups instances by node, with their status icons. Each `summary` entry is expanded to as many entries as it counts.
-fn group_by_node<'i>(instances: &'i [Value], summary: &[&'i Value], is_busy: bool) -> InstancesByNode<'i> {
-    let states = summary.iter().flat_map(|entry| {
-        entry["by state"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(|state| (*entry, state, instance_count(state)))
-    });
-    let mut by_node = InstancesByNode::new();
-    for (entry, instance, times) in instances.iter().map(|instance| (instance, instance, 1)).chain(states) {
-        by_node
-            .entry(text(entry, "node_id"))
-            .or_default()
-            .extend(std::iter::repeat_n(
-                (instance_icon(text(instance, "state"), is_busy), instance),
-                times,
-            ));
-    }
-    by_node
-}
-
-fn render_close_link(visitor: &Visitor) -> Markup {
-    html! { a.plain.close href=(visitor.resource_url("deployments", &visitor.id)) aria-label="Close panel" { "Close" } }
+fn render_panel_title(visitor: &Visitor, title: &str) -> Markup {
+    html! { div.title { h2.mono #chosen { (title) } a.plain.close href=(instance_url(visitor, "")) aria-label="Close panel" { "Close" } } }
 }
 
 /// Renders a list of instances with their IDs and states.
-fn instance_list(visitor: &Visitor, node_instances: &[(StatusIcon, &Value)], selected: &str) -> Markup {
-    let is_listed = |(at, (icon, instance)): &(usize, &(StatusIcon, &Value))| {
-        *at < MAX_LISTED_INSTANCES || *icon == StatusIcon::Failed || text(instance, "id") == selected
+fn instance_list(visitor: &Visitor, cells: &[Cell<'_>], selected: &str) -> Markup {
+    let is_listed = |(at, cell): &(usize, &Cell<'_>)| {
+        *at < MAX_LISTED_INSTANCES || cell.icon <= StatusIcon::Warning || cell.id == selected
     };
-    let instance_list: Vec<_> = node_instances
+    let listed: Vec<_> = cells
         .iter()
         .enumerate()
         .filter(is_listed)
-        .map(|(_, instance)| instance)
+        .map(|(_, cell)| cell)
         .collect();
     html! {
-        ul.many {
-            @for (icon, instance) in &instance_list {
-                @let id = text(instance, "id");
-                li { a href={(visitor.resource_url("deployments", &visitor.id)) "?instance=" (encode(id))} aria-current=[(id == selected).then_some("true")] {
-                    (icon.with_aria_label(text(instance, "state"))) (id)
-                } }
-            }
-        }
-        @if node_instances.len() > instance_list.len() { p.dim.small { (format_number(node_instances.len() - instance_list.len())) " more not shown (none failed)." } }
+        ul.many { @for cell in &listed {
+            li { a href=(instance_url(visitor, cell.id)) aria-current=[(cell.id == selected).then_some("true")] { (cell.icon.with_aria_label(cell.state)) (cell.id) } }
+        } }
+        @if cells.len() > listed.len() { p.dim.small { (format_number(cells.len() - listed.len())) " more not shown (none failed)." } }
     }
 }
 
-/// Renders a node and its instances, for topologies that are too large to draw.
-fn render_node(visitor: &Visitor, node: &Value, node_instances: &[(StatusIcon, &Value)], selected: &str) -> Markup {
-    let started = node_instances
-        .iter()
-        .filter(|(icon, _)| *icon == StatusIcon::Active)
-        .count();
-    html! {
-        section {
-            div.title {
-                div.row { h3 { (text(node, "id")) } span.dim.small { (text(node, "type")) } }
-                span.dim.small { (format_number(started)) " of " (format_number(node_instances.len())) " started" }
-            }
-            (instance_list(visitor, node_instances, selected))
-        }
-    }
+async fn render_node_panel(visitor: &Visitor, id: &str, cells: &[Cell<'_>]) -> Result<Markup, ApiError> {
+    let node = visitor
+        .api
+        .list::<Node>("/nodes", &[("deployment_id", &visitor.id), ("id", id)])
+        .await?
+        .items
+        .pop();
+    Ok(html! { aside.area.stack aria-labelledby="chosen" {
+        div { (render_panel_title(visitor, id)) p.dim { (node.as_ref().map_or("This node no longer exists.", |node| &node.type_name)) } }
+        (instance_list(visitor, cells, ""))
+        @if let Some(node) = node { section { h3 { "Properties" } (render_pairs(&node.properties, "No properties.")) } }
+    } })
 }
 
-/// Renders the side panel for one instance.
-async fn render_instance_panel(visitor: &Visitor, id: &str) -> Result<Markup, ApiError> {
-    let path = format!("/node-instances/{}", encode(id));
-    let log_filters = [("node_instance_id", id)];
-    let (instance, lines) = tokio::join!(visitor.api.get(&path, &[]), log::section(visitor, &log_filters));
+async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentHealth) -> Result<Markup, ApiError> {
+    let (path, log_filters) = (resource_path("node-instances", id), [("node_instance_id", id)]);
+    let (instance, lines) = tokio::join!(
+        visitor.api.get::<NodeInstance>(&path, &[]),
+        log::section(visitor, &log_filters)
+    );
     let (instance, lines) = (instance?, lines?);
     let charts = charts::render_for_instance(visitor, &instance).await;
-    let relationships = instance["relationships"].as_array().into_iter().flatten();
-    let instance_url = |id: &str| {
-        format!(
-            "{}?instance={}",
-            visitor.resource_url("deployments", &visitor.id),
-            encode(id)
-        )
+    let state = InstanceState {
+        id: id.to_owned(),
+        node_id: instance.node_id.0,
+        state: instance.state,
+        system_properties: instance.system_properties,
+        has_configuration_drift: instance.has_configuration_drift,
     };
+    let (icon, is_started) = (state.icon(health), state.state == "started");
+    let caption = LEGEND
+        .iter()
+        .find(|(known, _)| *known == icon)
+        .map_or("", |(_, caption)| caption);
+    let checks = &state.system_properties;
+    let details = html! { @match icon {
+        StatusIcon::Failed if is_started => { "Its status check failed. " @if !checks["status"]["result"].is_null() { code { (checks["status"]["result"]) } } },
+        StatusIcon::Warning => { "Its configuration differs from the blueprint. " @if !checks["configuration_drift"]["result"].is_null() { code { (checks["configuration_drift"]["result"]) } } },
+        _ if health.reason.contains(id) => (capitalize(&health.reason)),
+        _ => {},
+    } };
     Ok(html! {
         aside.area.stack aria-labelledby="chosen" {
-            div.title { h2.mono #chosen { (id) } (render_close_link(visitor)) }
+            div { (render_panel_title(visitor, id)) (status_line(icon, capitalize(caption) + ".", details)) }
             dl.pairs {
-                dt { "State" } dd { (text(&instance, "state")) }
-                dt { "Node" } dd { (text(&instance, "node_id")) }
-                @for relationship in relationships {
-                    dt { (text(relationship, "type").rsplit('.').next().unwrap_or_default().replace('_', " ")) }
-                    dd { a href=(instance_url(text(relationship, "target_id"))) { (text(relationship, "target_id")) } }
+                dt { "State" } dd { (state.state) }
+                dt { "Node" } dd { a href={(visitor.resource_url("deployments", &visitor.id)) "?node=" (encode(&state.node_id))} { (state.node_id) } }
+                @for relationship in instance.relationships.as_array().into_iter().flatten() {
+                    dt { (capitalize(&text(relationship, "type").rsplit('.').next().unwrap_or_default().replace('_', " "))) }
+                    dd { a href=(instance_url(visitor, text(relationship, "target_id"))) { (text(relationship, "target_id")) } }
                 }
             }
-            section { h3 { "Runtime properties" } (render_pairs(&instance["runtime_properties"], "No runtime properties.")) }
-            (charts)
             (lines)
+            section { h3 { "Runtime properties" } (render_pairs(&instance.runtime_properties, "No runtime properties.")) }
+            (charts)
         }
     })
 }

@@ -1,55 +1,63 @@
 //! Shared parts of all lists: search, pagination and the empty state.
 
+use conclave_model::List;
 use maud::{Markup, html};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
-use crate::api::{ApiError, items, total};
+use crate::api::{ApiError, total};
 use crate::formatting::format_number;
 use crate::visitor::Visitor;
 
 /// Number of rows per page.
 const PAGE_SIZE: usize = 50;
 
-/// One page of a list.
-pub(super) struct List {
-    pub(super) response: Value,
+/// The page of a list that the URL selects.
+pub(super) struct ListPage<T> {
+    pub(super) items: Vec<T>,
+    pub(super) total: usize,
     path: &'static str,
     offset: usize,
 }
 
-impl List {
-    /// Loads the page that the URL selects. `query` holds the list's fixed parameters.
+/// Loads the response for the page and the search term in the URL. `query` holds the list's other parameters.
+pub(super) async fn fetch_page<R: DeserializeOwned>(
+    visitor: &Visitor,
+    path: &str,
+    query: &[(&str, &str)],
+) -> Result<R, ApiError> {
+    let (size, offset) = (
+        PAGE_SIZE.to_string(),
+        visitor.param("from").parse().unwrap_or(0_u32).to_string(),
+    );
+    let paging: &[_] = match path {
+        "/audit" => &[("size", &*size), ("offset", &offset)],
+        _ => &[
+            ("_size", &*size),
+            ("_offset", &offset),
+            ("_search", visitor.param("search")),
+        ],
+    };
+    visitor.api.get(path, &[query, paging].concat()).await
+}
+
+impl<T: DeserializeOwned> ListPage<T> {
+    /// Loads a list that has the same path in the API and in the console.
     pub(super) async fn load(visitor: &Visitor, path: &'static str, query: &[(&str, &str)]) -> Result<Self, ApiError> {
-        let offset = visitor.param("from").parse().unwrap_or(0);
-        let (size, from) = (PAGE_SIZE.to_string(), offset.to_string());
-        let [size_param, offset_param] = if path == "/audit" {
-            ["size", "offset"]
-        } else {
-            ["_size", "_offset"]
-        };
-        let mut query = [query, &[(size_param, size.as_str()), (offset_param, from.as_str())]].concat();
-        let search = visitor.param("search");
-        if !search.is_empty() {
-            query.push(("_search", search));
-        }
-        Ok(Self {
-            response: visitor.api.get(path, &query).await?,
+        Ok(Self::new(path, fetch_page(visitor, path, query).await?))
+    }
+
+    pub(super) fn new(path: &'static str, list: List<T>) -> Self {
+        Self {
+            total: total(&list),
+            offset: list.metadata.pagination.offset as usize,
+            items: list.items,
             path,
-            offset,
-        })
-    }
-
-    pub(super) fn items(&self) -> &[Value] {
-        items(&self.response)
-    }
-
-    pub(super) fn total(&self) -> usize {
-        total(&self.response)
+        }
     }
 
     /// Renders the search form, which preserves the URL's other filters.
     pub(super) fn search(&self, visitor: &Visitor, hint: &str) -> Markup {
-        if self.total() == 0 && visitor.param("search").is_empty() {
+        if self.total == 0 && visitor.param("search").is_empty() {
             return html! {};
         }
         html! {
@@ -80,15 +88,15 @@ impl List {
 
     /// Renders the current range and the links to the previous and next pages.
     pub(super) fn pagination(&self, visitor: &Visitor) -> Markup {
-        let (first, last) = (self.offset + 1, self.offset + self.items().len());
+        let (first, last) = (self.offset + 1, self.offset + self.items.len());
         let to = |offset: usize| visitor.with_param("from", &offset.to_string());
         html! {
-            @if self.total() > self.items().len() {
+            @if self.total > self.items.len() {
                 div.pages {
-                    span.dim { (format_number(first)) " to " (format_number(last)) " of " (format_number(self.total())) }
+                    span.dim { (format_number(first)) " to " (format_number(last)) " of " (format_number(self.total)) }
                     span.row {
                         @if self.offset > 0 { a.button href=(to(self.offset.saturating_sub(PAGE_SIZE))) { "Previous" } }
-                        @if last < self.total() { a.button href=(to(last)) { "Next" } }
+                        @if last < self.total { a.button href=(to(last)) { "Next" } }
                     }
                 }
             }

@@ -1,58 +1,67 @@
-//! The log viewer, which shows the newest entries last.
+//! The log viewer, and the download of a log.
 
+use std::fmt::Write;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::response::Response;
+use conclave_model::Event;
+use futures::{StreamExt, stream};
 use maud::{Markup, html};
-use serde_json::Value;
 
-use crate::api::{ApiError, items, text, total};
-use crate::formatting::{format_number, parse_time, render_time};
-use crate::status_icons::event_status;
+use super::actions::{attachment, response_or_error};
+use crate::api::{ApiError, query_string, text, total};
+use crate::components::time_field;
+use crate::formatting::{format_number, parse_local_time, render_time};
+use crate::status_icons::{StatusIcon, event_status};
 use crate::visitor::Visitor;
 
 /// Number of log entries per page.
-const PAGE_SIZE: usize = 200;
+const PAGE_SIZE: usize = 100;
+const DOWNLOAD_PAGE_SIZE: usize = 5000;
 
-/// Renders the latest log entries that match `filters`, with a search form.
+/// Renders the latest log entries that match `filters`, with a search form. The log of one execution, instance or
+/// deployment has its newest entry last. The log of a tenant has it first, and names the deployments.
 pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Result<Markup, ApiError> {
-    let later: usize = visitor.param("from").parse().unwrap_or(0);
+    let is_tenant_log = filters.iter().all(|(name, _)| *name == "severity");
+    let later: usize = visitor.param("from").parse().unwrap_or(0_u32) as usize;
     let (size, offset) = (PAGE_SIZE.to_string(), later.to_string());
     let to = |later: usize| visitor.with_param("from", &later.to_string()) + "#log";
-    let mut query = [
-        filters,
-        &[
-            ("_size", size.as_str()),
-            ("_offset", &offset),
-            ("_count", "false"),
-            ("_sort", "-reported_timestamp"),
-        ],
-    ]
-    .concat();
-    let search = visitor.param("search");
-    if !search.is_empty() {
-        query.push(("_search", search));
-    }
-    let until = visitor.param("until");
-    let range = format!("reported_timestamp,,{until}Z");
-    query.extend((!until.is_empty()).then_some(("_range", range.as_str())));
-    let response = visitor.api.get("/events", &query).await?;
-    let (lines, hidden) = (
-        items(&response),
-        total(&response).saturating_sub(later + items(&response).len()),
-    );
+    let (search, until) = (visitor.param("search"), visitor.param("until"));
+    let range = parse_local_time(until, visitor.param("offset"))
+        .map(|until| format!("reported_timestamp,,{until}"))
+        .unwrap_or_default();
+    let filters = [filters, &[("_search", search), ("_range", &range)]].concat();
+    let paging = [
+        ("_size", size.as_str()),
+        ("_offset", &offset),
+        ("_count", "false"),
+        ("_sort", "-reported_timestamp"),
+    ];
+    let list = visitor
+        .api
+        .list::<Event>("/events", &[&filters[..], &paging].concat())
+        .await?;
+    let (lines, hidden) = (&list.items, total(&list).saturating_sub(later + list.items.len()));
     Ok(html! {
         section #log aria-labelledby="lg" {
-            div.title { h2 #lg { "Logs" } @if hidden > 0 { a.dim href=(to(later + PAGE_SIZE)) { "Older entries" } } }
-            form.find method="get" {
-                @for (name, value) in &visitor.query {
-                    @if !["search", "from", "until"].contains(&name.as_str()) { input type="hidden" name=(name) value=(value); }
-                }
-                input type="search" name="search" value=(search) placeholder="Search logs" aria-label="Search logs" aria-keyshortcuts="/";
-                @if hidden + later > 0 || !until.is_empty() {
-                    label.row.dim { "Before (UTC)" input type="datetime-local" name="until" step="1" value=(until); }
-                    button { "Apply" }
+            div.title {
+                h2 #lg { "Logs" }
+                span.row.dim {
+                    @if hidden > 0 { a href=(to(later + PAGE_SIZE)) { "Older entries" } }
+                    @if !lines.is_empty() { a href={(visitor.page_url("/log.txt?")) (query_string(&filters))} download { "Download" } }
                 }
             }
+            form.find method="get" {
+                @for (name, value) in &visitor.query {
+                    @if !["search", "from", "until", "offset"].contains(&name.as_str()) { input type="hidden" name=(name) value=(value); }
+                }
+                input type="search" name="search" value=(search) placeholder="Search logs" aria-label="Search logs" aria-keyshortcuts="/";
+                @if is_tenant_log || hidden + later > 0 || !until.is_empty() { label.row.dim { "Before" (time_field("until", until)) } button { "Apply" } }
+            }
             @if lines.is_empty() { p.dim { @if search.is_empty() && until.is_empty() && later == 0 { "No log entries." } @else { "No matching log entries." } } }
-            ol.log { @for line in lines.iter().rev() { (render_entry(line)) } }
+            @else if is_tenant_log { ol.log.all { @for line in lines { (render_entry(line, Some(visitor))) } } }
+            @else { div.tail tabindex="0" role="group" aria-label="Log entries" { ol.log { @for line in lines.iter().rev() { (render_entry(line, None)) } } } }
             @if later > 0 {
                 p.row.foot { a.button href=(to(later.saturating_sub(PAGE_SIZE))) { "Newer entries (" (format_number(later)) ")" } a.button href=(to(0)) { "Jump to latest" } }
             }
@@ -60,35 +69,78 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
     })
 }
 
-fn render_entry(line: &Value) -> Markup {
+/// With a visitor, the entry links to its execution.
+fn render_entry(line: &Event, visitor: Option<&Visitor>) -> Markup {
+    let (status, causes) = (
+        event_status(line),
+        line.error_causes.as_array().map_or(&[][..], Vec::as_slice),
+    );
     html! {
-        li {
-            @if let Some(at) = parse_time(&line["reported_timestamp"]) { (render_time(at)) } @else { span {} }
-            @if let Some((icon, status_text)) = event_status(line) { (icon.with_aria_label(status_text)) } @else { span {} }
+        li.chosen[visitor.is_none() && status.is_some_and(|(icon, _)| icon == StatusIcon::Failed)] {
+            (render_time(line.reported_timestamp.0))
+            @if let Some((icon, caption)) = status { (icon.with_aria_label(caption)) } @else { span {} }
+            @if let Some(visitor) = visitor {
+                a href=(visitor.resource_url("executions", &line.execution_id.to_string())) {
+                    (line.deployment_display_name.as_deref().or(line.blueprint_id.as_deref()).unwrap_or_default()) " " (line.workflow_id)
+                }
+            }
             span {
-                @let instance = text(line, "node_instance_id");
-                @if !instance.is_empty() { span.dim { (instance) " " } }
-                (text(line, "message"))
-                (causes(line))
+                @if let Some(instance) = &line.node_instance_id { span.dim { (instance) " " } }
+                @let summary = line.failure_summary().filter(|summary| *summary != line.message);
+                (summary.as_ref().unwrap_or(&line.message))
+                @if summary.is_some() || !causes.is_empty() { details.fold {
+                    summary { "Error details" }
+                    ul.because { @if causes.is_empty() { li { (line.message) } } @for cause in causes {
+                        li { (text(cause, "type")) ": " (text(cause, "message")) }
+                        @for frame in text(cause, "traceback").lines() { li { (frame) } }
+                    } }
+                } }
             }
         }
     }
 }
 
-/// Renders the causes of an error in a collapsed section.
-fn causes(line: &Value) -> Markup {
-    let causes = line["error_causes"].as_array().map_or(&[][..], Vec::as_slice);
-    html! {
-        @if !causes.is_empty() {
-            details.fold {
-                summary { "Error details" }
-                ul.because {
-                    @for cause in causes {
-                        li { (text(cause, "type")) ": " (text(cause, "message")) }
-                        @for frame in text(cause, "traceback").lines() { li { (frame) } }
-                    }
-                }
-            }
-        }
+/// Sends all entries that match the URL's parameters as a text file, oldest first.
+pub(super) async fn download(visitor: Arc<Visitor>) -> Response {
+    // The first page is loaded before the response starts, so that an error gets an error page.
+    let response = download_page(Arc::clone(&visitor), Some(0)).await.map(|first| {
+        let (text, next) = first.unwrap_or_default();
+        let visitor = Arc::clone(&visitor);
+        let rest = stream::try_unfold(next, move |offset| download_page(Arc::clone(&visitor), offset));
+        attachment("log.txt", Body::from_stream(stream::iter([Ok(text)]).chain(rest)))
+    });
+    response_or_error(&visitor, response).await
+}
+
+/// Returns the text of one page, and the offset of the next one.
+async fn download_page(
+    visitor: Arc<Visitor>,
+    offset: Option<usize>,
+) -> Result<Option<(String, Option<usize>)>, ApiError> {
+    let Some(offset) = offset else { return Ok(None) };
+    let paging = [DOWNLOAD_PAGE_SIZE, offset].map(|number| number.to_string());
+    let filters = visitor
+        .query
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()));
+    let query: Vec<_> = filters
+        .chain([("_size", &*paging[0]), ("_offset", &paging[1]), ("_count", "false")])
+        .collect();
+    let lines = visitor.api.list::<Event>("/events", &query).await?.items;
+    let mut text = String::new();
+    for line in &lines {
+        let kind = line.level.as_deref().or(line.event_type.as_deref()).unwrap_or("-");
+        let [deployment, instance] =
+            [line.deployment_id.as_deref(), line.node_instance_id.as_deref()].map(|id| id.unwrap_or("-"));
+        // Writing to a string cannot fail.
+        let _ = writeln!(
+            text,
+            "{:.3} {kind} {deployment} {instance} {}",
+            line.reported_timestamp.0, line.message
+        );
     }
+    Ok(Some((
+        text,
+        (lines.len() == DOWNLOAD_PAGE_SIZE).then_some(offset + DOWNLOAD_PAGE_SIZE),
+    )))
 }

@@ -3,14 +3,17 @@
 mod actions;
 mod add_node;
 mod api_reference;
+mod audit;
 mod blueprint;
 mod blueprints;
 mod bulk;
 mod charts;
 mod cluster;
+mod cluster_actions;
 mod commands;
 mod deploy;
 mod deployment;
+mod deployment_edit;
 mod deployments;
 mod events;
 mod execution;
@@ -21,12 +24,17 @@ mod inputs;
 mod instances;
 mod lists;
 mod log;
+mod multipart;
 mod overview;
+mod password;
 mod resources;
 mod run;
 mod search;
+mod timeline;
 mod topology;
+mod update;
 mod upload;
+mod upload_file;
 
 use std::sync::Arc;
 
@@ -38,9 +46,9 @@ use axum::routing::{MethodRouter, get};
 use futures::FutureExt;
 use http::{HeaderMap, Method, StatusCode, header};
 
-pub(crate) use self::resources::{ResourceType, resource_types};
+pub(crate) use self::cluster::{render_causes, render_status as render_cluster_status};
+pub(crate) use self::resources::menu_entries;
 use crate::Console;
-use crate::api::{items, text};
 use crate::failover_token::FAILOVER_TOKEN_HEADER;
 use crate::live::{self, Render};
 use crate::visitor::{HOME, Visitor, tenant_url};
@@ -60,11 +68,32 @@ pub(crate) fn routes() -> Router<Console> {
         .route("/deployments", view(|visitor| deployments::page(visitor).boxed()))
         .route(
             "/deployments/{id}",
-            view(|visitor| deployment::page(visitor).boxed()).post(|visitor| actions::delete(visitor, "deployments")),
+            view(|visitor| deployment::page(visitor).boxed())
+                .post(|visitor, fields| actions::delete(visitor, "deployments", fields)),
         )
         .route(
             "/deployments/{id}/run",
             view(|visitor| run::page(visitor).boxed()).post(run::submit),
+        )
+        .route(
+            "/deployments/{id}/update",
+            view(|visitor| update::page(visitor).boxed()).post(update::submit),
+        )
+        .route(
+            "/deployments/{id}/edit",
+            view(|visitor| deployment_edit::page(visitor).boxed()).post(deployment_edit::submit),
+        )
+        .route("/audit", view(|visitor| audit::page(visitor).boxed()))
+        .route(
+            "/password",
+            view(|visitor| password::page(visitor).boxed()).post(password::submit),
+        )
+        .route("/ca.pem", get(actions::download_ca))
+        .route("/log.txt", get(log::download))
+        .route("/cluster/drills/{id}", get(failover_history::drill_report))
+        .route(
+            "/blueprints/{id}/archive",
+            get(|visitor| actions::download(visitor, "blueprints")),
         )
         .route("/executions", view(|visitor| executions::page(visitor).boxed()))
         .route(
@@ -86,7 +115,8 @@ pub(crate) fn routes() -> Router<Console> {
         .route("/blueprints", view(|visitor| blueprints::page(visitor).boxed()))
         .route(
             "/blueprints/{id}",
-            view(|visitor| blueprint::page(visitor).boxed()).post(|visitor| actions::delete(visitor, "blueprints")),
+            view(|visitor| blueprint::page(visitor).boxed())
+                .post(|visitor, fields| actions::delete(visitor, "blueprints", fields)),
         )
         .route(
             "/blueprints/{id}/deploy",
@@ -100,8 +130,14 @@ pub(crate) fn routes() -> Router<Console> {
                 .layer(DefaultBodyLimit::disable()),
         )
         .route(
+            "/upload/{id}",
+            view(|visitor| upload_file::page(visitor).boxed())
+                .post(upload_file::submit)
+                .layer(DefaultBodyLimit::disable()),
+        )
+        .route(
             "/cluster",
-            view(|visitor| cluster::page(visitor).boxed()).post(actions::change_cluster),
+            view(|visitor| cluster::page(visitor).boxed()).post(cluster_actions::submit),
         )
         .route(
             "/{id}",
@@ -143,11 +179,11 @@ fn view(render: Render) -> MethodRouter<Console> {
 
 /// Redirects to `default_tenant` if the user can access it, and otherwise to the user's first tenant.
 async fn home(visitor: Arc<Visitor>) -> Response {
-    let tenants = match visitor.api.get("/tenants", &[("_include", "name")]).await {
-        Ok(tenants) => tenants,
+    let names = match visitor.api.names("/tenants", "name").await {
+        Ok(names) => names,
         Err(error) => return live::error_response(&visitor, &error).await,
     };
-    let names: Vec<&str> = items(&tenants).iter().map(|tenant| text(tenant, "name")).collect();
+
     let preferred = names.iter().find(|name| **name == "default_tenant").or(names.first());
-    Redirect::to(&tenant_url(preferred.unwrap_or(&"default_tenant"), "")).into_response()
+    Redirect::to(&tenant_url(preferred.map_or("default_tenant", String::as_str), "")).into_response()
 }

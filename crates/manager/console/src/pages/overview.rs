@@ -2,199 +2,159 @@
 
 use std::sync::Arc;
 
+use conclave_consul_api::{ClusterStatus, Health};
+use conclave_model::{DeploymentHealth, Execution, ExecutionStatus, HealthReport, Time};
 use conclave_runtime::clock;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
-use serde_json::Value;
 
-use super::{executions, get_started};
-use crate::api::{ApiError, items, text, total};
-use crate::formatting::{ago, capitalize, format_number, parse_time, pluralize, summarize_error};
+use super::actions::resume_button;
+use super::{cluster, deployments, executions, get_started};
+use crate::api::{ApiError, total};
+use crate::formatting::{ago, capitalize, format_number};
 use crate::layout::{Page, Tab};
-use crate::status_icons::{StatusIcon, deployment_status};
+use crate::status_icons::{StatusIcon, health_status};
 use crate::visitor::Visitor;
 
-/// Maximum number of deployments to load. Any others are only counted.
-const MAX_DEPLOYMENTS: &str = "1000";
-/// Maximum number of failed deployments to show in detail.
-const MAX_FAILURES_SHOWN: usize = 10;
-const RUNNING: [&str; 6] = [
-    "pending",
-    "started",
-    "queued",
-    "cancelling",
-    "force_cancelling",
-    "kill_cancelling",
-];
+/// Maximum number of deployments to list. Any others are only counted.
+const MAX_DEPLOYMENTS: &str = "300";
+/// Maximum number of deployments whose problem is shown in detail.
+const MAX_PROBLEMS_SHOWN: usize = 10;
 /// Maximum number of executions to load for the 24-hour chart.
 const MAX_CHART_EXECUTIONS: &str = "5000";
 const HOURS: usize = 24;
 
+#[derive(serde::Deserialize)]
+struct Outcome {
+    status: ExecutionStatus,
+    created_at: Time,
+}
+
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let now = clock::now();
-    let day = (now - SignedDuration::from_hours(24)).to_string();
-    let since = format!("created_at,{day},");
-    let deployments_query = [
-        ("_size", MAX_DEPLOYMENTS),
-        ("_sort", "id"),
-        (
-            "_include",
-            "id,display_name,installation_status,latest_execution,latest_execution_status,latest_execution_workflow_id",
-        ),
-    ];
-    let mut running = RUNNING.map(|status| ("status", status)).to_vec();
-    running.extend([("_size", "20"), ("_sort", "-created_at")]);
+    let since = format!("created_at,{},", now - SignedDuration::from_hours(24));
+    let running = [
+        executions::RUNNING,
+        &[("status", "queued"), ("_size", "20"), ("_sort", "-created_at")],
+    ]
+    .concat();
     let ended = [
         ("_size", MAX_CHART_EXECUTIONS),
         ("_sort", "-created_at"),
         ("_range", since.as_str()),
-        ("_include", "id,status,created_at"),
+        ("_include", "status,created_at"),
     ];
-    let (deployments, running, ended, cluster) = tokio::join!(
-        visitor.api.get("/deployments", &deployments_query),
-        visitor.api.get("/executions", &running),
-        visitor.api.get("/executions", &ended),
+    let (report, running, ended, cluster) = tokio::join!(
+        visitor
+            .api
+            .get::<HealthReport>("/deployment-health", &[("_size", MAX_DEPLOYMENTS)]),
+        visitor.api.list::<Execution>("/executions", &running),
+        visitor.api.list::<Outcome>("/executions", &ended),
         visitor.console.cluster.status(),
     );
-    let (deployments, running, ended) = (deployments?, running?, ended?);
-    let cluster = cluster.unwrap_or_default();
-    let is_healthy = text(&cluster, "status") == "healthy";
-    if total(&deployments) == 0 && is_healthy {
+    let (report, running, ended, cluster) = (report?, running?.items, ended?.items, cluster?);
+    let (all, is_healthy) = (&report.page.items, cluster.status == Health::Healthy);
+    if all.is_empty() && is_healthy {
         return get_started::page(&visitor).await;
     }
-    let failed: Vec<&Value> = items(&deployments)
-        .iter()
-        .filter(|deployment| deployment_status(deployment).0 == StatusIcon::Failed)
+    let may_resume = visitor.permissions().await?.allows("execution_cancel");
+    let others = report.counts.iter().filter(|(status, _)| !status.needs_attention());
+    let others: Vec<_> = others
+        .map(|(status, count)| format!("{} {}", format_number(*count), health_status(*status).1.to_lowercase()))
         .collect();
-    let failed_executions = load_failed_executions(&visitor, &failed).await?;
-    let others = total(&deployments) - failed.len();
+    let problems: Vec<_> = all
+        .iter()
+        .filter(|health| health.status.needs_attention())
+        .take(MAX_PROBLEMS_SHOWN)
+        .collect();
     let main = html! {
-        div.head { div { h1 {
-            @if failed.is_empty() {
-                @if is_healthy { "No problems detected. " } @else { "The cluster needs attention. " }
-                span.dim { (capitalize(&pluralize(others, "deployment"))) " in this tenant." }
-            } @else {
-                (capitalize(&pluralize(failed.len(), "deployment"))) @if failed.len() == 1 { " needs attention. " } @else { " need attention. " }
-                @if others > 0 { span.dim { (format_number(others)) @if others == 1 { " other has no failures." } @else { " others have no failures." } } }
-            }
-        } } }
+        div.head { div {
+            h1 { "Overview" }
+            @if !is_healthy { (cluster::render_status(&cluster)) }
+            (deployments::render_summary(&report.counts, &(others.join(", ") + if others.is_empty() { "" } else { "." })))
+        } }
         div.split {
             div.stack {
-                @if !failed.is_empty() || !is_healthy {
+                @if !problems.is_empty() {
                     section aria-labelledby="needs" {
                         h2.sr #needs { "Needs attention" }
-                        ul.needs {
-                            (render_cluster_problems(&visitor, &cluster))
-                            @for deployment in failed.iter().take(MAX_FAILURES_SHOWN) { (render_failed_deployment(&visitor, deployment, &failed_executions, now)) }
-                        }
-                        @if failed.len() > MAX_FAILURES_SHOWN { p.dim { (format_number(failed.len() - MAX_FAILURES_SHOWN)) " more in the list below." } }
+                        ul.needs { @for (at, health) in problems.iter().enumerate() { (render_problem(&visitor, health, may_resume.then(|| problems[..at].iter().all(|earlier| !earlier.can_resume)), now)) } }
                     }
                 }
                 section aria-labelledby="runs" {
                     div.title { h2 #runs { "Active executions" } a.dim href=(visitor.page_url("/executions")) { "View all" } }
-                    @if items(&running).is_empty() { p.dim { "No active executions." } }
-                    @else { (executions::table(&visitor, items(&running), now)) }
+                    @if running.is_empty() { p.dim { "No active executions." } } @else { (executions::table(&visitor, &running, now)) }
                 }
                 section aria-labelledby="all" {
-                    div.title {
-                        h2 #all { "All deployments" }
-                        a.dim href=(visitor.page_url("/deployments")) { "List view" }
-                    }
-                    ul.many {
-                        @for deployment in items(&deployments) {
-                            @let (icon, status_text) = deployment_status(deployment);
-                            li { a href=(visitor.resource_url("deployments", text(deployment, "id"))) { (icon.with_aria_label(status_text)) (display_name(deployment)) } }
-                        }
-                    }
-                    @if total(&deployments) > items(&deployments).len() {
-                        p.dim { "Showing the first " (format_number(items(&deployments).len())) " of " (format_number(total(&deployments))) "." }
-                    }
+                    div.title { h2 #all { "Deployments (" (format_number(total(&report.page))) ")" } a.dim href=(visitor.page_url("/deployments")) { "List view" } }
+                    (deployments::render_links(&visitor, all))
+                    @if total(&report.page) > all.len() { p.dim { "Showing the " (all.len()) " most urgent." } }
                 }
             }
-            aside.stack { (render_execution_chart(items(&ended), now)) }
+            aside.stack aria-label="Activity" { (render_execution_chart(&ended, now)) (render_cluster(&visitor, &cluster)) }
         }
     };
     Ok(Page::new("Overview", Tab::Overview, main))
 }
 
-/// Returns a deployment's display name, or its ID if it has none.
-pub(super) fn display_name(deployment: &Value) -> &str {
-    let display_name = text(deployment, "display_name");
-    if display_name.is_empty() {
-        text(deployment, "id")
-    } else {
-        display_name
-    }
-}
-
-/// Loads the latest execution of each failed deployment that is shown in detail.
-async fn load_failed_executions(visitor: &Visitor, failed: &[&Value]) -> Result<Vec<Value>, ApiError> {
-    let ids = failed
+/// `resume` is whether a Resume button is the page's main one, or `None` if the user may not resume.
+fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<bool>, now: Timestamp) -> Markup {
+    let ((icon, caption), deployment) = (health_status(health.status), &health.deployment);
+    let url = visitor.resource_url("deployments", &deployment.id);
+    let execution = deployment
+        .execution
         .iter()
-        .take(MAX_FAILURES_SHOWN)
-        .map(|deployment| ("id", text(deployment, "latest_execution")));
-    let query: Vec<(&str, &str)> = ids.collect();
-    if query.is_empty() {
-        return Ok(Vec::new());
-    }
-    Ok(items(&visitor.api.get("/executions", &query).await?).to_vec())
-}
-
-fn render_failed_deployment(
-    visitor: &Visitor,
-    deployment: &Value,
-    failed_executions: &[Value],
-    now: Timestamp,
-) -> Markup {
-    let id = text(deployment, "latest_execution");
-    let execution = failed_executions.iter().find(|execution| text(execution, "id") == id);
-    let cause = execution
-        .map(|execution| summarize_error(text(execution, "error")))
-        .unwrap_or_default();
-    let ended = execution.and_then(|execution| parse_time(&execution["ended_at"]));
-    html! {
-        li {
-            (StatusIcon::Failed.with_aria_label("Failed"))
-            div {
-                h3 { a.plain href=(visitor.resource_url("deployments", text(deployment, "id"))) { (display_name(deployment)) } }
-                p { (cause) }
-                p.dim.small {
-                    (text(deployment, "latest_execution_workflow_id"))
-                    @if let Some(execution) = execution { " · Started by " (text(execution, "created_by")) }
-                    @if let Some(ended) = ended { " · Failed " (ago(ended, now)) }
+        .chain(&deployment.last_change)
+        .find(|execution| Some(execution.id) == health.execution_id);
+    html! { li {
+        (icon.with_aria_label(caption))
+        div {
+            h3 { a.plain href=(url) { (deployment.display_name) } }
+            p { (capitalize(&health.reason)) }
+            @if let Some(execution) = execution { p.dim.small {
+                (execution.workflow_id) " "
+                @match (&execution.retry, execution.ended_at) {
+                    (Some(retry), _) => { "is retrying (attempt " (retry.attempt) ")" },
+                    (_, ended) => { "ended " (ago(ended.map_or(now, |at| at.0), now)) },
                 }
-            }
-            div.row { a.button href=(visitor.resource_url("executions", id)) { "View" } }
+                " · Started by " (execution.owner.created_by.as_deref().unwrap_or_default())
+            } }
         }
-    }
+        div.row {
+            @if let Some((execution, is_main)) = execution.filter(|_| health.can_resume).zip(resume) { (resume_button(visitor, execution.id, "Resume", is_main)) }
+            a.button href=(execution.map_or(url.clone(), |execution| visitor.resource_url("executions", &execution.id.to_string()))) { "View" }
+        }
+    } }
 }
 
-fn render_cluster_problems(visitor: &Visitor, cluster: &Value) -> Markup {
-    let causes = cluster["causes"].as_array().into_iter().flatten();
-    html! {
-        @for cause in causes.take(3) {
-            li {
-                (StatusIcon::Warning.with_aria_label("Cluster warning"))
-                div { h3 { a.plain href=(visitor.page_url("/cluster")) { (text(cause, "what")) } } p { (text(cause, "why")) } }
-                div.row { a.button href=(visitor.page_url("/cluster")) { "View" } }
-            }
+fn render_cluster(visitor: &Visitor, status: &ClusterStatus) -> Markup {
+    let primary = status.nodes.iter().find(|node| {
+        status
+            .database
+            .as_ref()
+            .is_some_and(|database| database.primary == node.id)
+    });
+    html! { section aria-labelledby="cluster" {
+        div.title { h2 #cluster { "Cluster" } a.dim href=(visitor.page_url("/cluster")) { "View" } }
+        (cluster::render_status(status))
+        dl.pairs {
+            @if let Some(primary) = primary { dt { "Primary" } dd { (primary.name) } }
+            dt { "Connected to" } dd { (status.answered_by) }
         }
-    }
+    } }
 }
 
 /// Renders a chart of succeeded and failed executions per hour for the last 24 hours.
-fn render_execution_chart(executions: &[Value], now: Timestamp) -> Markup {
+fn render_execution_chart(executions: &[Outcome], now: Timestamp) -> Markup {
     let mut hours = [(0_u32, 0_u32); HOURS];
     for execution in executions {
-        let Some(at) = parse_time(&execution["created_at"]) else {
-            continue;
-        };
+        let at = execution.created_at.0;
         let age = usize::try_from(now.duration_since(at).as_hours())
             .unwrap_or(0)
             .min(HOURS - 1);
-        match text(execution, "status") {
-            "terminated" => hours[HOURS - 1 - age].0 += 1,
-            "failed" => hours[HOURS - 1 - age].1 += 1,
+        match execution.status {
+            ExecutionStatus::Terminated => hours[HOURS - 1 - age].0 += 1,
+            ExecutionStatus::Failed => hours[HOURS - 1 - age].1 += 1,
             _ => {}
         }
     }
@@ -225,8 +185,4 @@ fn render_execution_chart(executions: &[Value], now: Timestamp) -> Markup {
             }
         }
     }
-}
-
-pub(super) fn copy_button() -> Markup {
-    html! { button.quiet type="button" data-copy { "Copy" } }
 }

@@ -1,15 +1,25 @@
-//! Searches pages, deployments and blueprints by name.
+//! Searches pages, deployments and blueprints by name, and executions by ID.
 
 use std::sync::Arc;
 
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::Response;
+use conclave_model::Execution;
 use maud::html;
 
-use super::overview::display_name;
-use crate::api::{ApiError, encode, items, text};
+use super::actions::redirect_or_error;
+use super::executions::target_name;
+use crate::api::{ApiError, encode};
 use crate::layout::{Page, TABS, Tab};
-use crate::live;
 use crate::visitor::Visitor;
+
+/// The shortest part of an execution ID that is searched for.
+const ID_PREFIX_MIN: usize = 8;
+
+#[derive(serde::Deserialize)]
+struct Named {
+    id: String,
+    display_name: Option<String>,
+}
 
 /// Returns the name, type and URL of each match.
 async fn search_results(visitor: &Visitor) -> Result<Vec<(String, &'static str, String)>, ApiError> {
@@ -18,50 +28,48 @@ async fn search_results(visitor: &Visitor) -> Result<Vec<(String, &'static str, 
         .iter()
         .map(|(_, title, path)| (*title, *path))
         .chain([("Cluster", "/cluster"), ("REST API", "/api")]);
-    let pages = pages.chain(
-        super::resource_types()
-            .filter(|kind| permissions.allows(kind.permission))
-            .map(|kind| (kind.title, kind.path)),
-    );
+    let pages = pages.chain(super::menu_entries(permissions).map(|entry| (entry.title, entry.path)));
     let pages = pages.filter(|(title, _)| title.to_lowercase().contains(&term.to_lowercase()));
-    let mut search_results: Vec<_> = pages
+    let mut results: Vec<_> = pages
         .map(|(title, path)| (title.to_owned(), "page", visitor.page_url(path)))
         .collect();
-    for (resource, fields, search_param) in [
-        ("deployment", "id,display_name", "_search_name"),
-        ("blueprint", "id", "_search"),
-    ] {
-        let response = visitor
-            .api
-            .get(
-                &format!("/{resource}s"),
-                &[
-                    ("_search", term),
-                    (search_param, term),
-                    ("_size", "20"),
-                    ("_include", fields),
-                ],
-            )
-            .await?;
-        search_results.extend(items(&response).iter().map(|item| {
-            (
-                display_name(item).to_owned(),
-                resource,
-                visitor.resource_url(&format!("{resource}s"), text(item, "id")),
-            )
-        }));
+    for (kind, fields, name) in [("deployment", "id,display_name", term), ("blueprint", "id", "")] {
+        let query = [
+            ("_search", term),
+            ("_search_name", name),
+            ("_size", "20"),
+            ("_include", fields),
+        ];
+        for Named { id, display_name } in visitor.api.list(&format!("/{kind}s"), &query).await?.items {
+            let url = visitor.resource_url(&format!("{kind}s"), &id);
+            results.push((display_name.unwrap_or(id), kind, url));
+        }
     }
-    Ok(search_results)
+    if term.len() >= ID_PREFIX_MIN && term.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
+        for execution in visitor
+            .api
+            .list::<Execution>("/executions", &[("_search", term), ("_size", "20")])
+            .await?
+            .items
+        {
+            let url = visitor.resource_url("executions", &execution.id.to_string());
+            results.push((
+                format!("{} {}", execution.workflow_id, target_name(&execution)),
+                "execution",
+                url,
+            ));
+        }
+    }
+    Ok(results)
 }
 
 /// Redirects to the match if there is exactly one, and to the results page otherwise.
 pub(super) async fn go(visitor: Arc<Visitor>) -> Response {
-    match search_results(&visitor).await.as_deref() {
-        Ok([(_, _, url)]) => Redirect::to(url).into_response(),
-        Ok(_) => Redirect::to(&visitor.page_url(&format!("/find?search={}", encode(visitor.param("search")))))
-            .into_response(),
-        Err(error) => live::error_response(&visitor, error).await,
-    }
+    let url = search_results(&visitor).await.map(|results| match &results[..] {
+        [(.., url)] => url.clone(),
+        _ => visitor.page_url(&format!("/find?search={}", encode(visitor.param("search")))),
+    });
+    redirect_or_error(&visitor, url).await
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {

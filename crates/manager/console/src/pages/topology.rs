@@ -9,22 +9,44 @@ use conclave_drawing::{BoxKind, Diagram, PlacedBox, lay_out};
 use maud::{Markup, html};
 use serde_json::Value;
 
-use crate::api::{encode, text};
+use crate::api::encode;
 use crate::formatting::{format_number, truncate};
 use crate::status_icons::StatusIcon;
 
 /// Maximum number of instances that a box shows as individual cells. Larger nodes show a bar of counts.
 const MAX_CELLS: usize = 60;
-const CELLS_PER_ROW: usize = 12;
-/// Distance from one cell to the next.
-const CELL_SPACING: f64 = 16.0;
+/// A small diagram is enlarged by up to this factor to fill the page.
+const MAX_SCALE: f64 = 1.4;
+const CELLS_PER_ROW: usize = 10;
+/// Distance from one cell to the next, which is the minimum size of a link for touch screens.
+const CELL_SPACING: f64 = 24.0;
 /// Padding between a box's edge and its content.
 const INSET: f64 = 12.0;
 /// Distance from a box's top edge to its first row of cells.
 const CELLS_TOP: f64 = 42.0;
 
 /// Instances and their status icons, by node ID.
-pub(super) type InstancesByNode<'i> = BTreeMap<&'i str, Vec<(StatusIcon, &'i Value)>>;
+pub(super) type InstancesByNode<'i> = BTreeMap<&'i str, Vec<Cell<'i>>>;
+
+/// An instance in a diagram. Its ID is empty if only the number of such instances is known.
+#[derive(Clone, Copy)]
+pub(super) struct Cell<'i> {
+    pub(super) icon: StatusIcon,
+    pub(super) id: &'i str,
+    pub(super) state: &'i str,
+}
+
+/// The fields of a node, or of one of its relationships, that a diagram needs.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+pub(super) struct NodeOutline {
+    #[serde(alias = "target_id")]
+    pub(super) id: String,
+    #[serde(rename = "type")]
+    pub(super) type_name: String,
+    type_hierarchy: Vec<String>,
+    relationships: Vec<NodeOutline>,
+}
 
 /// The runtime state that a deployment's diagram shows.
 pub(super) struct LiveState<'i> {
@@ -36,30 +58,29 @@ pub(super) struct LiveState<'i> {
 }
 
 /// Returns the type hierarchy, from the root type to the most derived type.
-fn hierarchy(item: &Value) -> Arc<Vec<Text>> {
-    let names = item["type_hierarchy"].as_array().into_iter().flatten();
-    Arc::new(names.filter_map(Value::as_str).map(Text::from).collect())
+fn hierarchy(item: &NodeOutline) -> Arc<Vec<Text>> {
+    Arc::new(
+        item.type_hierarchy
+            .iter()
+            .map(|name| Text::from(name.as_str()))
+            .collect(),
+    )
 }
 
 /// Builds a minimal plan for drawing from the API's list of a deployment's nodes.
-pub(super) fn plan_from_nodes(nodes: &[Value], scaling_groups: &Value) -> Plan {
-    let relationship = |item: &Value| Relationship {
-        type_name: text(item, "type").into(),
-        target_id: text(item, "target_id").into(),
+pub(super) fn plan_from_nodes(nodes: &[NodeOutline], scaling_groups: &Value) -> Plan {
+    let relationship = |item: &NodeOutline| Relationship {
+        type_name: item.type_name.as_str().into(),
+        target_id: item.id.as_str().into(),
         type_hierarchy: hierarchy(item),
         ..Relationship::default()
     };
-    let node = |item: &Value| Node {
-        name: text(item, "id").into(),
-        id: text(item, "id").into(),
-        type_name: text(item, "type").into(),
+    let node = |item: &NodeOutline| Node {
+        name: item.id.as_str().into(),
+        id: item.id.as_str().into(),
+        type_name: item.type_name.as_str().into(),
         type_hierarchy: hierarchy(item),
-        relationships: item["relationships"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(relationship)
-            .collect(),
+        relationships: item.relationships.iter().map(relationship).collect(),
         ..Node::default()
     };
     let groups = conclave_blueprint::Value::from(scaling_groups);
@@ -78,8 +99,13 @@ pub(super) fn render_topology(plan: &Plan, live: Option<&LiveState<'_>>) -> Mark
         number => {
             let (columns, rows) = (number.min(CELLS_PER_ROW), number.div_ceil(CELLS_PER_ROW));
             (
-                columns as f64 * CELL_SPACING + 2.0 * INSET,
-                rows as f64 * CELL_SPACING + 4.0,
+                // The name of a node with several instances shares its line with their count.
+                (columns as f64 * CELL_SPACING + 2.0 * INSET).max(if number > 1 {
+                    110.0 + node.name.len() as f64 * 7.5
+                } else {
+                    0.0
+                }),
+                rows as f64 * CELL_SPACING - 4.0,
             )
         }
     };
@@ -91,8 +117,11 @@ pub(super) fn render_topology(plan: &Plan, live: Option<&LiveState<'_>>) -> Mark
     } = lay_out(plan, content_size);
     let name = |at: usize| plan.nodes.get(at).map_or("", |node| &node.name);
     html! {
-        figure.picture tabindex="0" aria-label="Topology" {
-            svg.plan width=(width.ceil()) height=(height.ceil()) viewBox={"0 0 " (width.ceil()) " " (height.ceil())} role="group" aria-label="Topology" {
+        div.legend.zoom { @for (factor, caption, name) in [("0.8", "−", "Zoom out"), ("1.25", "+", "Zoom in"), ("0", "Fit", "Fit")] {
+            button.quiet type="button" data-zoom=(factor) aria-label=(name) { (caption) }
+        } }
+        figure.picture.topology tabindex="0" aria-label="Topology" {
+            svg.plan width=((width * MAX_SCALE).ceil()) height=((height * MAX_SCALE).ceil()) viewBox={"0 0 " (width.ceil()) " " (height.ceil())} role="group" aria-label="Topology" {
                 marker #tip viewBox="0 0 8 8" refX="7" refY="4" markerWidth="8" markerHeight="8" orient="auto" { path.tip d="M0 0l8 4-8 4z" {} }
                 @for placed in &boxes {
                     @match placed.kind {
@@ -120,7 +149,7 @@ fn node_box(node: &Node, placed: &PlacedBox, live: Option<&LiveState<'_>>) -> Ma
     let instances = live.map_or(&[][..], |live| {
         live.instances.get(&*node.name).map_or(&[], Vec::as_slice)
     });
-    let started = instances.iter().filter(|(icon, _)| *icon == StatusIcon::Active).count();
+    let started = instances.iter().filter(|cell| cell.icon == StatusIcon::Active).count();
     let count_text = match (live, instances.len()) {
         (None, _) => match node
             .scalable()
@@ -153,42 +182,39 @@ fn node_box(node: &Node, placed: &PlacedBox, live: Option<&LiveState<'_>>) -> Ma
     }
 }
 
-/// Renders one icon per instance. Failed instances link to their side panel.
-fn cells(instances: &[(StatusIcon, &Value)], placed: &PlacedBox, live: &LiveState<'_>) -> Markup {
+/// Renders one icon per instance, which links to its side panel. The keyboard reaches healthy ones through their node.
+fn cells(instances: &[Cell<'_>], placed: &PlacedBox, live: &LiveState<'_>) -> Markup {
     html! {
         g.cells {
-            @for (at, (icon, instance)) in instances.iter().enumerate() {
+            @for (at, Cell { icon, id, state }) in instances.iter().enumerate() {
                 @let x = placed.x + INSET + (at % CELLS_PER_ROW) as f64 * CELL_SPACING;
                 @let y = placed.y + CELLS_TOP + (at / CELLS_PER_ROW) as f64 * CELL_SPACING;
-                @let id = text(instance, "id");
-                @let cell = html! {
+                a href={(live.page) "?instance=" (encode(id))} tabindex=[(*icon > StatusIcon::Warning).then_some("-1")] {
+                    title { (id) ", " (state) }
+                    rect.hit x=(x - 6.0) y=(y - 6.0) width="24" height="24" rx="4" {}
                     use class=(icon.name()) href={"#" (icon.name())} x=(x) y=(y) width="12" height="12" {}
-                    @if live.selected == id { rect.ring x=(x - 2.5) y=(y - 2.5) width="17" height="17" rx="4.5" {} }
-                };
-                @if *icon == StatusIcon::Failed {
-                    a href={(live.page) "?instance=" (encode(id))} aria-label={(id) ", " (text(instance, "state"))} {
-                        rect.hit x=(x - 6.0) y=(y - 6.0) width="24" height="24" rx="4" {}
-                        (cell)
-                    }
-                } @else { (cell) }
+                    @if live.selected == *id { rect.ring x=(x - 2.5) y=(y - 2.5) width="17" height="17" rx="4.5" {} }
+                }
             }
         }
     }
 }
 
 /// Renders a stacked bar of instance counts by state.
-fn bar(instances: &[(StatusIcon, &Value)], placed: &PlacedBox) -> Markup {
+fn bar(instances: &[Cell<'_>], placed: &PlacedBox) -> Markup {
     let width = placed.width - 2.0 * INSET;
     let mut from = placed.x + INSET;
     let mut parts = Vec::new();
     for (expected, class) in [
         (StatusIcon::Failed, "bad"),
+        (StatusIcon::Retrying, "late"),
+        (StatusIcon::Warning, "late"),
         (StatusIcon::InProgress, "busy"),
         (StatusIcon::Stopping, "off"),
         (StatusIcon::NotCreated, "blank"),
         (StatusIcon::Active, "good"),
     ] {
-        let number = instances.iter().filter(|(icon, _)| *icon == expected).count();
+        let number = instances.iter().filter(|cell| cell.icon == expected).count();
         // Each state has a minimum width, so that a single failure stays visible.
         let part = (width * number as f64 / instances.len() as f64).max(if number > 0 { 3.0 } else { 0.0 });
         parts.push((class, from, part, number));

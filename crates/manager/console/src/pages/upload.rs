@@ -2,27 +2,21 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
-use axum::extract::multipart::{Field, MultipartError};
 use axum::extract::{FromRequest, Multipart, Request};
 use axum::response::{IntoResponse, Redirect, Response};
-use bytes::Bytes;
 use conclave_net::ReadAhead;
-use futures::stream;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::Value;
-use tokio::sync::mpsc;
 
+use super::multipart::{multipart_error, read_field, read_text_field, stream_to_api};
 use crate::api::{ApiError, encode, text};
-use crate::formatting::{capitalize, pluralize};
+use crate::formatting::pluralize;
 use crate::layout::{Page, Tab};
 use crate::live::page_response;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
-/// Maximum length of the name and main file fields.
-const NAME_BYTES_MAX: usize = 1024;
 /// Size limit for a directory upload, which is packed in memory.
 const DIR_BYTES_MAX: usize = 64 << 20;
 const DEFAULT_MAIN_FILE: &str = "blueprint.yaml";
@@ -33,6 +27,7 @@ const ARCHIVE_EXTENSIONS: [&str; 5] = [".tar.gz", ".tgz", ".tar.bz2", ".tar", ".
 struct UploadFields {
     id: String,
     main: String,
+    url: String,
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
@@ -40,17 +35,17 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 }
 
 fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) -> Page {
-    let diagnostics = error.and_then(|error| error.body["faults"].as_array());
+    let diagnostics = error.and_then(|error| error.body.as_ref()?.details.get("faults")?.as_array());
     let diagnostics = diagnostics.map_or(&[][..], Vec::as_slice);
     let main = html! {
         p.crumb { a.plain href=(visitor.page_url("/blueprints")) { "Blueprints" } }
-        div.head { div { h1 {
-            @match (error, diagnostics.len()) {
-                (None, _) => { "Upload blueprint" },
-                (Some(_), 0) => { "Upload failed. " span.dim { "The blueprint was not stored." } },
-                (Some(_), number) => { "Validation failed: " (capitalize(&pluralize(number, "error"))) ". " span.dim { "The blueprint was not stored." } },
+        div.head { div {
+            h1 { "Upload blueprint" }
+            @if error.is_some() {
+                @let status = if diagnostics.is_empty() { "Upload failed.".to_owned() } else { format!("Validation failed: {}.", pluralize(diagnostics.len(), "error")) };
+                (crate::components::status_line(StatusIcon::Failed, status, "The blueprint was not stored."))
             }
-        } } }
+        } }
         div.split.near {
             div.stack {
                 // This element exists even when it is empty, so that the form keeps its position in the DOM and with it
@@ -89,8 +84,8 @@ fn render_form(fields: &UploadFields) -> Markup {
             }
             div.cols {
                 div.field {
-                    label for="archive" { "Archive" }
-                    input.drop-here #archive name="archive" type="file" accept=(ARCHIVE_EXTENSIONS.join(",")) aria-describedby="archive-why";
+                    label for="archive" { "Archive or YAML file" }
+                    input.drop-here #archive name="archive" type="file" accept={(ARCHIVE_EXTENSIONS.join(",")) ",.yaml,.yml"} aria-describedby="archive-why";
                     small #archive-why { "Select a file or drop it here." }
                 }
                 div.field {
@@ -99,6 +94,7 @@ fn render_form(fields: &UploadFields) -> Markup {
                     small #folder-why { "Select the directory that contains the main file." }
                 }
             }
+            div.field { label for="url" { "Or the URL of an archive" } input #url name="url" type="url" value=(fields.url) autocomplete="off"; }
             div.row { button.main { "Validate and upload" } }
         }
     }
@@ -188,14 +184,20 @@ async fn receive(
         match field.name() {
             Some("id") => fields.id = read_text_field(field).await?,
             Some("main") => fields.main = read_text_field(field).await?,
+            Some("url") => fields.url = read_text_field(field).await?,
+            Some("archive") if file.ends_with(".yaml") || file.ends_with(".yml") => {
+                pack(
+                    &mut packed,
+                    &format!("blueprint/{file}"),
+                    &read_field(field, 0, DIR_BYTES_MAX, "The file is too large.", Some(read_ahead)).await?,
+                )?;
+                (dir, fields.main) = (file.rsplit_once('.').map(|(name, _)| name.to_owned()), file.clone());
+            }
             Some("archive") if !file.is_empty() => {
-                let (id, path) = fields.upload_target(
-                    ARCHIVE_EXTENSIONS
-                        .iter()
-                        .find_map(|extension| file.strip_suffix(extension))
-                        .unwrap_or(&file),
-                );
-                return stream_to_api(visitor, &path, field, read_ahead).await.map(|_| id);
+                let (id, path) = fields.upload_target(&file);
+                return stream_to_api(visitor, (Method::PUT, &path), field, read_ahead)
+                    .await
+                    .map(|()| id);
             }
             Some("folder") if !file.is_empty() && !file.contains("/.git/") => {
                 let content = read_field(
@@ -203,6 +205,7 @@ async fn receive(
                     packed.get_ref().len(),
                     DIR_BYTES_MAX,
                     "The directory is too large. Upload it as an archive.",
+                    Some(read_ahead),
                 )
                 .await?;
                 pack(&mut packed, &file, &content)?;
@@ -212,14 +215,28 @@ async fn receive(
             _ => {}
         }
     }
-    let (id, path) = fields.upload_target(
-        &dir.ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, "Select an archive or a directory to upload."))?,
-    );
-    visitor
-        .api
-        .upload(Method::PUT, &path, packed.into_inner().map_err(pack_error)?.into())
-        .await
-        .map(|_| id)
+    let ((id, path), body) = match (dir, fields.url.trim()) {
+        (Some(dir), _) => (fields.upload_target(&dir), packed.into_inner().map_err(pack_error)?),
+        (None, "") => {
+            return Err(ApiError::new(
+                StatusCode::BAD_REQUEST,
+                "Select a file or a directory, or enter a URL.",
+            ));
+        }
+        (None, url) => {
+            let (id, path) = fields.upload_target(
+                url.split('?')
+                    .next()
+                    .and_then(|url| url.rsplit('/').next())
+                    .unwrap_or_default(),
+            );
+            (
+                (id, format!("{path}&blueprint_archive_url={}", encode(url))),
+                Vec::new(),
+            )
+        }
+    };
+    visitor.api.upload(Method::PUT, &path, body.into()).await.map(|()| id)
 }
 
 /// Adds a file to an archive.
@@ -240,6 +257,10 @@ pub(super) fn pack_error(error: std::io::Error) -> ApiError {
 impl UploadFields {
     /// Returns the blueprint's ID and the API path for uploading it.
     fn upload_target(&self, file: &str) -> (String, String) {
+        let file = ARCHIVE_EXTENSIONS
+            .iter()
+            .find_map(|extension| file.strip_suffix(extension))
+            .unwrap_or(file);
         let id = Some(self.id.trim()).filter(|id| !id.is_empty()).unwrap_or(file);
         let main = if self.main.is_empty() {
             DEFAULT_MAIN_FILE
@@ -251,58 +272,6 @@ impl UploadFields {
             format!("/blueprints/{}?application_file_name={}", encode(id), encode(main)),
         )
     }
-}
-
-fn multipart_error(error: MultipartError) -> ApiError {
-    ApiError::new(error.status(), error.body_text())
-}
-
-async fn read_text_field(field: Field<'_>) -> Result<String, ApiError> {
-    Ok(String::from_utf8_lossy(&read_field(field, 0, NAME_BYTES_MAX, "The name is too long.").await?).into_owned())
-}
-
-/// Reads a field into memory. Fails with `error_message` if the field and the `buffered` bytes together exceed
-/// `max_bytes`.
-async fn read_field(
-    mut field: Field<'_>,
-    buffered: usize,
-    max_bytes: usize,
-    error_message: &str,
-) -> Result<Vec<u8>, ApiError> {
-    let mut bytes = Vec::new();
-    while buffered + bytes.len() <= max_bytes {
-        let Some(part) = field.chunk().await.map_err(multipart_error)? else {
-            return Ok(bytes);
-        };
-        bytes.extend(part);
-    }
-    Err(ApiError::new(StatusCode::BAD_REQUEST, error_message))
-}
-
-async fn stream_to_api(
-    visitor: &Visitor,
-    path: &str,
-    mut field: Field<'_>,
-    read_ahead: &ReadAhead,
-) -> Result<Value, ApiError> {
-    let (sender, receiver) = mpsc::channel::<Result<Bytes, MultipartError>>(1);
-    let reading = async move {
-        while let Some(part) = field.chunk().await.transpose() {
-            read_ahead.progress();
-            let is_error = part.is_err();
-            // Browsers do not read the response until they have sent the entire request, so the upload is drained even
-            // if the API rejects it early.
-            drop(sender.send(part).await);
-            if is_error {
-                break;
-            }
-        }
-    };
-    let parts = stream::unfold(receiver, |mut receiver| async move {
-        Some((receiver.recv().await?, receiver))
-    });
-    let (stored, ()) = tokio::join!(visitor.api.upload(Method::PUT, path, Body::from_stream(parts)), reading);
-    stored
 }
 
 #[cfg(test)]

@@ -211,7 +211,7 @@ impl FieldKind {
 }
 
 /// Parses JSON or YAML.
-fn parse_structured(input: &str) -> Result<Value, String> {
+pub(crate) fn parse_structured(input: &str) -> Result<Value, String> {
     if let Ok(value) = serde_json::from_str(input) {
         return Ok(value);
     }

@@ -1,235 +1,216 @@
 //! Administration pages: deployment updates, agents, snapshots, backups and log bundles.
 
+use conclave_model::{Agent, ArchiveStatus, Backup, DeploymentUpdate, LogBundle, Snapshot, Time};
 use http::Method;
-use maud::html;
-use serde_json::{Value, json};
+use maud::{Markup, html};
+use serde_json::json;
 
-use super::{ResourceForm, ResourceType, RowAction, render_relative_time, resource_path};
-use crate::api::{encode, text};
-use crate::formatting::capitalize;
+use super::{ResourcePage, ResourceType, action, delete, entry, form, render_optional, render_optional_time};
+use crate::api::{encode, resource_path, text};
+use crate::formatting::{capitalize, format_bytes, render_time};
 use crate::layout::Tab;
 use crate::status_icons::StatusIcon;
 
-pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
-    ResourceType {
-        path: "/deployment-updates",
-        title: "Updates",
-        tab: Tab::Resources,
-        permission: "deployment_update_list",
-        singular: "update",
-        keys: &["id"],
-        query: &[("_sort", "-created_at")],
-        columns: &[
-            ("Deployment", |update, visitor| {
-                let id = text(update, "deployment_id");
-                html! { a href=(visitor.resource_url("deployments", id)) { (id) } }
-            }),
-            ("Status", |update, visitor| {
-                let rendered = state(&text(update, "state").replace("_workflow", ""));
-                match text(update, "execution_id") {
-                    "" => rendered,
-                    id => html! { a.plain href=(visitor.resource_url("executions", id)) { (rendered) } },
-                }
-            }),
-            (
-                "Previous blueprint",
-                |update, _| html! { (text(update, "old_blueprint_id")) },
-            ),
-            (
-                "New blueprint",
-                |update, _| html! { (text(update, "new_blueprint_id")) },
-            ),
-            ("Changed inputs", |update, _| {
-                let inputs = update["new_inputs"].as_object().into_iter().flatten();
-                html! { @for (name, value) in inputs { @if update["old_inputs"][name] != *value { (name) " " } } }
-            }),
-            ("Started", |update, _| render_relative_time(&update["created_at"])),
-        ],
-        forms: &[ResourceForm {
-            label: "Update",
-            permission: "deployment_update_create",
-            fields: || {
-                json!({
-                    "deployment_id": {"type": "deployment_id", "display_label": "Deployment"},
-                    "blueprint_id": {"type": "blueprint_id", "required": false, "display_label": "New blueprint"},
-                    "inputs": {"type": "dict", "required": false, "display_label": "Input overrides"},
-                })
-            },
-            request: |values| {
+pub(super) static PAGES: &[&dyn ResourcePage] = &[&UPDATES, &AGENTS, &SNAPSHOTS, &BACKUPS, &LOG_BUNDLES];
+
+static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
+    entry: entry(
+        "/deployment-updates",
+        "Updates",
+        Tab::Resources,
+        "deployment_update_list",
+    ),
+    singular: "update",
+    keys: |update| vec![("id", update.id.to_string())],
+    query: &[
+        ("_sort", "-created_at"),
+        ("state", "successful"),
+        ("state", "updating"),
+        ("state", "executing_workflow"),
+        ("state", "failed"),
+    ],
+    columns: &[
+        (
+            "Deployment",
+            |update, visitor| html! { a href=(visitor.resource_url("deployments", &update.deployment_id)) { (update.deployment_id) } },
+        ),
+        ("Status", |update, visitor| {
+            let rendered = state(&update.state.as_str().replace("_workflow", ""));
+            html! { @match update.execution_id { Some(id) => a.plain href=(visitor.resource_url("executions", &id.to_string())) { (rendered) }, None => (rendered) } }
+        }),
+        (
+            "Blueprint",
+            |update, _| html! { (update.old_blueprint_id) " → " (update.new_blueprint_id) },
+        ),
+        ("Changes", |update, _| render_changes(update)),
+        ("Started", |update, _| render_time(update.created_at.0)),
+    ],
+    forms: &[],
+    actions: &[],
+    description: "An update applies a new blueprint or new inputs to a running deployment. Start one from the deployment's page.",
+};
+
+static AGENTS: ResourceType<Agent> = ResourceType {
+    entry: entry("/agents", "Agents", Tab::Resources, "agent_list"),
+    singular: "agent",
+    keys: |agent| vec![("name", agent.name.to_string())],
+    query: &[("_sort", "name")],
+    columns: &[
+        (
+            "Agent",
+            |agent, visitor| html! { a href={(visitor.resource_url("deployments", &agent.deployment_id)) "?instance=" (encode(&agent.node_instance_id))} { (agent.name) } },
+        ),
+        ("Status", |agent, _| state(agent.state.as_str())),
+        ("Last seen", |agent, _| render_optional_time(agent.last_seen)),
+        ("Deployment", |agent, _| html! { (agent.deployment_id) }),
+        (
+            "Host",
+            |agent, _| html! { (render_optional(agent.ip.as_deref())) " " span.dim { (render_optional(agent.system.as_deref())) } },
+        ),
+        ("Version", |agent, _| render_optional(agent.version.as_deref())),
+    ],
+    forms: &[],
+    actions: &[],
+    description: "An agent is installed with each host and runs operations on it.",
+};
+
+static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
+    entry: entry("/snapshots", "Snapshots", Tab::Resources, "snapshot_list"),
+    singular: "snapshot",
+    keys: |snapshot| vec![("id", snapshot.id.to_string())],
+    query: &[("_sort", "-created_at")],
+    columns: &[
+        ("Snapshot", |snapshot, _| html! { strong { (snapshot.id) } }),
+        (
+            "Status",
+            |snapshot, _| html! { (state(snapshot.status.as_str())) " " (snapshot.error) },
+        ),
+        ("Created", |snapshot, _| render_time(snapshot.created_at.0)),
+        (
+            "File",
+            |snapshot, visitor| html! { @if is_complete(&snapshot.status) { a href=(visitor.resource_url("snapshots", &snapshot.id)) download { "Download" } } },
+        ),
+    ],
+    forms: &[form(
+        "New snapshot",
+        "snapshot_create",
+        || json!({"id": {"type": "string", "display_label": "Name"}, "without_logs": {"type": "boolean", "default": false, "display_label": "Exclude logs"}}),
+        |values| {
+            vec![(
+                Method::PUT,
+                resource_path("snapshots", text(values, "id")),
+                json!({"include_logs": values["without_logs"] != true}),
+            )]
+        },
+    )],
+    actions: &[
+        action(
+            "Restore",
+            "snapshot_restore",
+            "This replaces all data in all tenants, including users and passwords. Later changes are lost.",
+            |snapshot: &Snapshot| {
                 (
                     Method::POST,
-                    resource_path("deployment-updates", values, "deployment_id") + "/update/initiate",
-                    json!({"blueprint_id": values["blueprint_id"], "inputs": values["inputs"]}),
+                    resource_path("snapshots", &snapshot.id) + "/restore",
+                    json!({"force": true}),
                 )
             },
-            reveals: None,
-        }],
-        actions: &[],
-        description: "An update applies a new blueprint or new inputs to a running deployment. A failed update is rolled back.",
-    },
-    ResourceType {
-        path: "/agents",
-        title: "Agents",
-        tab: Tab::Resources,
-        permission: "agent_list",
-        singular: "agent",
-        keys: &["name"],
-        query: &[("_sort", "name")],
-        columns: &[
-            ("Agent", |agent, visitor| {
-                html! {
-                    a href={(visitor.resource_url("deployments", text(agent, "deployment_id"))) "?instance=" (encode(text(agent, "node_instance_id")))} { (text(agent, "name")) }
-                }
-            }),
-            ("Status", |agent, _| state(text(agent, "state"))),
-            ("Last seen", |agent, _| render_relative_time(&agent["last_seen"])),
-            ("Deployment", |agent, _| html! { (text(agent, "deployment_id")) }),
-            (
-                "Host",
-                |agent, _| html! { (text(agent, "ip")) " " span.dim { (text(agent, "system")) } },
-            ),
-            ("Version", |agent, _| html! { (text(agent, "version")) }),
-        ],
-        forms: &[],
-        actions: &[],
-        description: "An agent is installed with each host and runs operations on it.",
-    },
-    ResourceType {
-        path: "/snapshots",
-        title: "Snapshots",
-        tab: Tab::Resources,
-        permission: "snapshot_list",
-        singular: "snapshot",
-        keys: &["id"],
-        query: &[("_sort", "-created_at")],
-        columns: &[
-            ("Snapshot", |snapshot, _| html! { strong { (text(snapshot, "id")) } }),
-            (
-                "Status",
-                |snapshot, _| html! { (state(text(snapshot, "status"))) " " (text(snapshot, "error")) },
-            ),
-            ("Created", |snapshot, _| render_relative_time(&snapshot["created_at"])),
-            ("File", |snapshot, visitor| {
-                html! {
-                    @if is_complete(snapshot) { a href=(visitor.resource_url("snapshots", text(snapshot, "id"))) download { "Download" } }
-                }
-            }),
-        ],
-        forms: &[ResourceForm {
-            label: "New snapshot",
-            permission: "snapshot_create",
-            fields: || {
-                json!({
-                    "id": {"type": "string", "display_label": "Name"},
-                    "without_logs": {"type": "boolean", "default": false, "display_label": "Exclude logs"},
-                })
-            },
-            request: |values| {
-                (
-                    Method::PUT,
-                    resource_path("snapshots", values, "id"),
-                    json!({"include_logs": values["without_logs"] != true}),
-                )
-            },
-            reveals: None,
-        }],
-        actions: &[
-            RowAction {
-                label: "Restore",
-                permission: "snapshot_restore",
-                warning: "This replaces all data in all tenants, including users and passwords. Later changes are lost.",
-                is_offered: is_complete,
-                method: Method::POST,
-                path: |snapshot| resource_path("snapshots", snapshot, "id") + "/restore",
-                body: || json!({"force": true}),
-                reveals: None,
-            },
-            RowAction::delete(
-                "snapshot_delete",
-                "The snapshot will be permanently deleted.",
-                |snapshot| resource_path("snapshots", snapshot, "id"),
-            ),
-        ],
-        description: "A snapshot is a restorable export of all manager data. Only the admin user can restore one.",
-    },
-    ResourceType {
-        path: "/backups",
-        title: "Backups",
-        tab: Tab::Resources,
-        permission: "snapshot_list",
-        singular: "backup",
-        keys: &["id"],
-        query: &[],
-        columns: &[
-            ("Backup", |backup, _| html! { strong { (text(backup, "id")) } }),
-            ("Created", |backup, _| render_relative_time(&backup["created_at"])),
-            (
-                "Size",
-                |backup, _| html! { (backup["bytes"].as_u64().unwrap_or_default() >> 20) " MiB" },
-            ),
-            ("Verified", |backup, _| {
-                if backup["verified_at"].is_null() {
-                    StatusIcon::Warning.with_label("Never")
-                } else {
-                    render_relative_time(&backup["verified_at"])
-                }
-            }),
-            ("Last WAL archived", |backup, _| {
-                render_relative_time(&backup["archived_at"])
-            }),
-        ],
-        forms: &[],
-        actions: &[],
-        description: "To back up the database, set backup.target on each node and run conclave backup create.",
-    },
-    ResourceType {
-        path: "/log-bundles",
-        title: "Log bundles",
-        tab: Tab::Resources,
-        permission: "log_bundle_list",
-        singular: "log bundle",
-        keys: &["id"],
-        query: &[("_sort", "-created_at")],
-        columns: &[
-            ("Log bundle", |bundle, _| html! { strong { (text(bundle, "id")) } }),
-            (
-                "Status",
-                |bundle, _| html! { (state(text(bundle, "status"))) " " (text(bundle, "error")) },
-            ),
-            ("Created", |bundle, _| render_relative_time(&bundle["created_at"])),
-            ("File", |bundle, visitor| {
-                html! {
-                    @if bundle["status"] == "created" { a href=(visitor.resource_url("log-bundles", text(bundle, "id"))) download { "Download" } }
-                }
-            }),
-        ],
-        forms: &[ResourceForm {
-            label: "New log bundle",
-            permission: "log_bundle_create",
-            fields: || json!({"id": {"type": "string", "display_label": "Name"}}),
-            request: |values| {
-                (
-                    Method::PUT,
-                    resource_path("log-bundles", values, "id"),
-                    json!({"queue": false}),
-                )
-            },
-            reveals: None,
-        }],
-        actions: &[RowAction::delete(
-            "log_bundle_delete",
-            "The bundle will be deleted. The logs on the nodes will be kept.",
-            |bundle| resource_path("log-bundles", bundle, "id"),
-        )],
-        description: "A log bundle is an archive of the logs of all nodes.",
-    },
-];
+        )
+        .offered_if(|snapshot| is_complete(&snapshot.status)),
+        action(
+            "Delete",
+            "snapshot_delete",
+            "The snapshot will be permanently deleted.",
+            |snapshot| delete("snapshots", &snapshot.id),
+        ),
+    ],
+    description: "A snapshot is a restorable export of all manager data. Only the admin user can restore one.",
+};
 
-fn is_complete(snapshot: &Value) -> bool {
-    ["created", "uploaded"].contains(&text(snapshot, "status"))
+static BACKUPS: ResourceType<Backup> = ResourceType {
+    entry: entry("/backups", "Backups", Tab::Resources, "snapshot_list"),
+    singular: "backup",
+    keys: |backup| vec![("id", backup.id.clone())],
+    query: &[],
+    columns: &[
+        ("Backup", |backup, _| html! { strong { (backup.id) } }),
+        ("Created", |backup, _| render_time(backup.created_at)),
+        ("Size", |backup, _| html! { (format_bytes(backup.bytes)) }),
+        ("Verified", |backup, _| {
+            backup
+                .verified_at
+                .map_or_else(|| StatusIcon::Warning.with_label("Never"), render_time)
+        }),
+        ("Last WAL archived", |backup, _| {
+            render_optional_time(backup.archived_at.map(Time))
+        }),
+    ],
+    forms: &[],
+    actions: &[],
+    description: "To back up the database, set backup.target on each node and run conclave backup create.",
+};
+
+static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
+    entry: entry("/log-bundles", "Log bundles", Tab::Resources, "log_bundle_list"),
+    singular: "log bundle",
+    keys: |bundle| vec![("id", bundle.id.to_string())],
+    query: &[("_sort", "-created_at")],
+    columns: &[
+        ("Log bundle", |bundle, _| html! { strong { (bundle.id) } }),
+        (
+            "Status",
+            |bundle, _| html! { (state(bundle.status.as_str())) " " (bundle.error) },
+        ),
+        ("Created", |bundle, _| render_time(bundle.created_at.0)),
+        (
+            "File",
+            |bundle, visitor| html! { @if is_complete(&bundle.status) { a href=(visitor.resource_url("log-bundles", &bundle.id)) download { "Download" } } },
+        ),
+    ],
+    forms: &[form(
+        "New log bundle",
+        "log_bundle_create",
+        || json!({"id": {"type": "string", "display_label": "Name"}}),
+        |values| vec![(Method::PUT, resource_path("log-bundles", text(values, "id")), json!({}))],
+    )],
+    actions: &[action(
+        "Delete",
+        "log_bundle_delete",
+        "The bundle will be deleted. The logs on the nodes will be kept.",
+        |bundle| delete("log-bundles", &bundle.id),
+    )],
+    description: "A log bundle is an archive of the logs of all nodes.",
+};
+
+fn is_complete(status: &ArchiveStatus) -> bool {
+    matches!(status, ArchiveStatus::Created | ArchiveStatus::Uploaded)
 }
 
-fn state(state: &str) -> maud::Markup {
+/// Names the nodes that an update added or removed, and the inputs that it changed.
+fn render_changes(update: &DeploymentUpdate) -> Markup {
+    let nodes = update
+        .steps
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|step| step["entity_type"] == "node");
+    let nodes = nodes.map(|step| {
+        format!(
+            "{} node {}",
+            if step["action"] == "add" { "added" } else { "removed" },
+            step["entity_id"][1].as_str().unwrap_or_default()
+        )
+    });
+    let inputs = update
+        .new_inputs
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, value)| update.old_inputs[name] != **value);
+    html! { (capitalize(&Vec::from_iter(nodes.chain(inputs.map(|(name, _)| format!("changed input {name}")))).join(", "))) }
+}
+
+fn state(state: &str) -> Markup {
     let icon = match state {
         "started" => StatusIcon::Active,
         "failed" | "nonresponsive" => StatusIcon::Failed,

@@ -1,0 +1,129 @@
+//! The form that changes a deployment's display name, site, labels and visibility.
+
+use std::sync::Arc;
+
+use axum::response::{IntoResponse, Redirect, Response};
+use conclave_model::Deployment;
+use http::{Method, StatusCode};
+use maud::html;
+use serde_json::{Value, json};
+
+use super::actions::response_or_error;
+use crate::api::{ApiError, resource_path};
+use crate::components::alert;
+use crate::form_data::FormData;
+use crate::formatting::capitalize;
+use crate::layout::{Page, Tab};
+use crate::live::page_response;
+use crate::visitor::Visitor;
+
+const VISIBILITIES: [&str; 3] = ["private", "tenant", "global"];
+
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
+    render(&visitor, &FormData::default(), None).await
+}
+
+async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> Result<Page, ApiError> {
+    let (deployment, sites) = (
+        visitor.resource::<Deployment>("deployments").await?,
+        visitor.api.names("/sites", "name").await?,
+    );
+    // The manager maintains the list of consumers.
+    let labels = deployment.labels.iter().filter(|label| label.key != "csys-consumer-id");
+    let labels = labels
+        .map(|label| format!("{}={}", label.key, label.value))
+        .collect::<Vec<_>>()
+        .join("\n");
+    let value = |name, current| fields.get_optional(name).unwrap_or(current);
+    let (site, visibility) = (
+        value("site", deployment.site_name.as_deref().unwrap_or_default()),
+        deployment.owner.visibility.as_str(),
+    );
+    let main = html! {
+        (visitor.breadcrumbs("deployments", Some(&deployment.display_name)))
+        div.head { div { h1 { "Edit deployment" } } }
+        form.form method="post" {
+            (alert(error))
+            label.field { "Display name" input name="display_name" value=(value("display_name", &deployment.display_name)) required autocomplete="off"; }
+            label.field { "Labels" textarea.mono name="labels" rows="5" { (value("labels", &labels)) } small { "One key=value on each line." } }
+            label.field { "Site" select name="site" { option value="" { "No site" } @for name in &sites { option selected[name == site] { (name) } } } }
+            label.field {
+                "Visibility"
+                select name="visibility" { @for level in VISIBILITIES.into_iter().skip_while(|level| *level != visibility) {
+                    option value=(level) selected[level == value("visibility", visibility)] { (capitalize(level)) }
+                } }
+                small { "Visibility can be widened, but not narrowed." }
+            }
+            div.row { button.main { "Save" } a.button href=(visitor.resource_url("deployments", &visitor.id)) { "Cancel" } }
+        }
+    };
+    Ok(Page::new("Edit deployment", Tab::Deployments, main))
+}
+
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let Err(error) = save(&visitor, &fields).await else {
+        return Redirect::to(&visitor.resource_url("deployments", &visitor.id)).into_response();
+    };
+    match render(&visitor, &fields, Some(error.to_string())).await {
+        Ok(page) => page_response(&visitor, error.status, page).await,
+        Err(error) => response_or_error(&visitor, Err(error)).await,
+    }
+}
+
+async fn save(visitor: &Visitor, fields: &FormData) -> Result<(), ApiError> {
+    let label = |line: &str| {
+        let invalid = || {
+            ApiError::new(
+                StatusCode::BAD_REQUEST,
+                format!("The label {line:?} must have the form key=value."),
+            )
+        };
+        let (key, value) = line.split_once('=').ok_or_else(invalid)?;
+        Ok(json!({"key": key.trim(), "value": value.trim()}))
+    };
+    let labels = fields
+        .get("labels")
+        .lines()
+        .filter(|line| !line.trim().is_empty())
+        .map(label)
+        .collect::<Result<Vec<Value>, ApiError>>()?;
+    let (path, site, visibility) = (
+        resource_path("deployments", &visitor.id),
+        fields.get("site"),
+        fields.get("visibility"),
+    );
+    let body = json!({"display_name": fields.get("display_name"), "labels": labels});
+    let current: Deployment = visitor.api.send((Method::PATCH, path.clone(), body)).await?;
+    let site_body = if site.is_empty() {
+        json!({"detach_site": true})
+    } else {
+        json!({"site_name": site})
+    };
+    for (name, is_changed, request) in [
+        (
+            "site",
+            current.site_name.as_deref().unwrap_or_default() != site,
+            (Method::POST, format!("{path}/set-site"), site_body),
+        ),
+        (
+            "visibility",
+            current.owner.visibility.as_str() != visibility,
+            (
+                Method::PATCH,
+                format!("{path}/set-visibility"),
+                json!({"visibility": visibility}),
+            ),
+        ),
+    ] {
+        if is_changed {
+            let result = visitor.api.execute(request).await;
+            result.map_err(|error| {
+                ApiError::new(
+                    error.status,
+                    format!("Failed to change the {name}; the fields above it were saved: {error}"),
+                )
+            })?;
+        }
+    }
+    Ok(())
+}

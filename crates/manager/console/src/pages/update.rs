@@ -1,0 +1,381 @@
+//! The page that previews and applies a deployment update. Nothing changes until the user confirms the preview.
+
+use std::sync::Arc;
+
+use axum::response::{IntoResponse, Redirect, Response};
+use conclave_model::{AffectedInstances, Blueprint, Deployment, DeploymentUpdate, InstanceAction, Node};
+use http::{Method, StatusCode};
+use maud::{Markup, html};
+use serde_json::{Value, json};
+
+use super::actions::response_or_error;
+use super::commands::render_commands;
+use super::inputs::Form;
+use crate::api::{ApiError, ApiRequest, resource_path, text};
+use crate::components::{alert, checkbox, confirmation_field, render_value, status_line};
+use crate::form_data::FormData;
+use crate::formatting::{format_number, pluralize};
+use crate::layout::{Page, Tab};
+use crate::live::page_response;
+use crate::status_icons::StatusIcon;
+use crate::visitor::Visitor;
+
+const REINSTALL_MODES: [(&str, &str); 3] = [
+    ("", "Update in place, reinstall if needed"),
+    ("force_reinstall", "Force reinstall"),
+    ("skip_reinstall", "Skip reinstall"),
+];
+const OPTIONS: [(&str, &str); 7] = [
+    ("skip_install", "Skip install of added instances"),
+    ("skip_uninstall", "Skip uninstall of removed instances"),
+    ("skip_drift_check", "Skip drift check"),
+    ("skip_heal", "Skip status check and heal"),
+    ("install_first", "Install before uninstalling"),
+    ("ignore_failure", "Ignore uninstall failures"),
+    ("force", "Update even if other deployments depend on it"),
+];
+/// Each action with its icon, its caption and its verb.
+const ACTIONS: [(InstanceAction, StatusIcon, &str, &str); 4] = [
+    (InstanceAction::Remove, StatusIcon::Failed, "Remove", "remove"),
+    (InstanceAction::Reinstall, StatusIcon::Warning, "Reinstall", "reinstall"),
+    (
+        InstanceAction::Update,
+        StatusIcon::InProgress,
+        "Update in place",
+        "update",
+    ),
+    (InstanceAction::Add, StatusIcon::NotCreated, "Add", "add"),
+];
+
+struct UpdateForm {
+    deployment: Deployment,
+    blueprint: String,
+    blueprints: Vec<String>,
+    inputs: Form,
+}
+
+struct Preview {
+    update: DeploymentUpdate,
+    nodes: Vec<Node>,
+    /// Identifies the request and its effect, so that only what the user has seen is applied.
+    fingerprint: String,
+}
+
+impl Preview {
+    fn count(&self, action: InstanceAction) -> usize {
+        self.affected(action).map(|group| group.instance_ids.len()).sum()
+    }
+
+    fn affected(&self, action: InstanceAction) -> impl Iterator<Item = &AffectedInstances> {
+        self.update
+            .affected_instances
+            .iter()
+            .filter(move |group| group.action == action)
+    }
+}
+
+impl UpdateForm {
+    async fn load(visitor: &Visitor, fields: &FormData) -> Result<Self, ApiError> {
+        let deployment: Deployment = visitor.resource("deployments").await?;
+        let blueprint = fields
+            .get_optional("blueprint_id")
+            .unwrap_or(&deployment.blueprint_id)
+            .to_owned();
+        let mut plan = visitor
+            .api
+            .get::<Blueprint>(&resource_path("blueprints", &blueprint), &[])
+            .await?
+            .plan
+            .unwrap_or_default();
+        // An input keeps its current value unless the user changes it.
+        for (name, schema) in plan["inputs"].as_object_mut().into_iter().flatten() {
+            if let Some((current, schema)) = deployment.inputs.get(name).zip(schema.as_object_mut()) {
+                schema.insert("default".into(), current.clone());
+            }
+        }
+        let mut inputs = Form::for_inputs(&plan["inputs"], &plan["data_types"]).sorted();
+        inputs.load_suggestions(visitor).await?;
+        let mut blueprints = visitor.api.names("/blueprints", "id").await?;
+        if !blueprints.contains(&blueprint) {
+            blueprints.push(blueprint.clone());
+        }
+        Ok(Self {
+            deployment,
+            blueprint,
+            blueprints,
+            inputs,
+        })
+    }
+
+    fn request(&self, fields: &FormData, inputs: &Value, is_preview: bool) -> ApiRequest {
+        let reinstall_list = Vec::from_iter(
+            fields
+                .get("reinstall_list")
+                .split([',', ' '])
+                .filter(|id| !id.is_empty()),
+        );
+        let mut body = json!({"blueprint_id": self.blueprint, "inputs": inputs, "preview": is_preview, "reinstall_list": reinstall_list});
+        body["update_plugins"] = (!fields.is_checked("keep_plugins")).into();
+        for (name, _) in OPTIONS.iter().chain(&REINSTALL_MODES[1..]) {
+            body[name] = (fields.is_checked(name) || fields.get("reinstall") == *name).into();
+        }
+        (
+            Method::POST,
+            resource_path("deployment-updates", &self.deployment.id) + "/update/initiate",
+            body,
+        )
+    }
+
+    async fn preview(&self, visitor: &Visitor, fields: &FormData, inputs: &Value) -> Result<Preview, ApiError> {
+        let request = self.request(fields, inputs, true);
+        let update: DeploymentUpdate = visitor.api.send(request.clone()).await?;
+        let effect = update
+            .affected_instances
+            .iter()
+            .map(|group| (group.action, &group.node_id, group.instance_ids.len()));
+        let fingerprint = blake3::hash(json!([request.2, Vec::from_iter(effect)]).to_string().as_bytes()).to_string();
+        let nodes = visitor
+            .api
+            .list(
+                "/nodes",
+                &[("deployment_id", &visitor.id), ("_get_all_results", "true")],
+            )
+            .await?
+            .items;
+        Ok(Preview {
+            update,
+            nodes,
+            fingerprint,
+        })
+    }
+
+    fn render(&self, visitor: &Visitor, fields: &FormData, preview: Option<&Preview>, error: Option<&str>) -> Page {
+        let example = (
+            Method::POST,
+            self.request(fields, &json!({}), false).1,
+            json!({"blueprint_id": self.blueprint, "inputs": {}}),
+        );
+        let main = html! {
+            (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
+            div.head { div {
+                h1 { "Update deployment" }
+                @if let Some(preview) = preview { (render_summary(preview)) }
+                p.dim { "No changes have been applied. The preview refreshes when you change an input or option." }
+            } }
+            form.split #update method="post" data-preview {
+                div.stack {
+                    section.form aria-labelledby="overrides" {
+                        h2 #overrides { "Blueprint and inputs" }
+                        (alert(error))
+                        label.field {
+                            "New blueprint"
+                            select name="blueprint_id" { @for id in &self.blueprints { option selected[*id == self.blueprint] { (id) } } }
+                            small { "Current: " (self.deployment.blueprint_id) }
+                        }
+                        div.cols { (self.inputs.html()) }
+                        div.row { button.main[preview.is_none()] name="then" value="preview" formnovalidate { "Preview" } }
+                    }
+                    @if let Some(preview) = preview { (render_affected(preview)) (render_changes(preview)) }
+                }
+                aside.area.stack aria-label="Options" {
+                    fieldset.field { legend { "Changed instances" } @for (value, caption) in REINSTALL_MODES {
+                        label.tick { input type="radio" name="reinstall" value=(value) checked[value == fields.get("reinstall")]; (caption) }
+                    } }
+                    label.field { "Always reinstall (optional)" input name="reinstall_list" value=(fields.get("reinstall_list")) placeholder="Instance IDs"; }
+                    fieldset.field {
+                        legend { "Workflow steps" }
+                        @for (name, caption) in OPTIONS.into_iter().chain([("keep_plugins", "Keep the current plugins")]) { (checkbox(name, caption, fields.is_checked(name))) }
+                    }
+                    (render_commands(visitor, &[example]))
+                    @if let Some(preview) = preview { (render_confirmation(visitor, preview)) }
+                }
+            }
+        };
+        Page::new("Update deployment", Tab::Deployments, main)
+    }
+}
+
+pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
+    let fields = FormData::default();
+    Ok(UpdateForm::load(&visitor, &fields)
+        .await?
+        .render(&visitor, &fields, None, None))
+}
+
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    response_or_error(&visitor, preview_or_apply(&visitor, &fields).await).await
+}
+
+async fn preview_or_apply(visitor: &Visitor, fields: &FormData) -> Result<Response, ApiError> {
+    let mut form = UpdateForm::load(visitor, fields).await?;
+    let (mut preview, mut error) = (None, None);
+    if let Some(inputs) = form.inputs.parse(fields) {
+        match form.preview(visitor, fields, &inputs).await {
+            Ok(current) => preview = Some(current),
+            Err(failure) => error = Some(failure),
+        }
+        if let Some(preview) = preview.as_ref().filter(|_| fields.get("then") == "apply") {
+            let result = match preview.fingerprint == fields.get("previewed") {
+                true => {
+                    visitor
+                        .api
+                        .send::<DeploymentUpdate>(form.request(fields, &inputs, false))
+                        .await
+                }
+                false => Err(ApiError::new(
+                    StatusCode::CONFLICT,
+                    "The preview has changed. Review it, and confirm again.",
+                )),
+            };
+            match result.map(|update| update.execution_id.map(|id| id.to_string()).unwrap_or_default()) {
+                Ok(execution) => {
+                    return Ok(Redirect::to(&visitor.resource_url("executions", &execution)).into_response());
+                }
+                Err(failure) => error = Some(failure),
+            }
+        }
+    }
+    let (status, message) = match (&preview, error) {
+        (Some(_), None) => (StatusCode::OK, None),
+        (_, error) => form.inputs.prepare_redisplay(visitor, error).await,
+    };
+    Ok(page_response(
+        visitor,
+        status,
+        form.render(visitor, fields, preview.as_ref(), message.as_deref()),
+    )
+    .await)
+}
+
+fn render_summary(preview: &Preview) -> Markup {
+    let counts = ACTIONS
+        .iter()
+        .map(|(action, .., verb)| (preview.count(*action), verb))
+        .filter(|(count, _)| *count > 0);
+    let parts: Vec<_> = counts
+        .map(|(count, verb)| format!("{} to {verb}", pluralize(count, "instance")))
+        .collect();
+    match parts.is_empty() {
+        true => status_line(StatusIcon::Succeeded, "Preview: no instances are affected.", ""),
+        false => status_line(StatusIcon::Warning, format!("Preview: {}.", parts.join(", ")), ""),
+    }
+}
+
+fn render_affected(preview: &Preview) -> Markup {
+    html! { section #affected aria-labelledby="affected-title" {
+        h2 #affected-title { "Affected instances (" (ACTIONS.iter().map(|(action, ..)| preview.count(*action)).sum::<usize>()) ")" }
+        div.scroll tabindex="0" role="group" aria-label="Affected instances" { table {
+            thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { "Reason" } } }
+            tbody { @for (action, icon, caption, _) in ACTIONS { @for group in preview.affected(action) { tr {
+                td { (icon.with_label(caption)) }
+                td { strong { (group.node_id) } }
+                td.num title=(group.instance_ids[..group.instance_ids.len().min(20)].join(", ")) { (format_number(group.instance_ids.len())) }
+                td { (group.reason) @if action == InstanceAction::Remove { " " strong { "Its data will be deleted." } } }
+            } } } }
+        } }
+        p.dim.small.foot { "More instances may be reinstalled if the drift check finds differences or an update operation fails." }
+    } }
+}
+
+/// Renders the differences of the inputs and of the plan.
+fn render_changes(preview: &Preview) -> Markup {
+    let update = &preview.update;
+    let old_nodes: Value = preview.nodes.iter().map(|node| (&*node.id, json!(node))).collect();
+    let new_nodes: Value = update.deployment_plan["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|node| (text(node, "id"), node.clone()))
+        .collect();
+    let names: std::collections::BTreeSet<_> = [&update.old_inputs, &update.new_inputs]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flat_map(|inputs| inputs.keys())
+        .collect();
+    let inputs = names
+        .into_iter()
+        .map(|name| (name, &update.old_inputs[name], &update.new_inputs[name]))
+        .filter(|(_, old, new)| old != new);
+    let inputs = inputs.map(|(name, old, new)| {
+        (
+            if old.is_null() {
+                "add"
+            } else if new.is_null() {
+                "remove"
+            } else {
+                "modify"
+            },
+            format!("inputs.{name}"),
+            old,
+            new,
+        )
+    });
+    let steps = update.steps.as_array().into_iter().flatten().map(|step| {
+        let path = step["entity_id"].as_array().map_or(&[][..], Vec::as_slice);
+        let name = path
+            .iter()
+            .map(|part| part.as_str().map_or_else(|| part.to_string(), str::to_owned))
+            .collect::<Vec<_>>()
+            .join(".");
+        let [old, new] = [("add", &old_nodes), ("remove", &new_nodes)].map(|(absent, nodes)| {
+            if step["action"] == absent {
+                &Value::Null
+            } else {
+                value_at(nodes, path)
+            }
+        });
+        (text(step, "action"), name, old, new)
+    });
+    let changes: Vec<_> = inputs.chain(steps).collect();
+    html! { section #changes aria-labelledby="changes-title" {
+        div.title { h2 #changes-title { "Changes (" (changes.len()) ")" } span.dim { (update.old_blueprint_id) " → " (update.new_blueprint_id) } }
+        div.scroll tabindex="0" role="group" aria-label="Changes" { table {
+            thead { tr { th { "Change" } th { "Name" } th { "Current" } th { "New" } } }
+            tbody { @for (action, name, old, new) in changes { tr {
+                td.nowrap { @match action { "add" => span.run { "+ Added" }, "remove" => span.ill { "− Removed" }, _ => "Modified" } }
+                td { (name) }
+                @for value in [old, new] { td { @if value.is_null() { span.dim { "–" } } @else { (render_value(value)) } } }
+            } } }
+        } }
+    } }
+}
+
+/// Returns the part of a node that a step refers to. A whole node, relationship or operation is represented by one field.
+fn value_at<'n>(nodes: &'n Value, path: &[Value]) -> &'n Value {
+    let [section, path @ ..] = path else {
+        return &Value::Null;
+    };
+    let step = |value: &'n Value, key: &Value| {
+        key.as_u64().map_or_else(
+            || &value[key.as_str().unwrap_or_default()],
+            |index| &value[index as usize],
+        )
+    };
+    let value = path
+        .iter()
+        .fold(if section == "nodes" { nodes } else { &Value::Null }, step);
+    match path.get(1).and_then(Value::as_str) {
+        None => &value["type"],
+        Some("relationships") => &value["target_id"],
+        Some("operations") => value["inputs"].get("script_path").unwrap_or(&value["operation"]),
+        Some(_) => value,
+    }
+}
+
+fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
+    let [removed, reinstalled] =
+        [InstanceAction::Remove, InstanceAction::Reinstall].map(|action| preview.count(action));
+    html! { section.form aria-labelledby="confirm" {
+        h2 #confirm { "Confirm update" }
+        input type="hidden" name="previewed" value=(preview.fingerprint);
+        p {
+            @if removed > 0 { "This " strong { "deletes " (pluralize(removed, "instance")) " of " (Vec::from_iter(preview.affected(InstanceAction::Remove).map(|group| &*group.node_id)).join(", ")) } ". " }
+            @if reinstalled > 0 { (pluralize(reinstalled, "instance")) " will be unavailable during the reinstall. " }
+            span.dim { "A failed or cancelled update is rolled back, but deleted data is not restored." }
+        }
+        @if removed + reinstalled > 0 { (confirmation_field(&visitor.id)) }
+        div.row { button.main.danger[removed > 0] name="then" value="apply" {
+            @if removed > 0 { "Remove " (pluralize(removed, "instance")) " and update" } @else { "Update" }
+        } }
+    } }
+}
