@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}"
 
-suites=(dependencies advisories properties simulations files api aws killed patroni load agents image upgrades drills latency fuzz)
+suites=(dependencies advisories properties simulations files api aws killed patroni load agents image upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -117,6 +117,8 @@ suite_upgrades() {
         not_tested "a RabbitMQ upgrade: CONCLAVE_NEWER_RABBITMQ is not set and micromamba is not installed"
     fi
 }
+
+suite_composition() { long_tests '^api::composition::'; }
 
 suite_drills() { long_tests '^drills::'; }
 

@@ -93,12 +93,6 @@ node_templates:
           executor: central_deployment_agent
           inputs: {script_path: nowhere.sh}
 
-  has_windows_line_ends:
-    type: cloudify.nodes.Root
-    interfaces:
-      cloudify.interfaces.lifecycle:
-        create: {implementation: windows.sh, executor: central_deployment_agent}
-
   waits_for_final:
     type: cloudify.nodes.Root
     interfaces: {cloudify.interfaces.lifecycle: {create: test.conclave_test_plugin.errors.recovers}}

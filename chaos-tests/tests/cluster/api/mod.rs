@@ -1,6 +1,8 @@
 //! API behaviour, tested against managers that run inside the test process.
 
 mod compatibility;
+mod composition;
+mod corrections;
 mod execution_commands;
 mod file_server;
 mod isolation;

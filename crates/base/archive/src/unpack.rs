@@ -99,7 +99,8 @@ const MACOS_METADATA_ENTRIES: [&str; 2] = ["__MACOSX", ".DS_Store"];
 /// Returns the only entry of `dir` if that entry is a directory. Blueprint archives have a single top-level directory.
 pub fn single_dir(dir: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(dir).ok()?.flatten();
-    let mut entries = entries.filter(|entry| !MACOS_METADATA_ENTRIES.iter().any(|name| entry.file_name() == *name));
+    let is_metadata = |name: &str| MACOS_METADATA_ENTRIES.contains(&name) || name.starts_with("._");
+    let mut entries = entries.filter(|entry| !is_metadata(&entry.file_name().to_string_lossy()));
     let (first, second) = (entries.next()?, entries.next());
     (second.is_none() && first.file_type().ok()?.is_dir()).then(|| first.path())
 }
@@ -117,12 +118,18 @@ impl Extractor<'_> {
     fn extract_zip<R: Read + Seek>(&mut self, reader: R) -> Result<(), ArchiveError> {
         let damaged = |error: zip::result::ZipError| ArchiveError::Damaged(error.to_string());
         let mut archive = zip::ZipArchive::new(reader).map_err(damaged)?;
+        let mut has_slashes = false;
+        for index in 0..archive.len() {
+            has_slashes |= archive.by_index_raw(index).map_err(damaged)?.name_raw().contains(&b'/');
+        }
         for index in 0..archive.len() {
             let mut entry = archive.by_index(index).map_err(damaged)?;
             let name = entry.name().map_err(damaged)?.into_owned();
+            // Windows PowerShell separates directories with backslashes.
+            let name = if has_slashes { name } else { name.replace('\\', "/") };
             let mode = entry.unix_mode().unwrap_or(0o644);
             let path = self.entry_path(&name)?;
-            if entry.is_dir() {
+            if entry.is_dir() || name.ends_with('/') {
                 self.create_dir(&path)?;
             } else if mode & 0o170_000 == 0o120_000 {
                 let mut link = String::new();
@@ -362,12 +369,28 @@ mod tests {
                 ("bed/blueprint.yaml", "x: 1"),
                 ("__MACOSX/bed/._blueprint.yaml", "\0"),
                 (".DS_Store", "\0"),
+                ("._bed", "\0"),
             ]),
             &Limits::default(),
         );
         outcome.unwrap();
         let top = single_dir(&dir.path().join("out")).unwrap();
         assert!(top.join("blueprint.yaml").exists());
+    }
+
+    #[test]
+    fn backslashes_separate_directories_in_zip_files_from_windows() {
+        let unpack_zip = |name: &str| {
+            let mut writer = zip::ZipWriter::new(std::io::Cursor::new(Vec::new()));
+            writer
+                .start_file(name, zip::write::SimpleFileOptions::default())
+                .unwrap();
+            unpack_bytes(&writer.finish().unwrap().into_inner(), &Limits::default())
+        };
+        let (dir, outcome) = unpack_zip(r"shop\scripts\hello.sh");
+        outcome.unwrap();
+        assert!(dir.path().join("out/shop/scripts/hello.sh").is_file());
+        assert!(matches!(unpack_zip(r"..\evil").1, Err(ArchiveError::Rejected(..))));
     }
 
     #[test]

@@ -124,6 +124,10 @@ pub(crate) fn operation_status(operation: &Operation) -> (StatusIcon, &'static s
     match operation.state {
         OperationState::Succeeded => (StatusIcon::Succeeded, "succeeded"),
         OperationState::Failed => (StatusIcon::Failed, "failed"),
+        // The operations of components wait by retrying.
+        OperationState::Rescheduled if operation.name.starts_with("cloudify_types.") => {
+            (StatusIcon::Succeeded, "waited")
+        }
         OperationState::Rescheduled => (StatusIcon::Retrying, "failed and retried"),
         OperationState::Started => (StatusIcon::InProgress, "running"),
         _ if operation.execute_after.is_some() => (StatusIcon::Retrying, "retrying"),

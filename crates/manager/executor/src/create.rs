@@ -43,16 +43,6 @@ pub struct StartExecutionRequest {
 }
 
 impl Executor {
-    /// Creates an execution. Once it is stored, some manager runs it even if this one fails.
-    ///
-    /// # Errors
-    /// See [`StartError`]. Nothing is stored on error.
-    pub async fn create(&self, request: StartExecutionRequest) -> Result<ExecutionId, StartError> {
-        let new = self.prepare(request).await?;
-        self.store().execution_create(&new).await?;
-        Ok(new.id)
-    }
-
     /// Builds the requested execution, with its parameters validated and evaluated. Nothing is stored.
     ///
     /// # Errors

@@ -37,9 +37,18 @@ impl Run {
             }
             Effect::FinishModification => self.retry(|| store.modification_end(claim, true)).await?,
             Effect::RollBackModification => self.retry(|| store.modification_end(claim, false)).await?,
+            Effect::FindAbandonedModification => {}
+            Effect::RollBackAbandonedModification => {
+                self.retry(|| store.abandoned_modification_roll_back(claim)).await?
+            }
             _ => return self.apply_update_effect(effect).await,
         }
-        let lists = self.retry(|| store.modification_get(claim)).await?.unwrap_or_default();
+        let lists = if effect == Effect::FindAbandonedModification {
+            // The instances that an abandoned scale-in was going to remove are kept.
+            json!({"added_and_related": self.retry(|| store.abandoned_modification_added(claim)).await?})
+        } else {
+            self.retry(|| store.modification_get(claim)).await?.unwrap_or_default()
+        };
         let both = ["added_and_related", "removed_and_related"].into_iter();
         let instances = both.flat_map(|list| lists[list].as_array().into_iter().flatten());
         let marked = instances.filter(|instance| !instance["modification"].is_null());

@@ -73,6 +73,10 @@ impl Attempt {
     pub(crate) async fn run(&self, stop: Shutdown) -> AttemptResult {
         let mut result = self.run_at_placement(stop.clone()).await;
         if let Outcome::Failed(error) = &mut result.outcome {
+            if !Box::pin(self.wait_if_requested(error, &stop)).await {
+                return Outcome::Cancelled.into();
+            }
+            error.replace_nul();
             let options = &self.executor.inner.options;
             let load = || SecretMask::load(&options.store, &options.secrets, self.claim.id);
             match stop.run_until(Box::pin(retry_on_unavailable(load))).await {

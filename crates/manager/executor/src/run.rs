@@ -322,7 +322,15 @@ impl Run {
 
     /// Runs one graph to completion.
     async fn phase(&mut self, program: &Program, name: String, completed: &[Phase]) -> Result<Phase, StopReason> {
-        let (id, graph, failure) = self.graph(program, &name, completed).await?;
+        let (id, mut graph, failure) = self.graph(program, &name, completed).await?;
+        if self.claim.owner_epoch > 1 {
+            let (program, topology) = (program.clone(), self.topology().await?);
+            graph = compute(move || {
+                program.refresh_inputs(&mut graph, &topology);
+                graph
+            })
+            .await?;
+        }
         let settings = self.settings();
         let (instances, mut engine) = compute(move || (graph.instances(), Engine::new(graph, settings))).await?;
         let make_phase = |outcome: GraphOutcome, engine: &Engine| Phase {
@@ -503,6 +511,10 @@ impl Run {
     }
 
     pub(crate) async fn finish(&self, status: ExecutionStatus, error: Option<String>) -> Result<(), StopReason> {
+        match self.retry(|| Box::pin(self.resolve_dependency_targets())).await {
+            Err(StopReason::Fatal(reason)) => tracing::warn!(reason, "failed to resolve the targets of dependencies"),
+            resolved => resolved?,
+        }
         let (workflow, secrets) = (&self.claim.workflow, &self.executor.inner.options.secrets);
         let error = self
             .retry(|| masked(self.store(), secrets, self.claim.id, error.as_deref()))

@@ -114,6 +114,8 @@ fn to_service_error(error: DataError) -> ServiceError {
 /// Returns the paths at which a file may be stored: in the deployment's directory, in the blueprint's directory, or
 /// next to the main blueprint file.
 fn candidate_paths(claim: &ClaimedExecution, blueprint: &StoredBlueprint, path: &str, origin: Origin) -> Vec<String> {
+    // Cloudify requests a file by URL, in which `./` and repeated slashes have no effect.
+    let path = Vec::from_iter(path.split('/').filter(|part| !["", "."].contains(part))).join("/");
     let mut candidate_paths = Vec::new();
     if origin != Origin::Blueprint {
         candidate_paths.push(format!("deployments/{}/{}/{path}", claim.tenant, claim.deployment));

@@ -124,7 +124,7 @@ pub struct DeploymentSettings {
     pub skip_plugins_validation: Option<bool>,
     /// Evaluates intrinsic functions each time they are used.
     pub runtime_only_evaluation: bool,
-    /// Converts inputs to their declared types.
+    /// Has no effect, because inputs are always converted to their declared types.
     pub auto_correct_types: bool,
 }
 

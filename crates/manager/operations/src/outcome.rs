@@ -99,6 +99,17 @@ impl OperationError {
         }
     }
 
+    /// Replaces NUL characters as in log lines, because the database cannot store them.
+    pub fn replace_nul(&mut self) {
+        let causes = self
+            .causes
+            .iter_mut()
+            .flat_map(|cause| [&mut cause.message, &mut cause.traceback]);
+        for text in causes.chain([&mut self.message]).chain(&mut self.traceback) {
+            *text = text.replace('\0', "<NUL>");
+        }
+    }
+
     /// Returns the error in the format that replies and the database use.
     pub fn to_wire(&self) -> Value {
         let (known, arguments) = match self.kind {

@@ -146,7 +146,8 @@ impl DeploymentFactory {
                 .map(|(name, value)| (name.as_str(), PlanValue::from(value)))
                 .collect(),
             runtime_only: request.runtime_only_evaluation,
-            auto_correct: request.auto_correct_types,
+            // `cfy` sends `-i port=81` as a string.
+            auto_correct: true,
             taken_ids: Vec::new(),
         };
         let planned = self.build_plan(plan_request).await?;

@@ -58,9 +58,7 @@ impl Session {
                 .transpose()?,
             wait_after_fail: request.wait_after_fail.unwrap_or(DEFAULT_WAIT_AFTER_FAIL),
         };
-        let Some(id) = request.id else {
-            return self.get(self.executor.create(start).await?).await;
-        };
+        let id = request.id.unwrap_or_else(|| ExecutionId(uuid::Uuid::new_v4()));
         // With its own ID, a client can safely retry a request whose response was lost.
         let same = ListQuery::all(self.scope())
             .with("id", &id.to_string())
@@ -68,11 +66,16 @@ impl Session {
             .with("workflow_id", &start.workflow)
             .with("created_by", &start.username);
         let create = async {
-            let new = NewExecution {
-                id,
-                ..self.executor.prepare(start).await?
-            };
-            self.store.execution_create(&new).await.map_err(StartError::from)
+            let cascade = self.prepare_cascade(&start).await?;
+            let all = [
+                vec![NewExecution {
+                    id,
+                    ..self.executor.prepare(start).await?
+                }],
+                cascade,
+            ]
+            .concat();
+            Ok::<_, Error>(self.store.executions_create(&all).await.map_err(StartError::from)?)
         };
         match create.await {
             Ok(()) => self.get(id).await,
@@ -85,13 +88,20 @@ impl Session {
         id: ExecutionId,
         ControlExecution { action }: ControlExecution,
     ) -> Result<Execution> {
+        self.control_one(id, &action).await?;
+        let execution = self.get(id).await?;
+        self.control_cascade(&execution, &action).await?;
+        Ok(execution)
+    }
+
+    pub(crate) async fn control_one(&self, id: ExecutionId, action: &ExecutionAction) -> Result<()> {
         let target = self.modifiable(Resource::EXECUTIONS, &id.to_string()).await?;
         match action {
             ExecutionAction::Resume => self.executor.resume(target.tenant(), id, false).await?,
             ExecutionAction::ForceResume => self.executor.resume(target.tenant(), id, true).await?,
             cancel => self.executor.cancel(target.tenant(), id, cancel.as_str()).await?,
         }
-        self.get(id).await
+        Ok(())
     }
 
     /// Deletes the finished executions that match a query.

@@ -7,6 +7,7 @@
 mod agents;
 mod blueprint_upload;
 mod blueprints;
+mod cascade;
 mod cluster;
 mod cluster_v4;
 mod default_schedules;

@@ -22,6 +22,39 @@ impl Store {
         Ok((row.get(0), row.get(1)))
     }
 
+    /// Returns the child deployments of a deployment's components.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn component_deployments(&self, tenant: &str, id: &str) -> Result<Vec<String>, StoreError> {
+        let sql =
+            "SELECT DISTINCT c.id FROM deployments d JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id
+            JOIN deployments c ON c.tenant_name = d.tenant_name AND c.id = i.target_id
+            WHERE d.tenant_name = $1 AND d.id = $2 AND i.dependency_creator LIKE 'component.%' ORDER BY 1";
+        let rows = self.client().await?.read(sql, &[&tenant, &id]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+
+    /// Returns whether an execution belongs to a component of the claimed execution's deployment.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn is_component_execution(
+        &self,
+        claim: &ClaimedExecution,
+        id: conclave_types::ExecutionId,
+    ) -> Result<bool, StoreError> {
+        let children = self.component_deployments(&claim.tenant, &claim.deployment).await?;
+        let sql = "SELECT FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            WHERE e.id = $1 AND d.tenant_name = $2 AND d.id = ANY($3)";
+        Ok(self
+            .client()
+            .await?
+            .read_opt(sql, &[&id.0, &claim.tenant, &children])
+            .await?
+            .is_some())
+    }
+
     /// Returns all descendants of a deployment, with children before their parents.
     ///
     /// # Errors

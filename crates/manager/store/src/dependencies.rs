@@ -4,7 +4,8 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::connection::Transaction;
-use crate::{Store, StoreError};
+use crate::execution_ownership::fence;
+use crate::{ClaimedExecution, Store, StoreError};
 
 /// A dependency of one deployment on another.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -19,6 +20,16 @@ pub struct NewDependency {
     pub external_source: Option<Value>,
     /// Location of the target deployment, if it is on another manager.
     pub external_target: Option<Value>,
+}
+
+/// A dependency whose target is the result of a function, with the node instances that the function can refer to.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ComputedDependency {
+    pub id: Uuid,
+    pub function: Value,
+    pub self_id: Option<String>,
+    pub source_id: Option<String>,
+    pub target_id: Option<String>,
 }
 
 /// Workflows that make a deployment unavailable to its dependents.
@@ -56,8 +67,57 @@ impl Store {
             reject_dependency_cycle(&transaction, tenant, source, new).await?;
         }
         let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
+        for shared in new.iter().filter(|new| new.creator.starts_with("sharedresource.")) {
+            update_consumer_label(&transaction, tenant, source, shared.target.as_deref()).await?;
+        }
         transaction.commit().await?;
         Ok(ids)
+    }
+
+    /// Returns the dependencies of an execution's deployment whose target is the result of a function.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn computed_dependencies(&self, claim: &ClaimedExecution) -> Result<Vec<ComputedDependency>, StoreError> {
+        let sql = "SELECT i.id, f -> 'function' AS function, f #>> '{context,self}' AS self_id,
+                f #>> '{context,source}' AS source_id, f #>> '{context,target}' AS target_id
+            FROM executions e JOIN inter_deployment_dependencies i ON i.source_row_id = e.deployment_row_id,
+                LATERAL (SELECT i.target_deployment_func AS f) stored
+            WHERE e.id = $1 AND f -> 'function' IS NOT NULL";
+        let rows = self.client().await?.read(sql, &[&claim.id.0]).await?;
+        let computed = rows.iter().map(|row| ComputedDependency {
+            id: row.get("id"),
+            function: row.get("function"),
+            self_id: row.get("self_id"),
+            source_id: row.get("source_id"),
+            target_id: row.get("target_id"),
+        });
+        Ok(computed.collect())
+    }
+
+    /// Sets the target of a computed dependency. A value that names no deployment is not stored, because it may be a secret.
+    ///
+    /// # Errors
+    /// [`StoreError::Conflict`] if the dependency would form a cycle; [`StoreError::Fenced`] if another manager now owns
+    /// the execution.
+    pub async fn dependency_set_target(
+        &self,
+        claim: &ClaimedExecution,
+        id: Uuid,
+        target: &str,
+    ) -> Result<(), StoreError> {
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await?;
+        fence(&transaction, claim).await?;
+        let new = NewDependency {
+            target: Some(target.into()),
+            ..NewDependency::default()
+        };
+        reject_dependency_cycle(&transaction, &claim.tenant, &claim.deployment, &[new]).await?;
+        let sql = "UPDATE inter_deployment_dependencies i SET target_id = d.id FROM deployments d
+            WHERE i.id = $1 AND d.id = $2 AND (d.tenant_name = i.tenant_name OR d.visibility = 'global')";
+        transaction.write(sql, &[&id, &target]).await?;
+        transaction.commit().await
     }
 
     /// Records that a deployment used another one, unless that dependency is already stored.
@@ -101,16 +161,34 @@ impl Store {
         source: Option<&str>,
         target: Option<&str>,
     ) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await?;
         let sql = "DELETE FROM inter_deployment_dependencies i WHERE tenant_name = $1 AND dependency_creator = $2
             AND ($4::text IS NULL OR target_id = $4) AND source_row_id IS NOT DISTINCT FROM (
                 SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $3)";
-        let deleted = client.write(sql, &[&tenant, &creator, &source, &target]).await?;
+        let deleted = transaction.write(sql, &[&tenant, &creator, &source, &target]).await?;
         if deleted == 0 {
             return Err(StoreError::NotFound(format!("Requested dependency of `{creator}`")));
         }
-        Ok(())
+        update_consumer_label(&transaction, tenant, source, target).await?;
+        transaction.commit().await
     }
+}
+
+/// Lists `source` in the label `csys-consumer-id` of `target` for as long as it has a dependency on it.
+async fn update_consumer_label(
+    transaction: &Transaction<'_>,
+    tenant: &str,
+    source: Option<&str>,
+    target: Option<&str>,
+) -> Result<(), StoreError> {
+    let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
+                '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
+            || CASE WHEN EXISTS (SELECT FROM inter_deployment_dependencies WHERE source_row_id = s.row_id AND target_id = t.id)
+                THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id, 'created_at', api_time(now())))
+                ELSE '[]' END
+        FROM deployments s WHERE s.tenant_name = $1 AND s.id = $2 AND t.tenant_name = $1 AND t.id = $3";
+    transaction.write(sql, &[&tenant, &source, &target]).await.map(drop)
 }
 
 /// Rejects new dependencies that lead back to `source`, directly or indirectly.
@@ -175,6 +253,8 @@ pub(crate) async fn insert_dependencies(
 /// dependents are ignored:
 /// - those that are running or waiting to run a disruptive workflow themselves;
 /// - for an uninstall, those that only read capabilities and are not installed;
+/// - a parent that is running any workflow or is on another manager, because it manages its components;
+/// - for a workflow, the deployment's own components;
 /// - children, if `with_children` is set because they are removed too.
 pub(crate) async fn reject_if_depended_on(
     transaction: &Transaction<'_>,
@@ -187,9 +267,19 @@ pub(crate) async fn reject_if_depended_on(
     }
     let children = "SELECT t.id, c.id FROM deployments t JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
             AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
-        WHERE t.row_id = $1 AND NOT $3 ORDER BY c.created_at LIMIT $2";
+        WHERE t.row_id = $1 AND NOT $3 AND NOT ($4 AND EXISTS (SELECT FROM inter_deployment_dependencies i
+            WHERE i.source_row_id = $1 AND i.target_id = c.id AND i.dependency_creator LIKE 'component.%'))
+        ORDER BY c.created_at LIMIT $2";
     let children = transaction
-        .read(children, &[&deployment_row, &MAX_LISTED_DEPENDENTS, &with_children])
+        .read(
+            children,
+            &[
+                &deployment_row,
+                &MAX_LISTED_DEPENDENTS,
+                &with_children,
+                &workflow.is_some(),
+            ],
+        )
         .await?;
     let mut dependents: Vec<String> = children
         .iter()
@@ -204,7 +294,8 @@ pub(crate) async fn reject_if_depended_on(
         LEFT JOIN deployments s ON s.row_id = i.source_row_id
         WHERE t.row_id = $1 AND i.source_row_id IS DISTINCT FROM t.row_id
             AND NOT EXISTS (SELECT FROM executions e WHERE e.deployment_row_id = i.source_row_id
-                AND e.status IN ('started', 'pending', 'queued') AND e.workflow_id = ANY($2))
+                AND e.status IN ('started', 'pending', 'queued') AND (e.workflow_id = ANY($2) OR i.dependency_creator LIKE 'component.%'))
+            AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')
             AND NOT ($3 AND i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL AND NOT EXISTS (
                 SELECT FROM node_instances n WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted')))
         GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4";

@@ -69,9 +69,19 @@ impl Store {
     /// [`StoreError::NotFound`] if the deployment does not exist; [`StoreError::Conflict`] if it has another active
     /// execution.
     pub async fn execution_create(&self, new: &NewExecution) -> Result<(), StoreError> {
+        self.executions_create(std::slice::from_ref(new)).await
+    }
+
+    /// Creates all of these executions or none.
+    ///
+    /// # Errors
+    /// See [`Self::execution_create`].
+    pub async fn executions_create(&self, all: &[NewExecution]) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        insert_execution(&transaction, new).await?;
+        for new in all {
+            insert_execution(&transaction, new).await?;
+        }
         transaction.commit().await
     }
 
@@ -138,6 +148,7 @@ impl Store {
         if changed == 0 {
             return Ok(false);
         }
+        reject_if_superseded(&transaction, id).await?;
         let states: &[&str] = if reset_started {
             &["failed", "rescheduled", "started", "sent", "sending"]
         } else {
@@ -229,6 +240,21 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
         insert_queued_event(transaction, new, &format!("after execution {other} ({workflow})")).await?;
     }
     notify(transaction, new.id).await
+}
+
+/// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had completed.
+async fn reject_if_superseded(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    let sql = "SELECT format('Cannot resume execution %s: the later execution %s (%s) has undone its work. Start %s again instead',
+            e.id, later.id, later.workflow_id, e.workflow_id)
+        FROM executions e JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
+        WHERE e.id = $1 AND NOT later.is_dry_run AND later.finished_operations > 0 AND (
+            e.workflow_id IN ('install', 'scale', 'heal', 'reinstall') AND later.workflow_id IN ('uninstall', 'reinstall')
+            OR e.workflow_id = 'uninstall' AND later.workflow_id IN ('install', 'reinstall'))
+        ORDER BY later.created_at LIMIT 1";
+    match transaction.read_opt(sql, &[&id.0]).await? {
+        Some(row) => Err(StoreError::Conflict(row.get(0))),
+        None => Ok(()),
+    }
 }
 
 /// Adds an event that explains to clients why the execution has not started.

@@ -71,7 +71,7 @@ pub use agents::{AgentChange, AgentRow};
 pub use audit::{AuditCursor, AuditRecord};
 pub use blueprints::{BlueprintChange, NewBlueprint, StoredBlueprint};
 pub use coalescer::Coalescer;
-pub use dependencies::NewDependency;
+pub use dependencies::{ComputedDependency, NewDependency};
 pub use deployment_groups::{GroupChange, GroupMember, GroupMembers};
 pub use deployments::{DeploymentChange, NewDeployment, NewInstance, NewNode};
 pub use dump::{DumpReader, FileOwner, TableSchema};

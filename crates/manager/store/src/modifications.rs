@@ -37,6 +37,10 @@ fn marked<'m>(node_instances: &'m Value, list: &str, mark: &str) -> Vec<&'m str>
         .collect()
 }
 
+/// Selects the unfinished modification of the deployment of execution `$1`, unless it is that execution's own.
+const ABANDONED: &str = "FROM executions e JOIN deployment_modifications m USING (deployment_row_id)
+    WHERE e.id = $1 AND m.id <> $1 AND m.status = 'started'";
+
 impl Store {
     /// Returns the instance lists of the modification that an execution has started, if any.
     ///
@@ -47,6 +51,34 @@ impl Store {
         let sql = "SELECT node_instances FROM deployment_modifications WHERE id = $1";
         let row = client.read_opt(sql, &[&claim.id.0]).await?;
         Ok(row.map(|row| row.get(0)))
+    }
+
+    /// Returns the added and related instances of an unfinished modification that is not this execution's own.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn abandoned_modification_added(&self, claim: &ClaimedExecution) -> Result<Option<Value>, StoreError> {
+        let sql = format!("SELECT m.node_instances -> 'added_and_related' {ABANDONED}");
+        let row = self.client().await?.read_opt(&sql, &[&claim.id.0]).await?;
+        Ok(row.and_then(|row| row.get(0)))
+    }
+
+    /// Rolls back an unfinished modification that is not this execution's own, if there is one.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn abandoned_modification_roll_back(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await?;
+        fence(&transaction, claim).await?;
+        let deployment = deployment_row(&transaction, claim).await?;
+        if let Some(row) = transaction
+            .read_opt(&format!("SELECT m.id {ABANDONED}"), &[&claim.id.0])
+            .await?
+        {
+            end(&transaction, row.get("id"), deployment, false).await?;
+        }
+        transaction.commit().await
     }
 
     /// Starts the modification of an execution and creates the new instances. The call is idempotent.
@@ -132,7 +164,7 @@ async fn start(
 ) -> Result<(), StoreError> {
     let in_progress_error = |which: &str| {
         StoreError::Conflict(format!(
-            "{which} of this deployment is in progress: finish it or roll it back first"
+            "{which} of this deployment is in progress: finish it or roll it back first, or scale with abort_started=true"
         ))
     };
     let other =

@@ -7,8 +7,8 @@ SELECT s.*, CASE
 FROM (SELECT d.row_id, d.labels @> '[{"key": "csys-obj-type", "value": "environment"}]' AS is_environment,
         instances.is_active, latest.id AS execution_id, latest.workflow_id, latest.status, latest.total_operations, latest.finished_operations
     FROM deployments d
-    CROSS JOIN LATERAL (SELECT EXISTS (SELECT FROM node_instances i WHERE i.deployment_row_id = d.row_id OFFSET 0)
-        AND NOT EXISTS (SELECT FROM node_instances i WHERE i.deployment_row_id = d.row_id AND i.state <> 'started' OFFSET 0) AS is_active
+    CROSS JOIN LATERAL (SELECT
+        NOT EXISTS (SELECT FROM node_instances i WHERE i.deployment_row_id = d.row_id AND i.state <> 'started' OFFSET 0) AS is_active
         OFFSET 0) instances
     LEFT JOIN LATERAL (SELECT e.id, e.workflow_id, e.status, e.total_operations, e.finished_operations FROM executions e
         WHERE e.deployment_row_id = d.row_id ORDER BY e.created_at DESC LIMIT 1) latest ON true) s;

@@ -125,6 +125,13 @@ pub struct OperationTask {
     pub execute_after_ms: i64,
 }
 
+impl OperationTask {
+    /// Returns whether this is a built-in operation that asks for a retry in order to wait for another deployment.
+    pub fn waits_by_retrying(&self) -> bool {
+        self.function.starts_with("cloudify_types.")
+    }
+}
+
 fn is_false(value: &bool) -> bool {
     !value
 }

@@ -84,6 +84,7 @@ pub fn succeeded(call: &OperationTask, result: &Value, settings: &Settings) -> T
 /// Returns the event for a failed attempt. `will_retry` is whether another attempt follows.
 pub fn failed(call: &OperationTask, failure: &Failure, will_retry: bool, settings: &Settings) -> TaskEvent {
     let (event_type, verb) = match failure.kind {
+        FailureKind::Retry if call.waits_by_retrying() => ("workflow_node_event", "continues"),
         FailureKind::Retry if will_retry => ("task_rescheduled", "rescheduled"),
         _ => ("task_failed", "failed"),
     };

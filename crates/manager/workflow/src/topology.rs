@@ -245,6 +245,20 @@ impl Topology {
             .collect()
     }
 
+    /// Returns a stored call as it would be planned now, or `None` if that is no longer clear.
+    pub(crate) fn current_call(&self, call: &OperationTask) -> Option<OperationTask> {
+        let Some(side) = &call.relationship else {
+            return self.operation(&call.instance, &call.operation);
+        };
+        let related = self.relationships(&side.source);
+        let mut calls = related
+            .iter()
+            .flat_map(|related| self.relationship_operations(&side.source, related, &call.operation))
+            .filter(|current| current.relationship == call.relationship);
+        // A task does not record which of several relationships to the same target it belongs to.
+        calls.next().filter(|_| calls.next().is_none())
+    }
+
     fn operation_task(
         &self,
         stored: &Value,

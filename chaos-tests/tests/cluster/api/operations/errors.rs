@@ -12,7 +12,7 @@ const FUNCTION_PREFIX: &str = "conclave_test_plugin.errors.";
 
 /// The expected outcome for each node of `errors.yaml`: its state after the install, the last attempt that its
 /// operation recorded, and the result of each attempt.
-const EXPECTED_OUTCOMES: [(&str, &str, Option<u32>, &[&str]); 17] = [
+const EXPECTED_OUTCOMES: [(&str, &str, Option<u32>, &[&str]); 16] = [
     (
         "final",
         "creating",
@@ -130,14 +130,6 @@ const EXPECTED_OUTCOMES: [(&str, &str, Option<u32>, &[&str]); 17] = [
         None,
         &[
             "failed -> NonRecoverableError: the script nowhere.sh was not found: neither the blueprint nor the deployment has such a file",
-        ],
-    ),
-    (
-        "has_windows_line_ends",
-        "creating",
-        None,
-        &[
-            "failed -> NonRecoverableError: the script windows.sh has Windows line endings after \"#!/bin/bash\": save it with Unix line endings",
         ],
     ),
     ("waits_for_final", "uninitialized", None, &[]),

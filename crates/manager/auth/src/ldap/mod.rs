@@ -66,6 +66,9 @@ impl Ldap {
         }
     }
 
+    /// The value that a user of LDAP has in place of a password hash.
+    pub const NO_LOCAL_PASSWORD: &str = PROVIDER_NAME;
+
     /// Returns whether the user was created by an LDAP login and therefore has no local password.
     #[must_use]
     pub fn is_ldap_user(user: &UserRow) -> bool {

@@ -166,7 +166,7 @@ pub(super) fn render_commands(visitor: &Visitor, requests: &[ApiRequest]) -> Mar
 #[cfg(test)]
 mod tests {
     use http::Method;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 

@@ -170,7 +170,7 @@ fn new_plan(
         runtime_only: parameters
             .runtime_only_evaluation
             .unwrap_or(rows.deployment.runtime_only_evaluation),
-        auto_correct: parameters.auto_correct_types,
+        auto_correct: true,
         taken_ids: Vec::new(),
     };
     let created = deployment_plan(&declared, &request, surroundings, &mut RandomSuffix)?;

@@ -31,7 +31,7 @@ pub(super) fn affected_instances(
         let operations = nodes.get(&*instance.node_id).map(|node| &node.operations);
         let is_mapped = |name: &&str| {
             operations
-                .and_then(|all| all.get(*name))
+                .and_then(|all| all.get(name))
                 .is_some_and(|found| !found.operation.is_empty())
         };
         UPDATE_OPERATIONS.iter().any(is_mapped)

@@ -20,13 +20,12 @@ use serde_json::Value;
 
 use crate::api::ApiAccess;
 use crate::call::{OperationCall, OperationContext};
-use crate::context;
 use crate::directories::{DirectoryName, TEMP_DIR};
 use crate::environment::Environments;
 use crate::execution_environment::{ExecutionEnvironment, ExecutionEnvironmentError};
 use crate::outcome::{OperationError, Outcome};
 use crate::services::OperationServices;
-use crate::suspension;
+use crate::{context, suspension};
 use server::{ForkRequest, ForkServerPool, ForkedProcess, ServerSpec};
 use workflow_link::Link;
 
@@ -85,6 +84,16 @@ impl From<OperationError> for Stopped {
     }
 }
 
+macro_rules! sources {
+    ($($path:literal)*) => { &[$((concat!("cloudify_types/", $path), include_str!(concat!("cloudify_types/", $path)))),*] };
+}
+
+/// The package that implements components and shared resources, by file.
+const CLOUDIFY_TYPES: &[(&str, &str)] = sources! {
+    "__init__.py" "_executions.py" "_manager.py" "_resources.py" "blueprint.py" "component.py" "password_secret.py"
+    "shared_resource/__init__.py" "shared_resource/constants.py" "shared_resource/execute_shared_resource_workflow.py" "shared_resource/operations.py"
+};
+
 impl PythonRunner {
     /// Creates the runner and writes the files that interpreters read.
     pub(crate) fn new(
@@ -97,6 +106,10 @@ impl PythonRunner {
         let package = options.files.join("modules/cloudify_agent");
         write_atomically(&package, "__init__.py", "")?;
         write_atomically(&package.join("installer"), "script.py", include_str!("agent_script.py"))?;
+        for (path, source) in CLOUDIFY_TYPES {
+            let (dir, name) = path.rsplit_once('/').unwrap_or_default();
+            write_atomically(&options.files.join("modules").join(dir), name, source)?;
+        }
         let certificates = options.api.authorities.pem();
         write_atomically(&options.files, CERTIFICATES_FILE, &certificates)?;
         let template = ServerSpec {

@@ -99,7 +99,7 @@ impl ScriptInputs {
         let python = self.process.eval_python.unwrap_or(extension.as_deref() == Some("py"));
         let prefix = match &self.process.command_prefix {
             Some(prefix) => Some(prefix.as_str()),
-            None if python && !content.starts_with(b"#!") => Some("python3"),
+            None if python && !names_interpreter(content) => Some("python3"),
             None if extension.as_deref() == Some("ps1") => Some("powershell"),
             None => None,
         };
@@ -145,6 +145,22 @@ impl ProcessOptions {
     }
 }
 
+/// Returns whether a script has a `#!` line that names a specific interpreter. Many machines have no `python`.
+fn names_interpreter(content: &[u8]) -> bool {
+    let first = content
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default()
+        .trim_ascii_end();
+    first.starts_with(b"#!")
+        && ![&b"env python"[..], b"/usr/bin/python"]
+            .iter()
+            .any(|generic| first.ends_with(generic))
+}
+
+/// Linux limits each environment variable, with its name, to this size.
+const VARIABLE_BYTES_MAX: usize = 128 << 10;
+
 /// Inputs that are not part of the environment.
 const RESERVED_INPUTS: [&str; 5] = ["script_path", "script_source", "process", "ssl_cert_content", "ctx"];
 
@@ -168,6 +184,12 @@ fn environment(
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(invalid_input(&format!(
                 "the input {name:?} can't be an environment variable: it contains = or NUL"
+            )));
+        }
+        if name.len() + value.len() + 2 > VARIABLE_BYTES_MAX {
+            return Err(invalid_input(&format!(
+                "the input {name:?} has {} bytes, and an environment variable can have 128 KiB: pass it as a file or a property instead",
+                value.len()
             )));
         }
         environment.insert(name.clone(), value);

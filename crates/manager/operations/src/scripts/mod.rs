@@ -17,17 +17,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::ManagerApi;
 use crate::call::{OperationCall, OperationContext};
-use crate::context;
 use crate::ctx::{CtxModel, DeclaredOutcome};
 use crate::execution_environment::ExecutionEnvironment;
 use crate::external::ExternalAccess;
 use crate::fetch::{self, is_url};
-use crate::files;
 use crate::outcome::{ErrorKind, OperationError, Outcome};
 use crate::proxy::Proxy;
 use crate::services::{OperationServices, Origin, ServiceError};
 use crate::session::Session;
-use crate::suspension;
+use crate::{context, files, suspension};
 use inputs::{ScriptInputs, ScriptSource};
 use output::{Tail, consume};
 use process::{RunningProcess, ScriptWatcher, Spawner};
@@ -159,7 +157,7 @@ impl Inner {
             .strip_prefix(b"\xef\xbb\xbf")
             .map(<[u8]>::to_vec)
             .unwrap_or(content);
-        reject_crlf_shebang(&inputs.file_name(), &content)?;
+        let content = with_unix_line_endings(content);
         let script = self.execution_environment.new_script_dir().join(inputs.file_name());
         let session = Session::new(CtxModel::new(call), external);
         let proxy = match inputs.process.ctx_proxy {
@@ -421,17 +419,18 @@ async fn combine_with_write_result(
     Err(OperationError::recoverable(message))
 }
 
-/// Rejects a `#!` line that ends in CRLF. The kernel would look for an interpreter whose name ends in a carriage
-/// return, and report that the *script* does not exist.
-fn reject_crlf_shebang(name: &str, content: &[u8]) -> Result<(), OperationError> {
-    let first = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    if !first.starts_with(b"#!") || !first.ends_with(b"\r") {
-        return Ok(());
+/// Converts the line endings of a script that was saved on Windows. The kernel and shells would treat the carriage returns
+/// as part of each line. A script with binary content, such as an appended archive, is left alone.
+fn with_unix_line_endings(content: Vec<u8>) -> Vec<u8> {
+    if content.contains(&0) {
+        return content;
     }
-    let interpreter = String::from_utf8_lossy(first).trim_end().to_owned();
-    Err(OperationError::non_recoverable(format!(
-        "the script {name} has Windows line endings after {interpreter:?}: save it with Unix line endings"
-    )))
+    let lines = content.split_inclusive(|byte| *byte == b'\n');
+    lines
+        .flat_map(|line| line.strip_suffix(b"\r\n").map_or([line, b""], |text| [text, b"\n"]))
+        .flatten()
+        .copied()
+        .collect()
 }
 
 /// Wraps an error of this machine rather than of the script. It is recoverable, because a retry may succeed.

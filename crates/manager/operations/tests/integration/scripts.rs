@@ -308,7 +308,7 @@ async fn retry_and_abort_decide_the_outcome() {
 async fn resources_are_downloaded() {
     let files = BTreeMap::from([
         ("files/index.html".to_owned(), "<p>hello</p>".to_owned()),
-        ("dos.sh".to_owned(), "#!/bin/bash\r\necho hello\r\n".to_owned()),
+        ("dos.sh".to_owned(), "#!/bin/bash\r\nctx returns hello\r\n".to_owned()),
     ]);
     let fixture = Fixture::new(Recorder {
         files,
@@ -339,8 +339,10 @@ async fn resources_are_downloaded() {
     );
     assert_eq!(error.kind, ErrorKind::NonRecoverable);
     let dos = call(json!({"script_path": "dos.sh"}));
-    let error = failure(fixture.run_call(dos, Shutdown::never()).await);
-    assert!(error.message.contains("Windows line endings"), "{}", error.message);
+    assert_eq!(
+        fixture.run_call(dos, Shutdown::never()).await,
+        Outcome::Succeeded(json!("hello"))
+    );
 }
 
 fn instance(node: &str, id: &str, properties: Value) -> NodeWithInstance {

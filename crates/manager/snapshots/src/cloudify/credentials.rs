@@ -42,11 +42,13 @@ impl Keys {
     /// Returns a user's password hash in the form that is stored. Without the salt it is empty, so that no password
     /// matches.
     pub(super) fn password_hash(&self, user: &Value) -> String {
-        let hash = user["password"].as_str().or(user["password_hash"].as_str());
+        let Some(hash) = user["password"].as_str().or(user["password_hash"].as_str()) else {
+            // Cloudify stores no password for a user who has logged in through LDAP.
+            return conclave_auth::Ldap::NO_LOCAL_PASSWORD.into();
+        };
         self.salt
             .as_ref()
-            .zip(hash)
-            .map(|(salt, hash)| conclave_auth::imported_password(salt, hash))
+            .map(|salt| conclave_auth::imported_password(salt, hash))
             .unwrap_or_default()
     }
 

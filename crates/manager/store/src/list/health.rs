@@ -50,6 +50,6 @@ impl Store {
         let decode = move || rows.iter().map(|row| row.get::<_, JsonText>(0).decode()).collect();
         conclave_runtime::compute(decode)
             .await
-            .map_err(|error| StoreError::Unavailable(error.to_string().into()))?
+            .map_err(|error| StoreError::Unavailable(error.to_string()))?
     }
 }

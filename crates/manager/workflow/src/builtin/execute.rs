@@ -89,7 +89,11 @@ fn run(
     build_ordered_graph(order, OnFailure::Retry, selected, topology, ids, stages_of)
 }
 
-fn with_inputs(mut call: OperationTask, inputs: &Value, may_override: bool) -> Result<OperationTask, PlanError> {
+pub(super) fn with_inputs(
+    mut call: OperationTask,
+    inputs: &Value,
+    may_override: bool,
+) -> Result<OperationTask, PlanError> {
     let (Some(declared), Some(supplied)) = (call.inputs.as_object_mut(), inputs.as_object()) else {
         return Ok(call);
     };

@@ -13,13 +13,14 @@ mod update;
 
 use std::collections::{BTreeSet, HashSet};
 
+use conclave_types::OperationState;
 use serde_json::Value;
 
 pub use scale::Scaling;
 pub use update::{Link, UPDATE_OPERATIONS, UpdateDiff};
 
 use crate::engine::GraphOutcome;
-use crate::graph::{Graph, IdSource, OnFailure};
+use crate::graph::{Graph, IdSource, OnFailure, TaskKind};
 use crate::lifecycle::{INCOMPLETE_STATES, InstanceAction, build_lifecycle_graph, install, rollback, uninstall};
 use crate::topology::Topology;
 
@@ -80,6 +81,10 @@ pub enum Effect {
     FinishModification,
     /// Restores the state from before the modification.
     RollBackModification,
+    /// Finds the instances that an unfinished modification of another execution or client has added.
+    FindAbandonedModification,
+    /// Rolls that modification back.
+    RollBackAbandonedModification,
     /// Applies the new blueprint and inputs. The nodes and instances to remove still exist.
     StartUpdate,
     /// Deletes the nodes, instances and relationships that the update removes.
@@ -245,7 +250,9 @@ impl Program {
             }
             Kind::Rollback => uninstall_all(topology, &selected(), true, ids),
             Kind::Scale => {
-                let modified = completed.first().map(|start| &start.instances);
+                let modified = scale::current_stage(parameters, completed)
+                    .first()
+                    .map(|start| &start.instances);
                 let of_modification = |id: &&str| modified.is_some_and(|modified| modified.contains(*id));
                 let modified: Vec<&str> = topology.instance_ids().filter(of_modification).collect();
                 match self.next(completed) {
@@ -276,6 +283,35 @@ impl Program {
         }
     }
 
+    /// Gives the unfinished operations of a stored graph the inputs that the deployment declares now. An update between a
+    /// failure and the resume may have corrected them.
+    pub fn refresh_inputs(&self, graph: &mut Graph, topology: &Topology) {
+        for task in graph
+            .tasks
+            .iter_mut()
+            .filter(|task| task.state == OperationState::Pending)
+        {
+            let TaskKind::Operation(call) = &mut task.kind else {
+                continue;
+            };
+            let supplied = match self.kind {
+                Kind::Update | Kind::ValidateAgents | Kind::InstallNewAgents => return,
+                Kind::ExecuteOperation => "operation_kwargs",
+                Kind::Restart if call.operation.ends_with(".stop") => "stop_parms",
+                Kind::Restart => "start_parms",
+                _ => "operation_parms",
+            };
+            let current = topology
+                .current_call(call)
+                .filter(|current| current.function == call.function);
+            if let Some(Ok(current)) =
+                current.map(|current| execute::with_inputs(current, &self.call.parameters[supplied], true))
+            {
+                (call.inputs, call.has_functions) = (current.inputs, current.has_functions);
+            }
+        }
+    }
+
     /// Returns the change that a scale workflow requests. `groups` are the deployment's scaling groups.
     ///
     /// # Errors
@@ -290,7 +326,11 @@ impl Program {
 }
 
 fn is_set(parameters: &Value, name: &str) -> bool {
-    parameters[name] == Value::Bool(true)
+    // `cfy` sends `-p name=true` as a string.
+    parameters[name] == true
+        || parameters[name]
+            .as_str()
+            .is_some_and(|text| text.eq_ignore_ascii_case("true"))
 }
 
 fn install_all(topology: &Topology, selected: &[&str], ids: &mut dyn IdSource) -> Result<Graph, PlanError> {

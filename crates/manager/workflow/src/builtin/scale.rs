@@ -20,7 +20,27 @@ pub struct Scaling {
     pub exclude: Vec<String>,
 }
 
+/// The number of phases with which `abort_started` undoes an unfinished modification.
+const ABORT_PHASES: usize = 3;
+
+/// Returns the completed phases that concern the current modification: the abandoned one, or else the workflow's own.
+pub(super) fn current_stage<'p>(parameters: &Value, completed: &'p [Phase]) -> &'p [Phase] {
+    completed
+        .get(ABORT_PHASES..)
+        .filter(|_| is_set(parameters, "abort_started"))
+        .unwrap_or(completed)
+}
+
 pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
+    match (is_set(parameters, "abort_started"), completed) {
+        (true, []) => NextAction::Effect(Effect::FindAbandonedModification),
+        (true, [_]) => NextAction::Graph("abort_started_rollback".into()),
+        (true, [_, _]) => NextAction::Effect(Effect::RollBackAbandonedModification),
+        _ => next_of_own_modification(parameters, current_stage(parameters, completed)),
+    }
+}
+
+fn next_of_own_modification(parameters: &Value, completed: &[Phase]) -> NextAction {
     let is_growing = match delta(parameters) {
         Ok(0) => return NextAction::End(GraphOutcome::Succeeded),
         Ok(delta) => delta > 0,
@@ -120,6 +140,42 @@ pub(super) fn requested_scaling(parameters: &Value, topology: &Topology, groups:
         .collect();
     if !unknown.is_empty() {
         return rejected(format!("These instances do not exist: {}", unknown.join(", ")));
+    }
+    let is_member = |node: &str| {
+        node == entity
+            || groups[entity]["members"]
+                .as_array()
+                .is_some_and(|members| members.iter().any(|member| member == node))
+    };
+    if let Some(other) = include
+        .iter()
+        .chain(&exclude)
+        .find(|id| !is_member(topology.node_of(id)))
+    {
+        return rejected(format!(
+            "Instance {other} belongs to {}, but {entity} is being scaled: name instances of {entity} instead",
+            topology.node_of(other)
+        ));
+    }
+    let count_of = |ids: &[String], node: &str| ids.iter().filter(|id| topology.node_of(id) == node).count() as i64;
+    // The count applies to each container, so a node in several containers keeps a multiple of it.
+    let containers = |node: &str| {
+        (topology
+            .instance_ids()
+            .filter(|id| topology.node_of(id) == node)
+            .count() as i64
+            / current.max(1))
+        .max(1)
+    };
+    if let Some(node) = exclude
+        .iter()
+        .map(|id| topology.node_of(id))
+        .find(|node| count_of(&exclude, node) > instances * containers(node))
+    {
+        return rejected(format!(
+            "exclude_instances names {} instances of {node}, but only {instances} would remain",
+            count_of(&exclude, node)
+        ));
     }
     if let Some(both) = include.iter().find(|id| exclude.contains(id)) {
         return rejected(format!("Instance {both} was both excluded and included"));

@@ -19,7 +19,8 @@ impl Engine {
         ids: &mut dyn IdSource,
     ) -> Option<Task> {
         let limit = call.max_retries.unwrap_or(self.settings.max_retries);
-        let has_retries_left = limit < 0 || call.retry_number < limit || call.until_true;
+        let is_waiting = failure.kind == FailureKind::Retry && call.waits_by_retrying();
+        let has_retries_left = limit < 0 || call.retry_number < limit || call.until_true || is_waiting;
         let is_retryable = match failure.kind {
             FailureKind::NonRecoverable => false,
             FailureKind::Recoverable => task.on_failure == OnFailure::Retry,
@@ -31,7 +32,7 @@ impl Engine {
         let interval = call.retry_interval.unwrap_or(self.settings.retry_interval);
         let seconds = failure.retry_after.unwrap_or(interval).max(0.0);
         let next = OperationTask {
-            retry_number: call.retry_number + 1,
+            retry_number: call.retry_number + if is_waiting { 0 } else { 1 },
             retried_task: Some(task.id),
             is_reset: false,
             execute_after_ms: now_ms + (seconds * 1000.0) as i64,

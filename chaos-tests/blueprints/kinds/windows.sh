@@ -1,2 +1,0 @@
-#!/bin/bash
-ctx logger info "never said"

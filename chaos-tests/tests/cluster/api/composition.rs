@@ -1,0 +1,349 @@
+//! Components, shared resources and the other built-in types that compose deployments (docs/composition.md).
+
+use std::time::Duration;
+
+use conclave_chaos_tests::{Api, TestCluster, database_only, wait_for};
+use serde_json::{Value, json};
+
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+const LEAF: &str = "
+inputs: {port: {default: 80}, gate: {default: /}}
+node_templates:
+  app:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create: {implementation: create.sh, executor: central_deployment_agent, inputs: {gate: {get_input: gate}}}
+capabilities: {port: {value: {get_input: port}}}
+";
+const LEAF_FILES: &[(&str, &str)] = &[(
+    "create.sh",
+    "#!/bin/sh\necho creating the app\nuntil [ -e $gate ]; do sleep 0.1; done",
+)];
+
+/// Returns a blueprint with `count` components of an uploaded blueprint.
+fn parent_of(child: &str, count: u32, deployment: &str) -> String {
+    format!(
+        "node_templates:
+  child:
+    type: cloudify.nodes.Component
+    capabilities: {{scalable: {{properties: {{default_instances: {count}}}}}}}
+    properties: {{resource_config: {{blueprint: {{id: {child}, external_resource: true}}, deployment: {deployment}}}}}
+"
+    )
+}
+
+async fn deployments(api: &Api) -> Vec<String> {
+    api.column("/deployments?_sort=id", "id").await
+}
+
+async fn installs(api: &Api, deployment: &str) -> Vec<Value> {
+    api.list(&format!(
+        "/executions?deployment_id={deployment}&workflow_id=install&_sort=created_at"
+    ))
+    .await
+}
+
+/// Starts installing `parent`, and returns its execution once `child` is waiting for the file `gate`.
+async fn start_gated(api: &Api, gate: &std::path::Path) -> Value {
+    api.upload("leaf", LEAF, LEAF_FILES).await;
+    api.deploy(
+        "parent",
+        &parent_of("leaf", 1, &json!({"id": "child", "inputs": {"gate": gate}}).to_string()),
+        &[],
+    )
+    .await;
+    let execution = api.start("parent", "install", json!({})).await;
+    wait_for("the child's script", TIMEOUT, || async {
+        let lines = api
+            .try_send("GET /events?deployment_id=child", Value::Null)
+            .await
+            .ok()?;
+        lines.to_string().contains("creating the app").then_some(())
+    })
+    .await;
+    execution
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_component_follows_its_parent() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let parent = "
+inputs: {port: {default: 81}}
+node_templates:
+  db:
+    type: cloudify.nodes.ServiceComponent
+    properties:
+      secrets: {token: abc}
+      resource_config:
+        blueprint: {id: leaf}
+        deployment: {id: db, inputs: {port: {get_input: port}}}
+outputs: {port: {value: {get_attribute: [db, capabilities, port]}}}
+";
+    api.upload("leaf", LEAF, LEAF_FILES).await;
+    api.deploy("shop", parent, &[]).await;
+    let install = api.run("shop", "install", json!({})).await;
+    assert!(api.log(&install).await.contains("creating the app"));
+    assert_eq!(api.get("/deployments/shop/outputs").await["outputs"]["port"], 81);
+    assert_eq!(api.get("/deployments/shop").await["sub_services_count"], 1);
+    assert_eq!(api.get("/secrets/token").await["value"], "abc");
+    let uninstall = json!({"deployment_id": "db", "workflow_id": "uninstall"});
+    api.assert_rejected("POST /executions", uninstall, &["dependent_exists_error", "shop"])
+        .await;
+
+    api.run("shop", "check_status", json!({})).await;
+    let update = api
+        .send(
+            "PUT /deployment-updates/shop/update/initiate",
+            json!({"inputs": {"port": 82}}),
+        )
+        .await;
+    api.succeed(&update["execution_id"]).await;
+    assert_eq!(api.get("/deployments/shop/outputs").await["outputs"]["port"], 82);
+    assert_eq!(installs(&api, "db").await[0]["created_by"], "admin");
+
+    api.run("shop", "uninstall", json!({})).await;
+    assert_eq!(deployments(&api).await, ["shop"]);
+    assert_eq!(api.column("/blueprints", "id").await, ["shop"]);
+    assert_eq!(
+        api.list("/secrets").await.len() + api.list("/deployments/inter-deployment-dependencies").await.len(),
+        0
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_component_leaves_a_foreign_deployment_with_its_id_alone() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("leaf", LEAF, LEAF_FILES).await;
+    api.deploy("parent", &parent_of("leaf", 1, "{id: leaf}"), &[]).await;
+    api.run_failing("parent", "install", json!({}), "already exists").await;
+    api.run("parent", "uninstall", json!({})).await;
+    assert_eq!(deployments(&api).await, ["leaf", "parent"]);
+}
+
+/// Installs three levels of components with fewer operation slots than waiting parents.
+async fn install_tree(widths: [u32; 3]) {
+    let config = json!({"workflows": {"concurrent_operations": 2}});
+    let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
+    let api = test.api(1);
+    api.upload("leaf", LEAF, LEAF_FILES).await;
+    api.upload("second", &parent_of("leaf", widths[2], "{}"), &[]).await;
+    api.upload("first", &parent_of("second", widths[1], "{}"), &[]).await;
+    api.deploy("root", &parent_of("first", widths[0], "{}"), &[]).await;
+    let started = std::time::Instant::now();
+    api.run("root", "install", json!({})).await;
+    let components = widths[0] * (1 + widths[1] * (1 + widths[2]));
+    println!("installed {components} components in {:?}", started.elapsed());
+    assert_eq!(
+        api.list("/deployments?installation_status=active").await.len(),
+        components as usize + 1
+    );
+    api.run("root", "uninstall", json!({})).await;
+    assert_eq!(deployments(&api).await, ["root"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_parents_hold_no_operation_slot() {
+    install_tree([2, 1, 1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes; run deploy/test --extended composition"]
+async fn a_hundred_components_install_three_levels_deep() {
+    install_tree([4, 4, 5]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scaling_creates_and_deletes_children() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.upload("leaf", LEAF, LEAF_FILES).await;
+    api.deploy("parent", &parent_of("leaf", 1, "{id: web, auto_inc_suffix: true}"), &[])
+        .await;
+    api.run("parent", "install", json!({})).await;
+    api.run("parent", "scale", json!({"scalable_entity_name": "child", "delta": 2}))
+        .await;
+    assert_eq!(deployments(&api).await, ["parent", "web-0", "web-1", "web-2"]);
+    api.run("parent", "scale", json!({"scalable_entity_name": "child", "delta": -2}))
+        .await;
+    assert_eq!(deployments(&api).await.len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelling_and_resuming_a_parent_reaches_its_child() {
+    let test = TestCluster::in_process(1).await;
+    let (api, gate) = (test.api(1), test.dir().join("gate"));
+    let execution = start_gated(&api, &gate).await;
+    let control = format!("POST /executions/{}", execution["id"].as_str().unwrap());
+    wait_for("the parent to wait", TIMEOUT, || async {
+        api.log(&execution)
+            .await
+            .contains("Started workflow install")
+            .then_some(())
+    })
+    .await;
+    api.send(&control, json!({"action": "cancel"})).await;
+    assert_eq!(api.finish(&execution["id"]).await["status"], "cancelled");
+    assert_eq!(
+        api.finish(&installs(&api, "child").await[0]["id"]).await["status"],
+        "cancelled"
+    );
+
+    std::fs::write(gate, "").unwrap();
+    api.send(&control, json!({"action": "resume"})).await;
+    api.succeed(&execution["id"]).await;
+    assert_eq!(api.get("/deployments/child").await["installation_status"], "active");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_creates_no_second_child_or_execution() {
+    let test = TestCluster::three_with(database_only()).await;
+    let gate = test.dir().join("gate");
+    let execution = start_gated(&test.api(1), &gate).await;
+    // Whichever manager runs the parent, it is among these.
+    for node in 1..=3 {
+        test.cluster.manager(node).unwrap().kill().await.unwrap();
+        test.cluster.start(node).await.unwrap();
+        test.cluster
+            .wait_healthy(node, TIMEOUT)
+            .await
+            .unwrap_or_else(|error| test.fail(&error));
+    }
+    std::fs::write(gate, "").unwrap();
+    let api = test.api(1);
+    api.succeed(&execution["id"]).await;
+    assert_eq!(deployments(&api).await, ["child", "parent"]);
+    assert_eq!(installs(&api, "child").await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cascading_workflow_runs_on_all_components_or_on_none() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let workflow = |name| {
+        format!(
+            "  {name}: {{mapping: default_workflows.cloudify.plugins.workflows.check_status, is_cascading: true}}\n"
+        )
+    };
+    api.upload("leaf", &format!("{LEAF}workflows:\n{}", workflow("audit")), LEAF_FILES)
+        .await;
+    let parent = parent_of("leaf", 1, "{id: child}");
+    api.deploy(
+        "parent",
+        &format!("{parent}workflows:\n{}{}", workflow("audit"), workflow("other")),
+        &[],
+    )
+    .await;
+    api.run("parent", "install", json!({})).await;
+
+    api.assert_rejected(
+        "POST /executions",
+        json!({"deployment_id": "parent", "workflow_id": "other"}),
+        &["other", "child"],
+    )
+    .await;
+    assert_eq!(api.list("/executions?workflow_id=other").await.len(), 0);
+    api.start("parent", "audit", json!({})).await;
+    assert_eq!(
+        api.column("/executions?workflow_id=audit&_sort=deployment_id", "deployment_id")
+            .await,
+        ["child", "parent"]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_on_demand_shared_resource_is_installed_while_it_has_consumers() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("db", LEAF, LEAF_FILES).await;
+    let consumer = "
+node_templates:
+  db:
+    type: cloudify.nodes.SharedResource
+    properties: {resource_config: {deployment: {id: db}}}
+  app:
+    type: cloudify.nodes.Root
+    relationships:
+      - type: cloudify.relationships.depends_on_shared_resource
+        target: db
+        target_interfaces:
+          cloudify.interfaces.relationship_lifecycle:
+            establish: {inputs: {workflow_id: check_status}}
+            unlink: {inputs: {workflow_id: check_drift}}
+outputs: {port: {value: {get_attribute: [db, capabilities, port]}}}
+";
+    api.deploy("a", consumer, &[]).await;
+    api.deploy("b", consumer, &[]).await;
+    api.run_failing("a", "install", json!({}), "db is not installed").await;
+
+    api.send(
+        "PATCH /deployments/db",
+        json!({"labels": [{"csys-obj-type": "on-demand-resource"}]}),
+    )
+    .await;
+    for name in ["a", "b"] {
+        api.run(name, "install", json!({})).await;
+    }
+    assert_eq!(api.get("/deployments/b/outputs").await["outputs"]["port"], 80);
+    assert_eq!(installs(&api, "db").await.len(), 1);
+    assert_eq!(
+        api.list("/executions?deployment_id=db&workflow_id=check_status")
+            .await
+            .len(),
+        2
+    );
+    assert!(
+        api.get("/deployments/db").await["labels"]
+            .to_string()
+            .contains("csys-consumer-id")
+    );
+    for (name, status) in [("a", "active"), ("b", "inactive")] {
+        api.run(name, "uninstall", json!({})).await;
+        assert_eq!(api.get("/deployments/db").await["installation_status"], status);
+    }
+    assert!(
+        !api.get("/deployments/db").await["labels"]
+            .to_string()
+            .contains("csys-consumer-id")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blueprint_and_password_nodes_clean_up_but_keep_an_adopted_secret() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.send("PUT /secrets/existing", json!({"value": "kept"})).await;
+    let nodes = "
+node_templates:
+  catalog:
+    type: cloudify.nodes.Blueprint
+    properties: {resource_config: {id: small}}
+  pin:
+    type: cloudify.nodes.PasswordSecret
+    properties: {secret_name: pin, length: 12, uppercase: -1, lowercase: -1, symbols: -1}
+  adopted:
+    type: cloudify.nodes.PasswordSecret
+    properties: {secret_name: existing, use_secret_if_exists: true}
+";
+    api.upload("small", "node_templates: {a: {type: cloudify.nodes.Root}}", &[])
+        .await;
+    api.deploy("d", nodes, &[]).await;
+    api.run("d", "install", json!({})).await;
+    assert_eq!(api.get("/blueprints/small").await["state"], "uploaded");
+    let pin = api.get("/secrets/pin").await["value"].as_str().unwrap().to_owned();
+    assert!(
+        pin.len() == 12 && pin.bytes().all(|byte| byte.is_ascii_digit()),
+        "{pin}"
+    );
+    assert_eq!(
+        api.instances("d", "pin").await[0]["runtime_properties"]["password"],
+        json!({"get_secret": "pin"})
+    );
+
+    api.run("d", "uninstall", json!({})).await;
+    assert_eq!(api.column("/blueprints", "id").await, ["d"]);
+    assert_eq!(api.column("/secrets", "key").await, ["existing"]);
+}

@@ -1,0 +1,154 @@
+//! What users do after a failure, and the slips that they make in scripts and parameters.
+
+use conclave_chaos_tests::TestCluster;
+use serde_json::{Value, json};
+
+/// A node whose `create` succeeds only with the right input, and whose `delete` leaves a line in the log.
+const PICKY: &str = "
+inputs: {port: {type: integer, default: 80}}
+node_templates:
+  other: {type: cloudify.nodes.Root}
+  web:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create: {implementation: create.sh, executor: central_deployment_agent, max_retries: 0, inputs: {port: {get_input: port}}}
+        delete: {implementation: delete.sh, executor: central_deployment_agent}
+";
+const FILES: &[(&str, &str)] = &[
+    ("create.sh", "#!/bin/sh\n[ $port = 81 ] && [ ! -e broken ]"),
+    ("delete.sh", "#!/bin/sh\necho deleting"),
+];
+const UPDATE: &str = "PUT /deployment-updates/d/update/initiate";
+
+fn control(execution: &Value) -> String {
+    format!("POST /executions/{}", execution["id"].as_str().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resume_uses_the_inputs_of_a_later_update() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("d", PICKY, FILES).await;
+    let failed = api.run_failing("d", "install", json!({}), "create").await;
+    let update = api
+        .send(UPDATE, json!({"inputs": {"port": "81"}, "skip_reinstall": true}))
+        .await;
+    api.succeed(&update["execution_id"]).await;
+    assert_eq!(api.get("/deployments/d").await["inputs"]["port"], 81);
+    api.send(&control(&failed), json!({"action": "resume"})).await;
+    api.succeed(&failed["id"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_install_cannot_resume_after_an_uninstall() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("d", PICKY, FILES).await;
+    let failed = api.run_failing("d", "install", json!({}), "create").await;
+    let uninstall = api.run("d", "uninstall", json!({})).await;
+    api.assert_rejected(
+        &control(&failed),
+        json!({"action": "resume"}),
+        &[uninstall["id"].as_str().unwrap()],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scale_aborts_an_unfinished_modification_and_checks_the_named_instances() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("d", PICKY, FILES).await;
+    let unfinished = json!({"scalable_entity_name": "web", "delta": 1, "rollback_if_failed": false});
+    api.run_failing("d", "scale", unfinished, "create").await;
+    api.run_failing(
+        "d",
+        "scale",
+        json!({"scalable_entity_name": "other", "delta": 1}),
+        "abort_started",
+    )
+    .await;
+    let aborting = api
+        .run(
+            "d",
+            "scale",
+            json!({"scalable_entity_name": "other", "delta": 1, "abort_started": true}),
+        )
+        .await;
+    assert!(api.log(&aborting).await.contains("deleting"));
+    let (web, other) = (api.instances("d", "web").await, api.instances("d", "other").await);
+    assert_eq!((web.len(), other.len(), &other[1]["state"]), (1, 2, &json!("started")));
+
+    let scale_in = |key: &str, ids: Value| json!({"scalable_entity_name": "other", "delta": -1, key: ids});
+    api.run_failing(
+        "d",
+        "scale",
+        scale_in("include_instances", json!([web[0]["id"]])),
+        "belongs to web",
+    )
+    .await;
+    api.run_failing(
+        "d",
+        "scale",
+        scale_in("exclude_instances", json!([other[0]["id"], other[1]["id"]])),
+        "only 1 would remain",
+    )
+    .await;
+    api.run("d", "scale", scale_in("include_instances", other[0]["id"].clone()))
+        .await;
+    assert_eq!(
+        api.column("/node-instances?node_id=other", "id").await,
+        [other[1]["id"].as_str().unwrap()]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scripts_from_other_systems_run_or_fail_with_a_reason() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let cases = [
+        ("./dot.sh", "#!/bin/sh\ntrue", None),
+        ("dos.sh", "\u{feff}#!/bin/sh\r\nword=a\r\n[ ${#word} = 1 ]\r\n", None),
+        ("generic.py", "#!/usr/bin/env python\nprint(1)", None),
+        ("nul.sh", "#!/bin/sh\nprintf 'a\\0b' >&2; exit 1", Some("a<NUL>b")),
+        ("large.sh", "#!/bin/sh\ntrue", Some("128 KiB")),
+    ];
+    for (number, (path, script, error)) in cases.into_iter().enumerate() {
+        let input = "x".repeat(if path == "large.sh" { 200_000 } else { 1 });
+        let create = json!({"implementation": path, "executor": "central_deployment_agent", "max_retries": 0, "inputs": {"data": input}});
+        let body = format!(
+            "node_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{cloudify.interfaces.lifecycle: {{create: {create}}}}}}}}}"
+        );
+        let (id, file) = (format!("d{number}"), path.replace("./", ""));
+        api.deploy(&id, &body, &[(&file, script)]).await;
+        match error {
+            None => api.run(&id, "install", json!({})).await,
+            Some(error) => api.run_failing(&id, "install", json!({}), error).await,
+        };
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dependency_whose_target_is_a_function_protects_that_target() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    // A deployment without instances counts as installed.
+    let shared = "node_templates: {}\ncapabilities: {port: {value: 80}}";
+    assert_eq!(api.deploy("db", shared, &[]).await["installation_status"], "active");
+    api.send("PUT /secrets/which", json!({"value": "db"})).await;
+    let user = "node_templates: {a: {type: cloudify.nodes.Root}}\noutputs: {port: {value: {get_capability: [{get_secret: which}, port]}}}";
+    api.deploy("shop", user, &[]).await;
+    api.run("shop", "install", json!({})).await;
+    assert_eq!(
+        api.column("/deployments/inter-deployment-dependencies", "target_deployment_id")
+            .await,
+        ["db"]
+    );
+    api.assert_rejected(
+        "DELETE /deployments/db",
+        Value::Null,
+        &["dependent_exists_error", "shop"],
+    )
+    .await;
+}

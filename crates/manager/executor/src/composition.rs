@@ -1,0 +1,85 @@
+//! Waits for the execution of another deployment on behalf of an operation, which then needs no process and no slot
+//! (docs/composition.md#waiting-and-failover).
+
+use std::time::Duration;
+
+use conclave_operations::{ErrorKind, OperationError};
+use conclave_runtime::Shutdown;
+use conclave_store::StoreError;
+use conclave_types::{ExecutionId, ExecutionStatus};
+
+use crate::operation::Attempt;
+
+/// The start of the message with which an operation asks to wait. The execution's ID follows it.
+const REQUEST: &str = "Waiting for execution ";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The operation itself polls an execution of another tenant or manager, at this interval in seconds.
+const EXTERNAL_POLL_SECONDS: f64 = 3.0;
+
+impl Attempt {
+    /// If `error` asks to wait, holds it until the execution has ended or the requested time has passed, and then
+    /// removes its delay. Returns false if `stop` came first.
+    pub(crate) async fn wait_if_requested(&self, error: &mut OperationError, stop: &Shutdown) -> bool {
+        let id = error
+            .message
+            .split_once(REQUEST)
+            .and_then(|(_, rest)| rest.get(..36)?.parse().ok());
+        let Some(id) = id.filter(|_| error.kind == ErrorKind::Retry && self.task.waits_by_retrying()) else {
+            return true;
+        };
+        let limit = Duration::try_from_secs_f64(error.retry_after.unwrap_or_default()).unwrap_or_default();
+        let Some(waited) = stop.run_until(tokio::time::timeout(limit, self.wait_for_end(id))).await else {
+            if !self.handover.is_requested() {
+                self.pass_on_cancellation(id).await;
+            }
+            return false;
+        };
+        error.retry_after = Some(if waited == Ok(false) {
+            EXTERNAL_POLL_SECONDS
+        } else {
+            0.0
+        });
+        true
+    }
+
+    /// Returns false if the execution is not in this tenant.
+    async fn wait_for_end(&self, id: ExecutionId) -> bool {
+        loop {
+            match self.executor.store().execution_get(&self.claim.tenant, id).await {
+                Ok(row) if row.status.is_final() => return true,
+                Ok(_) => self.pass_on_cancellation(id).await,
+                Err(StoreError::NotFound(_)) => return false,
+                Err(error) => tracing::debug!(%error, "failed to poll the execution of another deployment; retrying"),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Cancels a child's execution in the way in which this execution is being cancelled. The execution of a shared
+    /// deployment continues, because others may need it.
+    async fn pass_on_cancellation(&self, id: ExecutionId) {
+        let tenant = &self.claim.tenant;
+        let action = match self
+            .executor
+            .store()
+            .execution_get(tenant, self.claim.id)
+            .await
+            .map(|own| own.status)
+        {
+            Ok(ExecutionStatus::Cancelling) => "cancel",
+            Ok(ExecutionStatus::ForceCancelling) => "force-cancel",
+            Ok(ExecutionStatus::KillCancelling) => "kill",
+            _ => return,
+        };
+        match self.executor.store().is_component_execution(&self.claim, id).await {
+            Ok(true) => {
+                // This is rejected if the execution has ended or is already being cancelled.
+                if let Err(error) = self.executor.cancel(tenant, id, action).await {
+                    tracing::debug!(%error, "the execution of a component was not cancelled");
+                }
+            }
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "failed to cancel the execution of a component"),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Resolves the dependencies whose target deployment is the result of a function, such as `get_secret`.
+
+use conclave_blueprint::functions::EvaluationContext;
+use conclave_store::StoreError;
+use serde_json::Value;
+
+use crate::data::{DataError, DeploymentData};
+use crate::run::Run;
+
+impl Run {
+    /// Evaluates the targets with what the execution has left behind. A target that cannot be evaluated yet keeps its value.
+    pub(crate) async fn resolve_dependency_targets(&self) -> Result<(), StoreError> {
+        let (store, claim) = (self.store(), &self.claim);
+        let computed = store.computed_dependencies(claim).await?;
+        if computed.is_empty() || claim.is_dry_run {
+            return Ok(());
+        }
+        let data = DeploymentData::of_execution(store, &self.executor.inner.options.secrets, claim).await?;
+        for dependency in computed {
+            let context = EvaluationContext {
+                self_id: dependency.self_id,
+                source_id: dependency.source_id,
+                target_id: dependency.target_id,
+                ..EvaluationContext::default()
+            };
+            match data.evaluate(&dependency.function, &context).await {
+                Ok(Value::String(target)) => match store.dependency_set_target(claim, dependency.id, &target).await {
+                    Err(StoreError::Conflict(reason)) => tracing::warn!(reason, "a dependency was not recorded"),
+                    stored => stored?,
+                },
+                Ok(_) | Err(DataError::Value(_)) => {}
+                Err(DataError::Store(error)) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}

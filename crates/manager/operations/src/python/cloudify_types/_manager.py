@@ -1,0 +1,115 @@
+"""Settings of the current operation, and requests to the manager that holds the other deployment."""
+
+import functools
+from typing import Any, Callable, Dict, List, Optional
+
+from cloudify import ctx
+from cloudify.decorators import operation
+from cloudify.exceptions import NonRecoverableError
+from cloudify.manager import get_rest_client
+from cloudify_rest_client import CloudifyClient
+from cloudify_rest_client.exceptions import CloudifyClientError
+
+Json = Dict[str, Any]
+LOCAL_HOSTS = ("127.0.0.1", "localhost")
+
+
+def composition_operation(function: Callable[..., Any]) -> Any:
+    """Declares a resumable operation. A rejected request fails it for good, whereas an outage is retried."""
+
+    @functools.wraps(function)
+    def run(*arguments: Any, **inputs: Any) -> Any:
+        inputs.pop("ctx", None)
+        try:
+            return function(*arguments, **inputs)
+        except CloudifyClientError as error:
+            if 400 <= error.status_code < 500:
+                raise NonRecoverableError(str(error)) from error
+            raise
+
+    return operation(resumable=True)(run)
+
+
+def setting(name: str, inputs: Json) -> Any:
+    """Returns the operation's input, the runtime property or the node's property, whichever is set first."""
+    return inputs.get(name) or ctx.instance.runtime_properties.get(name) or ctx.node.properties.get(name) or {}
+
+
+def if_exists(request: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Sends a request. Returns None if its resource does not exist."""
+    try:
+        return request(*arguments, **options)
+    except CloudifyClientError as error:
+        if error.status_code != 404:
+            raise
+        return None
+
+
+def labels_of(config: Json) -> List[Json]:
+    labels = config.get("labels") or []
+    if not all(isinstance(label, dict) and len(label) == 1 for label in labels):
+        raise NonRecoverableError(f"labels must be a list of mappings with one entry each, not {labels!r}")
+    return list(labels)
+
+
+class Manager:
+    """This manager, or the one that the property `client` names."""
+
+    def __init__(self, config: Optional[Json]) -> None:
+        self.config = config or {}
+        self.local = get_rest_client()
+        self.client = CloudifyClient(**self.config) if self.config else self.local
+
+    def is_external(self) -> bool:
+        if not self.config:
+            return False
+        hosts = self.config.get("host") or "localhost"
+        own = set(LOCAL_HOSTS).union(*((node.private_ip, node.public_ip) for node in self.local.manager.get_managers()))
+        is_other_tenant = self.config.get("tenant", ctx.tenant_name) != ctx.tenant_name
+        return is_other_tenant or own.isdisjoint([hosts] if isinstance(hosts, str) else hosts)
+
+    def copy_capabilities(self, deployment: str, instance: Any) -> None:
+        instance.runtime_properties["capabilities"] = self.capabilities(deployment)
+
+    def capabilities(self, deployment: str) -> Any:
+        return self.client.deployments.capabilities.get(deployment)["capabilities"]
+
+    def require_healthy(self, deployment_id: str, may_drift: bool = False) -> None:
+        deployment = self.client.deployments.get(deployment_id)
+        for is_unhealthy, reason in [
+            (deployment["installation_status"] != "active", "it is not installed"),
+            (deployment["latest_execution_status"] == "failed", "its latest execution failed"),
+            (deployment["deployment_status"] == "requires_attention", "it requires attention"),
+            (deployment.get("unavailable_instances"), "some of its instances are unavailable"),
+            (deployment.get("drifted_instances") and not may_drift, "some of its instances have drifted"),
+        ]:
+            if is_unhealthy:
+                raise NonRecoverableError(f"deployment {deployment_id} is not healthy: {reason}")
+
+    def drifted_capabilities(self, deployment: str) -> List[str]:
+        current, copied = self.capabilities(deployment), ctx.instance.runtime_properties.get("capabilities") or {}
+        return sorted(name for name in {*current, *copied} if current.get(name) != copied.get(name))
+
+    def add_dependency(self, kind: str, target: str) -> None:
+        creator = f"{kind}.{ctx.instance.id}"
+        for client, fields in self._dependency_halves(target):
+            if not client.inter_deployment_dependencies.list(dependency_creator=creator).items:
+                client.inter_deployment_dependencies.create(creator, **fields)
+
+    def remove_dependency(self, kind: str, target: str) -> None:
+        for client, fields in self._dependency_halves(target):
+            if_exists(client.inter_deployment_dependencies.delete, f"{kind}.{ctx.instance.id}", **fields)
+
+    def _dependency_halves(self, target: str) -> List[Any]:
+        source = ctx.deployment.id
+        if not self.is_external():
+            return [(self.local, {"source_deployment": source, "target_deployment": target})]
+        # Anyone in the tenant can list dependencies, so they hold no credentials.
+        address = {key: self.config[key] for key in ("host", "port", "tenant") if key in self.config}
+        hosts = [node.public_ip for node in self.local.manager.get_managers()]
+        here = {"source_deployment": source, "external_target": {"deployment": target, "client_config": address}}
+        origin = {"deployment": source, "tenant": ctx.tenant_name, "host": hosts}
+        return [
+            (self.local, here),
+            (self.client, {"source_deployment": None, "target_deployment": target, "external_source": origin}),
+        ]
