@@ -67,7 +67,8 @@ def create(**inputs: Any) -> None:
         ctx.instance.update()
     if not exists:
         client.secrets.create(name, _generate(inputs))
-    properties["password"] = {"get_secret": name}
+    # An update replaces the mapping, so `properties` may be stale.
+    ctx.instance.runtime_properties["password"] = {"get_secret": name}
 
 
 @composition_operation
