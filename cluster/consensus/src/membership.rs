@@ -21,8 +21,10 @@ use crate::state_machine::Raft;
 const DEAD_AFTER: FailureTimeout = FailureTimeout::from_millis(700);
 /// Maximum lag, in entries, at which a learner may be promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 100;
-/// How long a removed node still receives the Raft log, so that it learns of its removal and stops.
-const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// A removed node has learned of its removal once it acknowledges a heartbeat that was sent this long afterwards.
+const REMOVAL_NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// How long a removed node that does not respond still receives the Raft log, so that it learns of its removal and stops.
+const REMOVAL_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_millis(5000);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between reconciliation passes.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(10);
@@ -192,7 +194,12 @@ impl Reconciler {
         for id in removed {
             self.leaving.entry(id).or_insert_with(Instant::now);
         }
-        let notified = |(_, since): &(&u64, &Instant)| since.elapsed() >= REMOVAL_GRACE_PERIOD;
+        let heartbeats = metrics.heartbeat.unwrap_or_default();
+        let notified = |(id, since): &(&u64, &Instant)| {
+            let acknowledged = heartbeats.get(*id).and_then(Option::as_ref);
+            acknowledged.is_some_and(|sent| since.elapsed() >= sent.elapsed() + REMOVAL_NOTICE_DELAY)
+                || since.elapsed() >= REMOVAL_GRACE_PERIOD.get()
+        };
         let is_caught_up = |matched: Option<u64>| matched.is_some_and(|index| index + MAX_PROMOTION_LAG >= last);
         Observed {
             registered,
