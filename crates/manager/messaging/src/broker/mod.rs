@@ -271,11 +271,16 @@ impl Supervisor {
         loop {
             let password = current_password(identity);
             if password != applied {
-                if let Err(error) = self.options.change_password(&password, salt(identity)).await {
-                    return error;
+                match self.options.change_password(&password, salt(identity)).await {
+                    Ok(()) => {
+                        tracing::info!("the broker has the managers' new password");
+                        applied = password;
+                    }
+                    Err(error) if self.status.borrow().state == BrokerState::Starting => {
+                        tracing::debug!(%error, "failed to change the password of the starting broker; retrying");
+                    }
+                    Err(error) => return error,
                 }
-                tracing::info!("the broker has the managers' new password");
-                applied = password;
             }
             tokio::time::sleep(PASSWORD_CHECK_INTERVAL).await;
         }
