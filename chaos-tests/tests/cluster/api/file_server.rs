@@ -299,8 +299,8 @@ async fn check_dirs_and_uploads(test: &TestCluster, curl: &Curl<'_>) {
     assert!(listed["deep/result.txt"].is_string(), "{listed}");
     assert_eq!(
         curl.get(deployment_dir, &[]).status,
-        404,
-        "a directory must not be served as a file"
+        307,
+        "a directory is redirected to its index"
     );
 
     let packed = curl.get(&format!("{deployment_dir}/?archive=true"), &[]);

@@ -15,9 +15,6 @@ pub(crate) enum FileServerError {
     /// The path does not exist or is not visible.
     #[error("{0} was not found")]
     NotFound(String),
-    /// The request is for a file, but the path is a directory.
-    #[error("{0} is a directory: add a trailing slash to list it")]
-    IsDirectory(String),
     /// The path is read-only for all callers.
     #[error("{0} is read-only: only deployment files can be written")]
     ReadOnly(String),
@@ -63,7 +60,7 @@ impl FileServerError {
         const UNAVAILABLE: (StatusCode, &str) = (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable");
         const INTERNAL: (StatusCode, &str) = (StatusCode::INTERNAL_SERVER_ERROR, "internal_server_error");
         match self {
-            Self::NotFound(_) | Self::IsDirectory(_) | Self::Files(FileSyncError::NotFound(_)) => NOT_FOUND,
+            Self::NotFound(_) | Self::Files(FileSyncError::NotFound(_)) => NOT_FOUND,
             Self::ReadOnly(_) | Self::Auth(AuthError::Forbidden(_)) => (StatusCode::FORBIDDEN, "forbidden_error"),
             Self::Auth(AuthError::Unauthorized(_)) => (StatusCode::UNAUTHORIZED, "unauthorized_error"),
             Self::Auth(AuthError::LdapUnavailable) => UNAVAILABLE,

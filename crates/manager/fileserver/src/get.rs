@@ -6,7 +6,7 @@ use std::ops::Range;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Query, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use conclave_filesync::{Entry, FilePath, FileReader};
 use futures::TryStreamExt;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -53,7 +53,11 @@ pub(crate) async fn download(
     match (found, target.is_dir) {
         (Entry::Directory { .. }, true) if params.archive => directory::archive(&server, &path, &filter).await,
         (Entry::Directory { .. }, true) => directory::list(&server, &path, &filter),
-        (Entry::Directory { .. }, false) => Err(FileServerError::IsDirectory(target.path.to_string())),
+        // `ctx.download_directory` asks for the index without a trailing slash.
+        (Entry::Directory { .. }, false) => {
+            let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+            Ok(Redirect::temporary(&format!("{}/{query}", uri.path())).into_response())
+        }
         (Entry::File(_), false) => {
             let reader = server.files.open(&path).await?;
             Ok(file_response(&path, reader, &headers))
