@@ -10,6 +10,7 @@ import json
 import os
 import pathlib
 import pickle
+import subprocess
 import sys
 import tarfile
 import tempfile
@@ -116,7 +117,7 @@ def as_tables(change=lambda dump: dump):
         **files, **{f'plugins/{plugin.id}/{name}': content for name, content in plugin_files.items()}})
 
 
-def as_objects():
+def as_objects(*more):
     own, here = {'created_by': 'ada', 'created_at': THEN}, 'tenants/default_tenant'
     roles = {'direct': {'default_tenant': 'viewer'}, 'groups': {'garden': {'manager': ['diggers']}}}
     batches = [
@@ -130,6 +131,7 @@ def as_objects():
         ('execution_schedules', {**SCHEDULE, 'deployment_id': 'bed'}), ('executions', {'id': RUN, 'workflow_id': 'uninstall', 'status': 'queued', 'deployment_id': 'bed'}),
         ('execution_groups', {'id': GROUP_RUN, 'workflow_id': 'uninstall', 'concurrency': 5, 'deployment_group_id': 'beds', 'execution_ids': [RUN]}),
         ('events', {'type': 'cloudify_log', 'level': 'info', 'timestamp': THEN, 'message': TEXT, 'node_instance_id': instance['id']}), ('agents', {'id': 'old'}),
+        *more,
     ]
     return zipped({
         'metadata.json': {'snapshot_version': '7.0.5'}, f'{here}/blueprints/bed.tar.gz': archive, f'{here}/plugins/{plugin.id}.zip': zipped(plugin_files),
@@ -173,6 +175,17 @@ for damaged, said in [
 assert 'cfy users set-password' in restore(as_objects())
 check()
 refused(401, 'unauthorized_error', Nodes(cluster, username='ada', password='salted').next.deployments.list)
+
+odd = pathlib.Path(path())
+needs_plugin = {**node, 'id': 'shed', 'plugins': [{'name': 'aws', 'package_name': 'absent-plugin', 'install': True}]}
+odd.write_bytes(as_objects(('nodes', needs_plugin), ('node_instances', {
+    **instance, 'id': 'odd', 'node_id': 'bed', 'runtime_properties': {'text': 'a\0b', 'number': float('nan')}})))
+report = subprocess.run([cluster['program'], 'snapshot', 'check', odd], capture_output=True, text=True)
+assert report.returncode == 1, report
+for expected in ['1 blueprints', 'absent-plugin is not in the snapshot', 'deployment bed of tenant default_tenant', 'node instance odd', 'Schedules are disabled']:
+    assert expected in report.stdout, report
+assert 'node instance odd' in restore(odd.read_bytes())
+assert admin.node_instances.get('odd').runtime_properties == {'text': 'a\ufffdb', 'number': 'NaN'}
 
 for real in map(pathlib.Path, os.environ.get('CONCLAVE_SNAPSHOTS', '').split()):
     restore(real.read_bytes())

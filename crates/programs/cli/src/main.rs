@@ -15,6 +15,7 @@ mod out;
 #[cfg(test)]
 mod reference;
 mod secrets;
+mod snapshot;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -74,6 +75,9 @@ enum Command {
     /// Manage the secrets encryption key.
     #[command(subcommand)]
     Secrets(secrets::SecretsCommand),
+    /// Check a Cloudify snapshot before restoring it.
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
     /// Validate and inspect blueprints without a manager.
     #[command(subcommand)]
     Blueprint(blueprint::BlueprintCommand),
@@ -169,6 +173,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Files(command) => runtime()?.block_on(files::run(command)),
         Command::Consul(command) => runtime()?.block_on(consul::run(command)),
         Command::Database(command) => runtime()?.block_on(database::run(command)),
+        Command::Snapshot(command) => snapshot::run(command),
         Command::Secrets(command) => runtime()?.block_on(secrets::run(command)),
     }
 }

@@ -160,7 +160,7 @@ fn decode(table: &str, row: &mut Row) -> Result<(), String> {
             Some(digits) => hex::decode(digits)
                 .map_err(|reason| reason.to_string())
                 .and_then(|bytes| pickle::read(&bytes)),
-            None => serde_json::from_str(&text).map_err(|reason| reason.to_string()),
+            None => super::repair::parse_python_json(&text).map_err(|reason| reason.to_string()),
         };
         row.insert(column.into(), value.map_err(|reason| format!("{column}: {reason}"))?);
     }

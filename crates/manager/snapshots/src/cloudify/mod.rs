@@ -4,10 +4,13 @@
 //! into rows. Nothing in a snapshot is ever executed.
 
 mod credentials;
+mod dependencies;
 mod dump;
 mod files;
 mod objects;
 mod pickle;
+mod repair;
+mod report;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufWriter, Write};
@@ -19,7 +22,9 @@ use serde_json::Value;
 use crate::SnapshotError;
 use crate::archive::METADATA_FILE;
 use credentials::Keys;
+use dependencies::DerivedDependencies;
 pub(crate) use files::arrange;
+pub use report::{Findings, ImportReport, report_import};
 
 const DUMP_FILE: &str = "pg_data";
 /// The supported major versions of Cloudify. The formats of later versions are unknown.
@@ -38,6 +43,10 @@ const SKIPPED_KINDS: [&str; 9] = [
     "tokens",
 ];
 
+const REPAIR_NOTE: &str = "NUL characters and unpaired surrogates become U+FFFD, and NaN and Infinity become strings";
+/// Maximum number of repaired objects that the restore's event names.
+const MAX_LISTED_REPAIRS: usize = 100;
+
 /// A callback that receives each object with its kind.
 type Sink<'a> = &'a mut dyn FnMut(&str, Value) -> Result<(), SnapshotError>;
 
@@ -50,7 +59,7 @@ fn file_name(path: &Path) -> &str {
 }
 
 fn read_json(file: &Path) -> Result<Value, SnapshotError> {
-    serde_json::from_slice(&std::fs::read(file).map_err(|reason| damaged(file_name(file), reason))?)
+    repair::parse_python_json(&std::fs::read_to_string(file).map_err(|reason| damaged(file_name(file), reason))?)
         .map_err(|reason| damaged(file_name(file), reason))
 }
 
@@ -80,6 +89,55 @@ pub(crate) fn is_cloudify_snapshot(unpacked: &Path) -> Result<bool, SnapshotErro
     }
 }
 
+/// Names an object in a message.
+fn describe(kind: &str, object: &Value) -> String {
+    let text = |fields: &[&str]| {
+        fields
+            .iter()
+            .find_map(|field| object[field].as_str())
+            .unwrap_or("without a name")
+    };
+    format!(
+        "{} {} of tenant {}",
+        kind.trim_end_matches('s').replace('_', " "),
+        text(&["id", "name", "username"]),
+        text(&["tenant_name"])
+    )
+}
+
+/// Passes all objects to `sink`, including derived ones. Returns the objects in which a value had to be replaced.
+fn read_objects(
+    unpacked: &Path,
+    plugins: &HashMap<String, Value>,
+    sink: Sink<'_>,
+) -> Result<Vec<String>, SnapshotError> {
+    let (mut repaired, mut dependencies) = (Vec::new(), DerivedDependencies::default());
+    let mut handle_object = |kind: &str, mut object: Value| {
+        if !object.is_object() || !kind.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+            return Err(damaged(format!("{kind:?}"), "objects of a known kind are expected"));
+        }
+        // The value of a secret is stored encrypted, so it may contain anything.
+        if kind != "secrets" && !SKIPPED_KINDS.contains(&kind) && repair::replace_nul(&mut object) {
+            repaired.push(describe(kind, &object));
+        }
+        if kind == "plugins" {
+            let id = object["id"].as_str().unwrap_or_default();
+            let missing = || damaged(format!("plugin {id}"), "its files are missing");
+            object["package"] = plugins.get(id).ok_or_else(missing)?.clone();
+        }
+        dependencies.observe(kind, &object);
+        sink(kind, object)
+    };
+    match unpacked.join(DUMP_FILE) {
+        dump if dump.exists() => dump::read(&dump, &mut handle_object)?,
+        _ => objects::read(unpacked, &mut handle_object)?,
+    }
+    for dependency in dependencies.finish() {
+        sink("inter_deployment_dependencies", dependency)?;
+    }
+    Ok(repaired)
+}
+
 /// Writes the objects to the file `output` in the format that [`conclave_store::Store::database_import_cloudify`] reads. Returns
 /// notes for the user.
 pub(crate) async fn convert(
@@ -94,32 +152,19 @@ pub(crate) async fn convert(
             .map_err(SnapshotError::system("write", output))
     };
     let (keys, mut secret_objects, mut skipped) = (Keys::read(unpacked)?, Vec::new(), BTreeMap::<_, u64>::new());
-    let mut handle_object = |kind: &str, mut object: Value| {
-        if !object.is_object() || !kind.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-            return Err(damaged(format!("{kind:?}"), "objects of a known kind are expected"));
-        }
+    let repaired = read_objects(unpacked, plugins, &mut |kind, mut object| {
         match kind {
             _ if SKIPPED_KINDS.contains(&kind) => *skipped.entry(kind.replace('_', " ")).or_default() += 1,
             "secrets" | "secrets_providers" => secret_objects.push((kind.to_owned(), object)),
             _ => {
                 if kind == "users" {
                     object["password_hash"] = keys.password_hash(&object).into();
-                } else if kind == "plugins" {
-                    let id = object["id"].as_str().unwrap_or_default();
-                    object["package"] = plugins
-                        .get(id)
-                        .ok_or_else(|| damaged(format!("plugin {id}"), "its files are missing"))?
-                        .clone();
                 }
                 write(kind, &object)?;
             }
         }
         Ok(())
-    };
-    match unpacked.join(DUMP_FILE) {
-        dump if dump.exists() => dump::read(&dump, &mut handle_object)?,
-        _ => objects::read(unpacked, &mut handle_object)?,
-    }
+    })?;
     for (kind, mut object) in secret_objects {
         keys.reencrypt(&kind, &mut object, secrets).await?;
         write(&kind, &object)?;
@@ -133,6 +178,8 @@ pub(crate) async fn convert(
          running them"
             .into(),
     ];
+    let listed = repaired[..repaired.len().min(MAX_LISTED_REPAIRS)].join("; ");
+    notes.extend((!repaired.is_empty()).then(|| format!("{REPAIR_NOTE}, in {} objects: {listed}", repaired.len())));
     notes.extend((!counts.is_empty()).then(|| format!("Left out: {}", counts.join(", "))));
     notes.extend(
         skipped
