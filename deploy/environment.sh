@@ -88,9 +88,12 @@ need_python() {
     printf '%s' "$*" > "$dir/complete"
 }
 
+# Cloudify's library imports cgi, which Python 3.13 has removed.
+legacy_cgi="legacy-cgi; python_version >= '3.13'"
+
 # The unmodified command line and Python client of Cloudify. Its command line needs an older click, and setuptools.
 need_cfy() {
-    need_python cloudify-7.0.5 cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81'
+    need_python cloudify-7.0.5 cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81' "$legacy_cgi"
 }
 
 # What operations in Python run in, for nodes on this machine. Root's lies outside of its home, which their account may not enter; so must
@@ -98,7 +101,7 @@ need_cfy() {
 need_operations_python() {
     local root="$cache" python=python3
     [ "$(id -u)" -ne 0 ] || { root=/var/cache/conclave && python=/usr/bin/python3; }
-    cache="$root" python="$python" need_python operations-7.0.5 'cloudify-common[dispatcher]==7.0.5'
+    cache="$root" python="$python" need_python operations-7.0.5 'cloudify-common[dispatcher]==7.0.5' 'setuptools<81' virtualenv "$legacy_cgi"
 }
 
 # Prints a Python 2.7, which Debian no longer has; nothing where there is none.

@@ -21,6 +21,7 @@ mod released_cluster;
 pub mod resources;
 mod script_deployment;
 mod shared;
+mod static_files;
 pub mod statistics;
 mod status;
 pub mod suspended_processes;
@@ -42,6 +43,7 @@ pub use database::{DatabaseClient, was_not_started};
 pub use plugin::pack_plugin;
 pub use python::{cached, python_program, wagon};
 pub use script_deployment::{ScriptRun, Scripted};
+pub use static_files::serve_directory;
 
 /// Returns the path of this build's `conclave` executable, in the parent of the test binary's directory. Set
 /// `CONCLAVE_PROGRAM` to use another build.

@@ -63,7 +63,7 @@ impl TestCluster {
         let admin = self.cluster.admin();
         let cluster = json!({
             "addresses": addresses, "port": self.cluster.rest_port(), "ca": self.cluster.ca_file(),
-            "username": admin.username, "password": admin.password, "managers": managers,
+            "username": admin.username, "password": admin.password, "managers": managers, "program": crate::program(),
         });
         let output = Command::new(python_program("cloudify-7.0.5", "python"))
             .arg(package_dir().join("clients").join(script))

@@ -205,7 +205,10 @@ async fn a_worker_delivers_to_other_managers_when_its_own_is_dead_or_frozen() {
     frozen.freeze(test.cluster.manager(node).unwrap());
     shell.assert_runs_once(&test, node % 3 + 1).await;
     frozen.resume();
-    test.cluster.wait_healthy(node, TIMEOUT).await.unwrap();
+    // The resumed manager may not have noticed a failover yet, so another node must confirm that it has rejoined.
+    for witness in [node % 3 + 1, node] {
+        test.cluster.wait_healthy(witness, TIMEOUT).await.unwrap();
+    }
 
     // Only the node's own manager can replicate files, so the result waits for it.
     let files = GatedExecution::shell(&test, 1, "files", "echo kept > state").await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_chaos_tests::{Api, TestCluster, database_only, wait_for};
+use conclave_chaos_tests::{Api, TestCluster, blueprint, database_only, wait_for};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -78,12 +78,16 @@ node_templates:
     properties:
       secrets: {token: abc}
       resource_config:
-        blueprint: {id: leaf}
+        blueprint: {id: leaf, blueprint_archive: parts/leaf}
         deployment: {id: db, inputs: {port: {get_input: port}}}
 outputs: {port: {value: {get_attribute: [db, capabilities, port]}}}
 ";
-    api.upload("leaf", LEAF, LEAF_FILES).await;
-    api.deploy("shop", parent, &[]).await;
+    let leaf = blueprint(LEAF);
+    let files = [
+        ("parts/leaf/blueprint.yaml", leaf.as_str()),
+        ("parts/leaf/create.sh", LEAF_FILES[0].1),
+    ];
+    api.deploy("shop", parent, &files).await;
     let install = api.run("shop", "install", json!({})).await;
     assert!(api.log(&install).await.contains("creating the app"));
     assert_eq!(api.get("/deployments/shop/outputs").await["outputs"]["port"], 81);
@@ -320,7 +324,7 @@ async fn blueprint_and_password_nodes_clean_up_but_keep_an_adopted_secret() {
 node_templates:
   catalog:
     type: cloudify.nodes.Blueprint
-    properties: {resource_config: {id: small}}
+    properties: {resource_config: {id: small, blueprint_archive: small.yaml, main_file_name: small.yaml}}
   pin:
     type: cloudify.nodes.PasswordSecret
     properties: {secret_name: pin, length: 12, uppercase: -1, lowercase: -1, symbols: -1}
@@ -328,9 +332,8 @@ node_templates:
     type: cloudify.nodes.PasswordSecret
     properties: {secret_name: existing, use_secret_if_exists: true}
 ";
-    api.upload("small", "node_templates: {a: {type: cloudify.nodes.Root}}", &[])
-        .await;
-    api.deploy("d", nodes, &[]).await;
+    let small = blueprint("node_templates: {a: {type: cloudify.nodes.Root}}");
+    api.deploy("d", nodes, &[("small.yaml", &small)]).await;
     api.run("d", "install", json!({})).await;
     assert_eq!(api.get("/blueprints/small").await["state"], "uploaded");
     let pin = api.get("/secrets/pin").await["value"].as_str().unwrap().to_owned();

@@ -1,6 +1,6 @@
 //! What users do after a failure, and the slips that they make in scripts and parameters.
 
-use conclave_chaos_tests::TestCluster;
+use conclave_chaos_tests::{Api, TestCluster};
 use serde_json::{Value, json};
 
 /// A node whose `create` succeeds only with the right input, and whose `delete` leaves a line in the log.
@@ -111,6 +111,12 @@ async fn scripts_from_other_systems_run_or_fail_with_a_reason() {
         ("./dot.sh", "#!/bin/sh\ntrue", None),
         ("dos.sh", "\u{feff}#!/bin/sh\r\nword=a\r\n[ ${#word} = 1 ]\r\n", None),
         ("generic.py", "#!/usr/bin/env python\nprint(1)", None),
+        (
+            "bom.py",
+            "\u{feff}from cloudify import ctx\r\nctx.logger.info('é')\r\n",
+            None,
+        ),
+        ("caf\u{e9}.sh", "#!/bin/sh\ntrue", None),
         ("nul.sh", "#!/bin/sh\nprintf 'a\\0b' >&2; exit 1", Some("a<NUL>b")),
         ("large.sh", "#!/bin/sh\ntrue", Some("128 KiB")),
     ];
@@ -120,7 +126,11 @@ async fn scripts_from_other_systems_run_or_fail_with_a_reason() {
         let body = format!(
             "node_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{cloudify.interfaces.lifecycle: {{create: {create}}}}}}}}}"
         );
-        let (id, file) = (format!("d{number}"), path.replace("./", ""));
+        // Archives from macOS have decomposed names.
+        let (id, file) = (
+            format!("d{number}"),
+            path.replace("./", "").replace('\u{e9}', "e\u{301}"),
+        );
         api.deploy(&id, &body, &[(&file, script)]).await;
         match error {
             None => api.run(&id, "install", json!({})).await,
@@ -151,4 +161,87 @@ async fn a_dependency_whose_target_is_a_function_protects_that_target() {
         &["dependent_exists_error", "shop"],
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_after_fail_ends_a_hung_sibling() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let node = |script| {
+        json!({"type": "cloudify.nodes.Root", "interfaces": {"cloudify.interfaces.lifecycle": {
+            "create": {"implementation": script, "executor": "central_deployment_agent", "max_retries": 0},
+        }}})
+    };
+    let body = format!(
+        "node_templates: {}",
+        json!({"fails": node("fail.sh"), "hangs": node("hang.sh")})
+    );
+    let files = [
+        ("fail.sh", "#!/bin/sh\nuntil [ -e hanging ]; do sleep 0.1; done; false"),
+        ("hang.sh", "#!/bin/sh\ntouch hanging; exec sleep 3600"),
+    ];
+    api.deploy("d", &body, &files).await;
+    let start = json!({"deployment_id": "d", "workflow_id": "install", "wait_after_fail": 0});
+    let ended = api.finish(&api.send("POST /executions", start).await["id"]).await;
+    assert_eq!(ended["status"], "failed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn untyped_parameters_of_builtin_workflows_are_converted_or_rejected() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("d", "node_templates: {a: {type: cloudify.nodes.Root}}", &[])
+        .await;
+    for (workflow, name) in [
+        ("start", "run_by_dependency_order"),
+        ("start", "operation_parms"),
+        ("install_new_agents", "install_agent_timeout"),
+    ] {
+        let start = json!({"deployment_id": "d", "workflow_id": workflow, "parameters": {name: "perhaps"}});
+        api.assert_rejected("POST /executions", start, &["400", name]).await;
+    }
+    let execution = api
+        .run("d", "validate_agents", json!({"install_methods": "remote"}))
+        .await;
+    assert_eq!(execution["parameters"]["install_methods"], json!(["remote"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_back_a_modification_restores_runtime_properties() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("d", "node_templates: {a: {type: cloudify.nodes.Root}}", &[])
+        .await;
+    let start = json!({"deployment_id": "d", "nodes": {"a": {"instances": 2}}});
+    let modification = api.send("POST /deployment-modifications", start).await;
+    let instance = api.instances("d", "a").await.remove(0);
+    let patch = json!({"version": instance["version"], "runtime_properties": {"peers": 2}});
+    api.send(
+        &format!("PATCH /node-instances/{}", instance["id"].as_str().unwrap()),
+        patch,
+    )
+    .await;
+    let rollback = format!(
+        "POST /deployment-modifications/{}/rollback",
+        modification["id"].as_str().unwrap()
+    );
+    api.send(&rollback, json!({})).await;
+    assert_eq!(api.instances("d", "a").await[0]["runtime_properties"], json!({}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_can_be_deleted_once_the_named_resources_are_gone() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.send(
+        "PUT /users",
+        json!({"username": "ada", "password": "a-long-password", "role": "sys_admin"}),
+    )
+    .await;
+    let ada = Api(test.client(1).as_user("ada", "a-long-password"));
+    ada.upload("garden", "node_templates: {}", &[]).await;
+    api.assert_rejected("DELETE /users/ada", Value::Null, &["blueprints: garden"])
+        .await;
+    api.send("DELETE /blueprints/garden", Value::Null).await;
+    api.send("DELETE /users/ada", Value::Null).await;
 }

@@ -100,6 +100,18 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
             "drills.schedule: cannot be used with external_database, whose primary Conclave does not move".into(),
         );
     }
+    if config
+        .workflows
+        .hooks_file
+        .as_ref()
+        .is_some_and(|file| !file.is_absolute())
+    {
+        return Err("workflows.hooks_file: must be an absolute path".into());
+    }
+    let is_http = |url: &String| url.starts_with("https://") || url.starts_with("http://");
+    if !config.uploads.plugin_catalog.iter().all(is_http) {
+        return Err("uploads.plugin_catalog: must be an http or https URL".into());
+    }
     if config.workflows.concurrent_operations == 0 {
         return Err("workflows.concurrent_operations: must be at least 1".into());
     }

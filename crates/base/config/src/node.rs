@@ -397,6 +397,8 @@ pub struct Workflows {
     /// Distributes an execution's central operations over all managers. The operations of one node instance stay on
     /// one manager.
     pub spread_operations: bool,
+    /// Absolute path of a file with event hooks, in the format of Cloudify's `hooks.conf`. Changes take effect at once.
+    pub hooks_file: Option<PathBuf>,
 }
 
 impl Default for Workflows {
@@ -407,6 +409,7 @@ impl Default for Workflows {
             subgraph_retries: 0,
             concurrent_operations: 16,
             spread_operations: false,
+            hooks_file: None,
         }
     }
 }
@@ -491,6 +494,8 @@ pub struct Uploads {
     /// Loopback, node or link-local addresses that uploads by URL may download from. The egress filter blocks these
     /// by default.
     pub allowed_addresses: Vec<IpAddr>,
+    /// URL of a plugin catalog. A plugin that a blueprint imports and the tenant lacks is uploaded from there.
+    pub plugin_catalog: Option<String>,
 }
 
 /// Retention periods.

@@ -70,6 +70,9 @@ pub trait Resolver {
     /// The reason why the file cannot be read.
     fn read(&self, location: &str) -> Result<String, String>;
 
+    /// Notes that no uploaded plugin satisfies an import. `accepts` returns whether a version would.
+    fn plugin_is_missing(&self, _package: &str, _accepts: &dyn Fn(&str) -> bool) {}
+
     /// Returns whether a script exists at `path`, relative to the main file at `main`.
     fn has_script(&self, main: &str, path: &str) -> bool;
 

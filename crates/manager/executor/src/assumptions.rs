@@ -6,19 +6,8 @@ use std::collections::HashSet;
 
 use conclave_blueprint::deployment::{EntitySearch, ManagerLookup};
 use conclave_blueprint::{BlueprintError, Value as PlanValue};
-use serde_json::{Map, Value};
 
-use crate::parameters::meets_name_constraints;
-
-/// An input value that must name an existing resource.
-#[derive(Debug, Clone, PartialEq)]
-pub struct InputReference {
-    /// The input's type, such as `deployment_id`.
-    pub kind: String,
-    pub value: Value,
-    /// Constraint arguments by operator.
-    pub constraints: Map<String, Value>,
-}
+use crate::references::InputReference;
 
 /// Environment for planning a deployment. By default every secret is assumed to exist, which suits a deployment that
 /// has already been created.
@@ -68,19 +57,11 @@ impl EntitySearch for Assumptions {
         value: &PlanValue,
         constraints: &[(&str, &PlanValue)],
     ) -> Result<bool, BlueprintError> {
-        let is_external = ["blueprint_id", "deployment_id", "secret_key"].contains(&kind)
-            || constraints.iter().any(|(operator, _)| *operator == "deployment_id");
-        if !is_external {
-            return Ok(meets_name_constraints(value, constraints));
+        let reference = InputReference::new(kind, value, constraints);
+        if !reference.is_external() {
+            return Ok(reference.meets_name_constraints(&[]));
         }
-        let constraints = constraints
-            .iter()
-            .map(|(operator, argument)| ((*operator).to_owned(), argument.to_json()));
-        self.references.borrow_mut().push(InputReference {
-            kind: kind.to_owned(),
-            value: value.to_json(),
-            constraints: constraints.collect(),
-        });
+        self.references.borrow_mut().push(reference);
         Ok(true)
     }
 }

@@ -2,7 +2,7 @@
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;
-use conclave_blueprint::functions::{EvaluationContext, contains_calls};
+use conclave_blueprint::functions::{EvaluationContext, contains_calls, redact_secrets};
 use conclave_store::{NewExecution, TenantUser};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use serde_json::{Map, Value};
@@ -78,21 +78,37 @@ impl Executor {
             tenant: tenant.clone(),
             user: request.username.clone(),
         };
-        let resolved = self.evaluate(reader, deployment, raw).await?;
-        let mut search = DeploymentSearch {
-            scaling_groups: current.scaling_groups.clone(),
-            ..DeploymentSearch::default()
+        let resolved = self.evaluate(reader.clone(), deployment, raw).await?;
+        let secrets = resolved
+            .iter()
+            .flat_map(|(_, parameter)| parameter.evaluated.secrets.clone());
+        let secrets: Vec<_> = secrets.collect();
+        let rows = match parameters::needs_nodes(&declared, &resolved) {
+            true => Some(self.store().deployment_rows_get(tenant, deployment).await?),
+            false => None,
         };
-        if parameters::needs_nodes(&declared, &resolved) {
-            let rows = self.store().deployment_rows_get(tenant, deployment).await?;
-            search.add_nodes(rows);
-        }
         let data_types = if parameters::needs_data_types(&declared) {
             self.store().deployment_data_types(tenant, deployment).await?
         } else {
             Value::Null
         };
-        parameters::check(definition, &search, &PlanValue::from(&data_types), resolved)
+        let (checked, external) = {
+            let mut search = DeploymentSearch {
+                deployment: deployment.clone(),
+                ..DeploymentSearch::default()
+            };
+            search.names.add_keys("scaling_group", &current.scaling_groups);
+            rows.into_iter().for_each(|rows| search.add_nodes(rows));
+            let checked = parameters::check(definition, &search, &PlanValue::from(&data_types), resolved)?;
+            (checked, search.external.into_inner())
+        };
+        for reference in external {
+            if !self.inner.options.lookup.exists(&reader, &reference).await? {
+                let message = format!("A parameter {}", reference.describe_missing());
+                return Err(StartError::Parameters(redact_secrets(&message, &secrets)));
+            }
+        }
+        Ok(checked)
     }
 
     /// Evaluates the functions in the parameters with the visibility of `reader`. Most parameters contain no functions,
@@ -141,6 +157,7 @@ impl Executor {
             .execution_status_change(id, &waiting, ExecutionStatus::Cancelled)
             .await?
         {
+            self.fire_hook(crate::hooks::Transition::Ended, id);
             return Ok(());
         }
         if !self.store().execution_status_change(id, from, to).await? {

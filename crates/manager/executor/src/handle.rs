@@ -39,6 +39,10 @@ pub struct ExecutorOptions {
     pub logs: EventSink,
     /// Source of scripts and other resource files.
     pub resources: Arc<dyn Resources>,
+    /// Finds the resources that workflow parameters name.
+    pub lookup: Arc<dyn crate::ResourceLookup>,
+    /// The file that defines event hooks. It is read for each event.
+    pub hooks_file: Option<std::path::PathBuf>,
     /// The names of the live managers, including this one.
     pub live: watch::Receiver<Vec<String>>,
     /// The names of the managers that must not get new work.
@@ -54,6 +58,7 @@ pub struct Executor {
 pub(crate) struct Inner {
     pub(crate) options: ExecutorOptions,
     pub(crate) admission: Admission,
+    pub(crate) hook_permits: tokio::sync::Semaphore,
     pub(crate) tasks: conclave_runtime::Tasks,
     /// The number of operations in the worker that an earlier manager process started.
     pub(crate) inherited: AtomicUsize,

@@ -1,7 +1,7 @@
 //! Resolves an execution's parameters: merges the supplied values over the declared defaults, converts the evaluated
 //! values to their declared types and validates them.
 
-use std::collections::HashSet;
+use std::cell::RefCell;
 
 use conclave_blueprint::deployment::{EntitySearch, check_value};
 use conclave_blueprint::functions::redact_secrets;
@@ -13,13 +13,42 @@ use serde_json::{Map, Value};
 
 use crate::data::Evaluated;
 use crate::error::StartError;
+use crate::references::{DefinedNames, InputReference};
 
 /// The plugin of the built-in workflows.
 pub(crate) const BUILTIN: &str = "default_workflows";
 
+/// The types of the parameters that the built-in workflows declare without one. A value of another type would be ignored.
+const IMPLIED_TYPES: [(&str, &[&str]); 4] = [
+    (
+        "boolean",
+        &[
+            "allow_kwargs_override",
+            "rollback_if_failed",
+            "run_by_dependency_order",
+            "scale_compute",
+        ],
+    ),
+    (
+        "dict",
+        &["operation_kwargs", "operation_parms", "start_parms", "stop_parms"],
+    ),
+    ("integer", &["install_agent_timeout"]),
+    ("list", &["install_methods"]),
+];
+
 /// Returns the schemas of a workflow's declared parameters, by name.
 pub(crate) fn declared(workflow: &Workflow) -> Map<String, Value> {
     workflow.parameters.as_object().cloned().unwrap_or_default()
+}
+
+/// Converts the value of a built-in workflow's parameter to its implied type, if it has one.
+fn to_implied_type(name: &str, value: Value) -> Result<Value, String> {
+    match IMPLIED_TYPES.iter().find(|(_, names)| names.contains(&name)) {
+        Some((implied, _)) if !value.is_null() => to_declared_type(&value, &serde_json::json!({"type": implied}))
+            .ok_or_else(|| format!("Parameter {name} must be of type {implied}")),
+        _ => Ok(value),
+    }
 }
 
 /// Merges the supplied parameters over the defaults without evaluating them. Unknown names are rejected unless
@@ -100,8 +129,15 @@ pub(crate) fn check(
     }
     for (name, ResolvedParameter { raw, evaluated }) in resolved.drain(..) {
         let Evaluated { value, secrets, .. } = evaluated;
+        let imply = |value| {
+            if is_builtin {
+                to_implied_type(&name, value)
+            } else {
+                Ok(value)
+            }
+        };
         let value = match declared.get(&name) {
-            Some(schema) => match convert_and_validate(&name, schema, &value, search, &types) {
+            Some(schema) => match convert_and_validate(&name, schema, &value, search, &types).and_then(imply) {
                 Ok(value) => value,
                 Err(reason) => {
                     errors.push(redact_secrets(&reason, &secrets));
@@ -234,39 +270,22 @@ fn convert_single(value: &Value, type_name: Option<&str>) -> Option<Value> {
     }
 }
 
-/// Looks up parameter values that name an entity in the deployment.
+/// Looks up parameter values that name something in the deployment, and collects those that name other resources.
 #[derive(Default)]
 pub(crate) struct DeploymentSearch {
-    pub(crate) scaling_groups: Value,
-    /// The names in the nodes and their instances, each with the parameter type that refers to it.
-    pub(crate) names: HashSet<(&'static str, String)>,
+    pub(crate) deployment: String,
+    pub(crate) names: DefinedNames,
+    /// The references that the caller must verify.
+    pub(crate) external: RefCell<Vec<InputReference>>,
 }
 
 impl DeploymentSearch {
     pub(crate) fn add_nodes(&mut self, rows: DeploymentRows) {
         for node in rows.nodes {
-            let operations = node.operations.as_object().into_iter().flat_map(Map::keys);
-            self.names
-                .extend(operations.map(|name| ("operation_name", name.clone())));
-            let types = node.type_hierarchy.into_iter().chain([node.type_name]);
-            self.names.extend(types.map(|name| ("node_type", name)));
-            self.names.insert(("node_id", node.id.0));
+            self.names.add_node(&node.id, &node.type_hierarchy, &node.operations);
         }
-        self.names.extend(
-            rows.instances
-                .into_iter()
-                .map(|instance| ("node_instance", instance.id.0)),
-        );
-    }
-
-    fn has(&self, type_name: &str, name: &str) -> bool {
-        match type_name {
-            "node_id" | "node_type" | "operation_name" | "node_instance" => {
-                self.names.contains(&(type_name, name.to_owned()))
-            }
-            "scaling_group" => self.scaling_groups.get(name).is_some(),
-            // Blueprints, deployments, secrets and similar resources are looked up by the workflow that needs them.
-            _ => true,
+        for instance in rows.instances {
+            self.names.add("node_instance", &instance.id);
         }
     }
 }
@@ -286,31 +305,17 @@ impl EntitySearch for DeploymentSearch {
         value: &PlanValue,
         constraints: &[(&str, &PlanValue)],
     ) -> Result<bool, BlueprintError> {
-        let Some(name) = value.as_str() else { return Ok(false) };
-        let is_external = constraints.iter().any(|(operator, _)| *operator == "deployment_id");
-        Ok((is_external || self.has(type_name, name)) && meets_name_constraints(value, constraints))
+        let mut reference = InputReference::new(type_name, value, constraints);
+        if type_name == "capability_value" {
+            let own = self.deployment.as_str().into();
+            reference.constraints.entry("deployment_id").or_insert(own);
+        }
+        if !reference.is_external() {
+            return Ok(self.names.contains(&reference));
+        }
+        self.external.borrow_mut().push(reference);
+        Ok(true)
     }
-}
-
-/// Returns whether a name meets the constraints that can be checked without a lookup.
-pub(crate) fn meets_name_constraints(value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> bool {
-    let Some(name) = value.as_str() else { return false };
-    let meets = |(operator, argument): &(&str, &PlanValue)| match *operator {
-        "valid_values" => argument.as_list().is_some_and(|values| values.contains(value)),
-        "name_pattern" => argument.as_map().is_none_or(|patterns| {
-            patterns.iter().all(|(pattern, part)| {
-                let part = part.as_str().unwrap_or_default();
-                match &**pattern {
-                    "starts_with" => name.starts_with(part),
-                    "ends_with" => name.ends_with(part),
-                    "contains" => name.contains(part),
-                    _ => name == part,
-                }
-            })
-        }),
-        _ => true,
-    };
-    constraints.iter().all(meets)
 }
 
 #[cfg(test)]
@@ -332,11 +337,8 @@ mod tests {
             "plot": {"type": "garden.Plot", "required": false},
         });
         let data_types = json!({"garden.Plot": {"properties": {"width": {"type": "integer"}, "sunny": {"type": "boolean", "default": true}}}});
-        let names = [("node_id", "bed"), ("node_type", "t"), ("operation_name", "i.dig")];
-        let search = DeploymentSearch {
-            names: names.map(|(kind, name)| (kind, name.into())).into(),
-            ..DeploymentSearch::default()
-        };
+        let mut search = DeploymentSearch::default();
+        search.names.add_node("bed", &["t".into()], &json!({"i.dig": {}}));
         let workflow = Workflow {
             parameters,
             ..Workflow::default()

@@ -18,6 +18,7 @@ use uuid::Uuid;
 use crate::data::DeploymentData;
 use crate::events::workflow_event;
 use crate::handle::Executor;
+use crate::hooks::Transition;
 use crate::operation::{Attempt, AttemptResult, Receipt};
 use crate::permissions::permission_denial;
 use crate::secret_mask::masked;
@@ -153,6 +154,7 @@ impl Run {
         if let Err(why) = &outcome {
             self.prepare_handover(why);
         }
+        let is_fenced = matches!(outcome, Err(StopReason::Fenced));
         let ended = match outcome {
             Ok(()) => Ok(()),
             Err(StopReason::Fenced) => {
@@ -168,6 +170,8 @@ impl Run {
         };
         if ended.is_err() {
             self.release().await;
+        } else if !is_fenced {
+            self.executor.fire_hook(Transition::Ended, self.claim.id);
         }
         self.receipts.clear();
         self.operations.fire();
@@ -217,6 +221,9 @@ impl Run {
     }
 
     async fn advance(&mut self) -> Result<(), StopReason> {
+        if self.claim.status == ExecutionStatus::Pending {
+            self.executor.fire_hook(Transition::Started, self.claim.id);
+        }
         let update = match self.claim.workflow.as_str() {
             UPDATE => self.retry(|| self.store().update_for_execution(&self.claim)).await?,
             _ => None,
@@ -369,10 +376,15 @@ impl Run {
                 continue;
             }
             if let Some(outcome) = engine.outcome(now_ms()) {
-                if let GraphOutcome::Failed(reason) = &outcome {
+                let phase = make_phase(outcome, &engine);
+                if let GraphOutcome::Failed(reason) = &phase.outcome {
+                    if engine.has_running_operations() {
+                        self.wind_down(id, engine, &StopReason::Fatal(reason.clone())).await;
+                        self.allow_new_operations();
+                    }
                     self.fail_graph(id, reason).await?;
                 }
-                return Ok(make_phase(outcome, &engine));
+                return Ok(phase);
             }
             if let Err(stop) = self.wait(&mut engine, only_force).await {
                 let phase = make_phase(GraphOutcome::Failed(cancelled()), &engine);
@@ -380,12 +392,17 @@ impl Run {
                 if !rolls_back_on_cancel || !matches!(stop, StopReason::Cancelled(ExecutionStatus::Cancelling)) {
                     return Err(stop);
                 }
-                self.operations = ShutdownTrigger::new();
-                self.tasks = Tasks::new(format!("execution {}", self.claim.id));
+                self.allow_new_operations();
                 self.fail_graph(id, &cancelled()).await?;
                 return Ok(phase);
             }
         }
+    }
+
+    /// Lets the next phase run operations after those of this phase were cancelled.
+    fn allow_new_operations(&mut self) {
+        self.operations = ShutdownTrigger::new();
+        self.tasks = Tasks::new(format!("execution {}", self.claim.id));
     }
 
     /// Marks the graph as failed, so that a manager that takes over does not resume it.

@@ -28,6 +28,7 @@ impl Executor {
             options,
             tasks: tasks.clone(),
             inherited: Default::default(),
+            hook_permits: tokio::sync::Semaphore::new(crate::hooks::MAX_RUNNING_HOOKS),
             started: Instant::now(),
             remote_task_changes: tokio::sync::broadcast::Sender::new(1024),
             wake: Notify::new(),

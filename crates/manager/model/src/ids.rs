@@ -82,7 +82,6 @@ names! {
     SiteName "site_name" "berlin" {}
     SnapshotId "snapshot_id" "before-upgrade" {
         const MAX_LENGTH: usize = ARCHIVE_NAME_MAX;
-        const STARTS_WITH_LETTER: bool = true;
     }
     TenantName "tenant_name" "default_tenant" {
         const MAX_LENGTH: usize = DIRECTORY_NAME_MAX;

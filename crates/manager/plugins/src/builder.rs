@@ -22,10 +22,17 @@ const VENV_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for pip. Large wagons take half a minute, and packages that must be compiled or downloaded take longer.
 const PIP_TIMEOUT: Duration = Duration::from_secs(1200);
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The oldest Python that the pip of a base environment can install for.
-const MIN_VERSION_FOR_BASE_PIP: Version = Version(3, 7);
-/// The packages of the base environment. Older plugins use `pkg_resources`, which later releases of setuptools lack.
-const BASE_PACKAGES: [&str; 2] = ["cloudify-common[dispatcher]==7.0.5", "setuptools<81"];
+/// The oldest Python whose bundled pip knows the `manylinux2014` tags of today's wheels.
+const MIN_VERSION_FOR_BUNDLED_PIP: Version = Version(3, 8);
+const UPGRADED_PIP: &str = "pip>=21.3";
+/// The packages of the base environment. Plugins use `pkg_resources`, which later releases of setuptools lack, and run
+/// `virtualenv`. The library imports `cgi`, which Python 3.13 has removed.
+const BASE_PACKAGES: [&str; 4] = [
+    "cloudify-common[dispatcher]==7.0.5",
+    "setuptools<81",
+    "virtualenv",
+    "legacy-cgi; python_version >= '3.13'",
+];
 /// The file name prefix of the wheels that provide `cloudify.dispatch`.
 const LIBRARY_WHEEL_PREFIX: &str = "cloudify_common-";
 
@@ -107,21 +114,19 @@ pub(crate) struct EnvironmentBuilder<'a> {
     draft: &'a Draft,
     runner: ProgramRunner,
     interpreter: &'a Interpreter,
-    /// The base environment whose pip is used, if that pip supports the interpreter.
-    pip: Option<&'a BaseEnvironment>,
     started: Instant,
     pip_time: Duration,
 }
 
 impl<'a> EnvironmentBuilder<'a> {
-    /// Creates an empty virtualenv. Installing pip into it takes seconds, so that is done only if the pip of `helper`
-    /// cannot be used.
+    /// Creates a virtualenv in which the packages of `base` follow its own, as in Cloudify. Installing pip takes seconds,
+    /// so that is done only if `base` does not provide it.
     pub(crate) async fn create(
         draft: &'a Draft,
         sandboxes: &Sandboxes,
         account: &Account,
         interpreter: &'a Interpreter,
-        helper: Option<&'a BaseEnvironment>,
+        base: Option<&BaseEnvironment>,
     ) -> Result<Self, OperationError> {
         let home = draft.work.join("home");
         create_dir_with_mode(&home, 0o700).map_err(recoverable)?;
@@ -134,22 +139,31 @@ impl<'a> EnvironmentBuilder<'a> {
             sandbox: sandboxes.sandbox(account, writable, Vec::new()).map_err(recoverable)?,
             home_dir: home,
         };
-        let pip = helper.filter(|base| base.has_pip && interpreter.version >= MIN_VERSION_FOR_BASE_PIP);
+        let has_pip = base.is_some_and(|base| base.has_pip);
         let mut arguments = vec!["-m", "venv"];
-        arguments.extend(pip.is_some().then_some("--without-pip"));
+        arguments.extend(has_pip.then_some("--without-pip"));
         let dir = draft.dir.to_string_lossy();
         arguments.push(&dir);
         let started = Instant::now();
         let created = runner.run(&interpreter.path, arguments, None, VENV_TIMEOUT).await;
         created.map_err(classify_error)?;
-        Ok(Self {
+        let mut builder = Self {
             draft,
             runner,
             interpreter,
-            pip,
             started,
             pip_time: Duration::ZERO,
-        })
+        };
+        if let Some(base) = base {
+            builder.link_base(base).await?;
+        }
+        if !has_pip
+            && interpreter.version < MIN_VERSION_FOR_BUNDLED_PIP
+            && let Err(error) = builder.pip(vec![UPGRADED_PIP.into()], None).await
+        {
+            tracing::warn!(%error, "failed to upgrade pip; continuing with the one that the interpreter bundles");
+        }
+        Ok(builder)
     }
 
     fn python(&self) -> PathBuf {
@@ -157,15 +171,7 @@ impl<'a> EnvironmentBuilder<'a> {
     }
 
     async fn pip(&mut self, arguments: Vec<String>, directory: Option<&Path>) -> Result<(), ProgramError> {
-        let venv_python = self.python();
-        let mut command_line: Vec<String> = vec!["-m".into(), "pip".into()];
-        let program = match self.pip {
-            Some(helper) => {
-                command_line.extend(["--python".into(), venv_python.to_string_lossy().into_owned()]);
-                helper.python.clone()
-            }
-            None => venv_python,
-        };
+        let (program, mut command_line) = (self.python(), vec!["-m".to_owned(), "pip".to_owned()]);
         let common_arguments = [
             "install",
             "--no-input",
@@ -193,7 +199,6 @@ impl<'a> EnvironmentBuilder<'a> {
         &mut self,
         plugin: &Wagon,
         package_source: &dyn PackageSource,
-        base: Option<&BaseEnvironment>,
         extra_arguments: &[String],
     ) -> Result<(), OperationError> {
         let package = &plugin.package;
@@ -214,14 +219,9 @@ impl<'a> EnvironmentBuilder<'a> {
         })
         .await?;
         let root = wagon_root(&unpacked).ok_or_else(|| non_recoverable(format!("{path} is not a wagon")))?;
-        let bundles_library = package
-            .wheels
-            .iter()
-            .any(|wheel| wheel.starts_with(LIBRARY_WHEEL_PREFIX));
-        if let Some(base) = base.filter(|_| !bundles_library) {
-            self.link_base(base).await?;
-        }
         let mut arguments = extra_arguments.to_vec();
+        // Otherwise pip would take the base environment's packages for the wagon's own.
+        arguments.extend(bundles_library(plugin).then(|| "--ignore-installed".to_owned()));
         let wheels = root.join("wheels").to_string_lossy().into_owned();
         let rest = [
             "--isolated",
@@ -234,11 +234,6 @@ impl<'a> EnvironmentBuilder<'a> {
         ];
         arguments.extend(rest.map(str::to_owned));
         self.pip(arguments, None).await.map_err(classify_error)?;
-        match (describe(&self.python(), &self.runner).await, base) {
-            // The wagon may bundle the library without all the dependencies that dispatching needs.
-            (Err(_), Some(base)) if bundles_library => self.link_base(base).await?,
-            (described, _) => return described.map(drop).map_err(classify_error),
-        }
         describe(&self.python(), &self.runner)
             .await
             .map(drop)
@@ -250,9 +245,7 @@ impl<'a> EnvironmentBuilder<'a> {
         &mut self,
         source: &SourcePlugin,
         package_source: &dyn PackageSource,
-        base: &BaseEnvironment,
     ) -> Result<(), OperationError> {
-        self.link_base(base).await?;
         let mut arguments = source.arguments.clone();
         let dir = match &source.code {
             SourceLocation::Url(url) => {
@@ -310,8 +303,8 @@ impl<'a> EnvironmentBuilder<'a> {
         installed.map_err(|error| {
             recoverable(format!(
                 "failed to install Cloudify's library: {error}. If this machine has no package index, set \
-                 `operations.python` in the node's configuration to the interpreter of an environment that has \
-                 cloudify-common"
+                 `operations.python` in the node's configuration (for an agent, `extra.python` in `agent_config`) to \
+                 the interpreter of an environment that has cloudify-common"
             ))
         })?;
         describe(&self.python(), &self.runner)
@@ -332,6 +325,12 @@ impl<'a> EnvironmentBuilder<'a> {
             summary: format!("Python {python} ({path}), {total:.1} s, of which {pip_time:.1} s in pip"),
         })
     }
+}
+
+/// Returns whether a wagon brings its own copy of Cloudify's library.
+pub(crate) fn bundles_library(plugin: &Wagon) -> bool {
+    let mut wheels = plugin.package.wheels.iter();
+    wheels.any(|wheel| wheel.starts_with(LIBRARY_WHEEL_PREFIX))
 }
 
 /// A source plugin of a blueprint.

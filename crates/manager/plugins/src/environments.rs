@@ -19,8 +19,8 @@ use tokio::sync::{OnceCell, Semaphore};
 use uuid::Uuid;
 
 use crate::builder::{
-    BaseEnvironment, BuiltEnvironment, EnvironmentBuilder, SourceLocation, SourcePlugin, describe, interpreter_for,
-    non_recoverable, recoverable,
+    BaseEnvironment, BuiltEnvironment, EnvironmentBuilder, SourceLocation, SourcePlugin, bundles_library, describe,
+    interpreter_for, non_recoverable, recoverable,
 };
 use crate::interpreter_selection::{DEFAULT_PYTHON_VERSION, Interpreter, Version};
 use crate::interpreters;
@@ -439,10 +439,6 @@ impl Inner {
             }
             (BuildSource::Base, _) => return Err(non_recoverable("the base environment does not belong to a plugin")),
         };
-        let helper = match &base {
-            Some(base) => Some(base.clone()),
-            None => self.configured().await.ok().flatten(),
-        };
         let build_tenant = key.tenant().unwrap_or(TenantAccounts::SHARED_CODE);
         let new_semaphore = || Arc::new(Semaphore::new(MAX_CONCURRENT_BUILDS));
         let build_permits = Arc::clone(
@@ -455,19 +451,14 @@ impl Inner {
         let sandboxes = &self.options.sandboxes;
         let account = sandboxes.accounts().load(build_tenant).await.map_err(recoverable)?;
         let mut environment_builder =
-            EnvironmentBuilder::create(&draft, sandboxes, &account, &interpreter, helper.as_ref()).await?;
-        match (&build_source, &base) {
-            (BuildSource::Upload { plugin, arguments }, base) => {
-                environment_builder
-                    .install_wagon(plugin, &*self.package_source, base.as_ref(), arguments)
-                    .await?;
+            EnvironmentBuilder::create(&draft, sandboxes, &account, &interpreter, base.as_ref()).await?;
+        let packages = &*self.package_source;
+        match &build_source {
+            BuildSource::Upload { plugin, arguments } => {
+                environment_builder.install_wagon(plugin, packages, arguments).await?
             }
-            (BuildSource::Source(source), Some(base)) => {
-                environment_builder
-                    .install_source(source, &*self.package_source, base)
-                    .await?
-            }
-            _ => environment_builder.install_base().await?,
+            BuildSource::Source(source) => environment_builder.install_source(source, packages).await?,
+            BuildSource::Base => environment_builder.install_base().await?,
         }
         let built = environment_builder
             .finish(key.tenant().and(account.ids()).map(|(_, group)| group))
@@ -476,22 +467,20 @@ impl Inner {
         Ok(built)
     }
 
-    /// Returns the base environment for a plugin. A plugin that bundles Cloudify's library does not need one.
+    /// Returns the base environment for a plugin. A plugin that bundles Cloudify's library can do without one, as it
+    /// must on a machine without a package index, or with a Python that is too old for the base packages.
     async fn base_for(
         self: &Arc<Self>,
         plugin: &Wagon,
         version: Version,
     ) -> Result<Option<BaseEnvironment>, OperationError> {
-        if plugin
-            .package
-            .wheels
-            .iter()
-            .any(|wheel| wheel.starts_with("cloudify_common-"))
-        {
-            let configured = self.configured().await.ok().flatten();
-            return Ok(configured.filter(|base| base.version == version));
+        match self.base(Some(version), None).await {
+            Err(error) if bundles_library(plugin) => {
+                tracing::warn!(plugin = plugin.package.name, %version, reason = error.message, "installing a plugin without a base environment");
+                Ok(None)
+            }
+            base => base.map(Some),
         }
-        self.base(Some(version), None).await.map(Some)
     }
 
     /// Returns the base environment that the configuration specifies, if any.

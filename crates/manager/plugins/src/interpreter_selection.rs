@@ -83,18 +83,45 @@ impl Interpreter {
     /// Returns a wheel that prevents the installation of a package: it is incompatible, and its distribution has no
     /// compatible wheel.
     fn incompatible_wheel<'a>(&self, package: &'a Package) -> Option<&'a str> {
-        // A wagon may contain wheels of one distribution for several interpreters.
-        let mut compatible: BTreeMap<&str, (bool, &str)> = BTreeMap::new();
+        // A wagon for several Pythons has wheels that only some of them need. Pip knows which ones.
+        let is_built_for_others_too =
+            listed_versions(package).len() > 1 && listed_versions(package).contains(&self.version);
+        let mut compatible: BTreeMap<String, (bool, &str)> = BTreeMap::new();
         for wheel in &package.wheels {
-            let name = wheel.split('-').next().unwrap_or_default();
-            let entry = compatible.entry(name).or_insert((false, wheel));
-            entry.0 |= self.can_install(wheel);
+            if is_built_for_others_too && self.is_for_another_python(wheel, package) {
+                continue;
+            }
+            // Projects change the spelling of their names: `MarkupSafe`, `markupsafe`.
+            let name = wheel
+                .split('-')
+                .next()
+                .unwrap_or_default()
+                .to_lowercase()
+                .replace('.', "_");
+            compatible.entry(name).or_insert((false, wheel)).0 |= self.can_install(wheel);
         }
         compatible
             .values()
             .find(|(compatible, _)| !compatible)
             .map(|(_, wheel)| *wheel)
     }
+
+    /// Returns whether this machine could install a wheel, but only with another of the package's Python versions.
+    fn is_for_another_python(&self, wheel: &str, package: &Package) -> bool {
+        let suits = |version| {
+            Self {
+                version,
+                ..self.clone()
+            }
+            .can_install(wheel)
+        };
+        !self.can_install(wheel) && listed_versions(package).into_iter().any(suits)
+    }
+}
+
+fn listed_versions(package: &Package) -> Vec<Version> {
+    let versions = package.python_versions.iter();
+    versions.filter_map(|text| Version::parse(text)).collect()
 }
 
 /// Selects an interpreter that can install all wheels of a package. Prefers the newest version that the wagon lists,
@@ -106,11 +133,7 @@ pub(crate) fn select_interpreter<'a>(
     package: &Package,
     interpreters: &'a [Interpreter],
 ) -> Result<&'a Interpreter, String> {
-    let listed: Vec<Version> = package
-        .python_versions
-        .iter()
-        .filter_map(|text| Version::parse(text))
-        .collect();
+    let listed = listed_versions(package);
     let target = listed.iter().max().copied().unwrap_or(DEFAULT_PYTHON_VERSION);
     let candidates = interpreters
         .iter()
@@ -197,6 +220,19 @@ mod tests {
         );
         let both = ["b-1-cp36-cp36m-linux_x86_64.whl", "b-1-cp39-cp39-linux_x86_64.whl"];
         assert_eq!(chosen(&["py36", "py39"], &both), Ok(9));
+    }
+
+    #[test]
+    fn wagon_for_several_pythons_is_installed_with_any_of_them() {
+        let wheels = [
+            "MarkupSafe-2.0.1-cp36-cp36m-manylinux1_x86_64.whl",
+            "markupsafe-3.0.2-cp311-cp311-manylinux2014_x86_64.whl",
+            "immutables-0.19-cp36-cp36m-manylinux1_x86_64.whl",
+        ];
+        for minor in [6, 11] {
+            select_interpreter(&package(&["py36", "py311"], &wheels), &interpreters(&[minor])).unwrap();
+        }
+        select_interpreter(&package(&["py36", "py311"], &wheels), &interpreters(&[9])).unwrap_err();
     }
 
     #[test]

@@ -4,9 +4,10 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conclave_types::Package;
 use futures::future::join_all;
 
-use crate::interpreter_selection::{Interpreter, Version};
+use crate::interpreter_selection::{Interpreter, Version, select_interpreter};
 use crate::program::ProgramRunner;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -15,20 +16,34 @@ const PROBE_SCRIPT: &str = "import json, platform, sys; print(json.dumps([*sys.v
 /// Returns one interpreter per version that the sandboxed account can run. Configured interpreters take precedence,
 /// followed by those on `PATH` in order.
 pub(crate) async fn find(configured: &[PathBuf], runner: &ProgramRunner) -> Vec<Interpreter> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&path).flat_map(|dir| python_executables(&dir));
-    let mut seen = HashSet::new();
-    let candidates = configured.iter().cloned().chain(on_path);
-    // `/bin` and `/usr/bin` are the same directory on many machines.
-    let candidates: Vec<PathBuf> = candidates
-        .filter(|path| seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone())))
-        .collect();
-    let probed = join_all(candidates.into_iter().map(|path| probe(path, runner))).await;
+    let probed = join_all(candidates(configured).into_iter().map(|path| probe(path, runner))).await;
     let mut versions = HashSet::new();
     let usable = probed.into_iter().flatten();
     usable
         .filter(|interpreter| versions.insert(interpreter.version))
         .collect()
+}
+
+/// Returns a function that explains why this account's interpreters cannot install a package. This function blocks.
+pub fn python_check(configured: &[PathBuf]) -> impl Fn(&Package) -> Result<(), String> + use<> {
+    let probe = |path: PathBuf| {
+        let output = std::process::Command::new(&path)
+            .args(["-c", PROBE_SCRIPT])
+            .output()
+            .ok()?;
+        parse_probe(path, &String::from_utf8_lossy(&output.stdout))
+    };
+    let available: Vec<Interpreter> = candidates(configured).into_iter().filter_map(probe).collect();
+    move |package| select_interpreter(package, &available).map(drop)
+}
+
+fn candidates(configured: &[PathBuf]) -> Vec<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let on_path = std::env::split_paths(&path).flat_map(|dir| python_executables(&dir));
+    let mut seen = HashSet::new();
+    // `/bin` and `/usr/bin` are the same directory on many machines.
+    let is_new = |path: &PathBuf| seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone()));
+    configured.iter().cloned().chain(on_path).filter(is_new).collect()
 }
 
 /// Queries an interpreter's version and architecture. Returns `None` if the account cannot run it.
@@ -37,7 +52,11 @@ pub(crate) async fn probe(path: PathBuf, runner: &ProgramRunner) -> Option<Inter
         .run(&path, ["-c", PROBE_SCRIPT], None, PROBE_TIMEOUT)
         .await
         .ok()?;
-    let (major, minor, machine): (u32, u32, String) = serde_json::from_str(&output).ok()?;
+    parse_probe(path, &output)
+}
+
+fn parse_probe(path: PathBuf, output: &str) -> Option<Interpreter> {
+    let (major, minor, machine): (u32, u32, String) = serde_json::from_str(output).ok()?;
     Some(Interpreter {
         path,
         version: Version(major, minor),

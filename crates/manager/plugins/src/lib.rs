@@ -10,6 +10,7 @@
 //! can change an environment once it is in use, or read another tenant's environment.
 
 mod builder;
+mod dsl_1_3;
 mod environments;
 mod interpreter_selection;
 mod interpreters;
@@ -20,5 +21,6 @@ mod store;
 mod upload;
 
 pub use environments::{EnvironmentsOptions, PluginEnvironments};
+pub use interpreters::python_check;
 pub use package_source::PackageSource;
-pub use upload::{UploadError, UploadedPlugin, read_upload};
+pub use upload::{UploadError, UploadedPlugin, read_directory, read_upload};

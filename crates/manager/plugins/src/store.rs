@@ -91,7 +91,8 @@ impl EnvironmentKey {
 
     fn link(&self) -> Vec<String> {
         match self {
-            Self::Base(version) => vec!["base".into(), version.to_string()],
+            // The suffix changes with the base packages. Existing environments keep using the earlier base.
+            Self::Base(version) => vec!["base".into(), format!("{version}-2")],
             Self::Uploaded {
                 tenant,
                 package,

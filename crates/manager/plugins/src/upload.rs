@@ -9,6 +9,8 @@ use conclave_types::Package;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::dsl_1_3;
+
 const WAGON_EXTENSION: &str = "wgn";
 /// The bundle file that maps each wagon to its YAML file.
 const BUNDLE_MANIFEST: &str = "METADATA";
@@ -79,9 +81,17 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
             })
             .collect());
     }
+    Ok(vec![read_directory(&root, work)?])
+}
+
+/// Reads a directory with one wagon, its YAML files and its icon, and moves them below `work`. This function blocks.
+///
+/// # Errors
+/// Fails if the directory contains no plugin, or one that cannot be read.
+pub fn read_directory(root: &Path, work: &Path) -> Result<UploadedPlugin, UploadError> {
     let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(&root).map_err(io_error(&root))? {
-        let path = entry.map_err(io_error(&root))?.path();
+    for entry in std::fs::read_dir(root).map_err(io_error(root))? {
+        let path = entry.map_err(io_error(root))?.path();
         let extension = path
             .extension()
             .and_then(|extension| extension.to_str())
@@ -100,7 +110,7 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
         ));
     };
     let icon = Some(root.join(ICON)).filter(|icon| icon.is_file());
-    Ok(vec![read_plugin(wagon, &yamls, icon.as_deref(), work, 0)?])
+    read_plugin(wagon, &yamls, icon.as_deref(), work, 0)
 }
 
 fn read_bundle(root: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadError> {
@@ -260,6 +270,11 @@ fn assemble(
             "{name}: no plugin in it has the package_name {:?} of the wagon",
             package.name
         ));
+    }
+    if let Some(converted) = dsl_1_3::convert(&documents) {
+        let path = dir.join(dsl_1_3::FILE_NAME);
+        std::fs::write(&path, format!("{converted:#}\n")).map_err(io_error(&path))?;
+        yaml_files.push(dsl_1_3::FILE_NAME.into());
     }
     std::fs::rename(wagon, dir.join(&package.archive_name)).map_err(io_error(wagon))?;
     if let Some(icon) = icon {

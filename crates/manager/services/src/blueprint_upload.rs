@@ -12,10 +12,12 @@ use conclave_runtime::{TempWorkDir, compute, spawn_blocking_future};
 use conclave_store::{NewBlueprint, StoreError, TenantScope, TenantUser};
 use conclave_types::ExecutionId;
 use serde_json::Value;
+use unicode_normalization::UnicodeNormalization;
 use uuid::Uuid;
 
 use crate::diagnostics::diagnostics_json;
 use crate::labels::Labels;
+use crate::plugin_catalog::MissingPlugins;
 use crate::resolver::{ManagerResolver, ReplicatedTree};
 use crate::staging::{StagedFiles, already_exists_error};
 use crate::{Error, Result, Services, Session};
@@ -125,13 +127,22 @@ impl Session {
         let (reader, visibility) = (self.reader()?, self.visibility(&options.visibility)?);
         let mut labels = Labels::from_request(&options.labels)?;
         let main_file_name = non_empty(options.application_file_name).unwrap_or_else(|| "blueprint.yaml".into());
-        let (work_dir, resolver) = (self.create_work_dir()?, self.resolver_factory(&reader).await?);
-        let (archive, dir, main) = (
-            archive.to_owned(),
-            work_dir.path().join("unpacked"),
-            main_file_name.clone(),
-        );
-        let (plan, unpacked) = match compute(move || unpack_and_parse(&archive, &dir, &main, resolver)).await? {
+        let mut missing = MissingPlugins::default();
+        let (work_dir, parsed) = loop {
+            let (work_dir, resolver) = (self.create_work_dir()?, self.resolver_factory(&reader).await?);
+            let (archive, dir, main) = (
+                archive.to_owned(),
+                work_dir.path().join("unpacked"),
+                main_file_name.clone(),
+            );
+            let noted = missing.clone();
+            let resolver = move |root: &Path| resolver(root).with_missing_plugins(noted);
+            let parsed = compute(move || unpack_and_parse(&archive, &dir, &main, resolver)).await?;
+            if parsed.is_ok() || !Box::pin(self.consult_catalog(&mut missing)).await? {
+                break (work_dir, parsed);
+            }
+        };
+        let (plan, unpacked) = match parsed {
             Ok((kind, root, plan)) => {
                 labels = labels.with_declared(&plan["blueprint_labels"])?;
                 (Ok(plan), Some(Unpacked { kind, root, work_dir }))
@@ -219,6 +230,7 @@ fn unpack_and_parse<R: Resolver>(
 ) -> Result<(ArchiveKind, PathBuf, Value)> {
     let kind = unpack(archive, dir, &Limits::default())?;
     let root = single_dir(dir).unwrap_or_else(|| dir.to_owned());
+    add_composed_names(&root, Path::new(""))?;
     if !root.join(main).is_file() {
         return Err(invalid_blueprint(
             format!("the archive has no {main}; {}", describe_yaml_files(&root)),
@@ -231,6 +243,27 @@ fn unpack_and_parse<R: Resolver>(
     let plan = plan.to_stored();
     check_policies(&root, &plan)?;
     Ok((kind, root, plan))
+}
+
+/// Makes the files below `root/dir` also available under their composed Unicode names. macOS stores `é` as `e` and a
+/// combining accent, but finds the file by either spelling, and editors write the composed one.
+fn add_composed_names(root: &Path, dir: &Path) -> std::io::Result<()> {
+    let entries: Vec<_> = std::fs::read_dir(root.join(dir))?.collect::<Result<_, _>>()?;
+    for entry in entries {
+        let (path, kind) = (dir.join(entry.file_name()), entry.file_type()?);
+        let composed = root.join(
+            path.to_str()
+                .map_or_else(|| path.clone(), |path| path.nfc().collect::<String>().into()),
+        );
+        let is_link = |path: &Path| path.starts_with(root) && path.is_symlink();
+        if kind.is_dir() {
+            add_composed_names(root, &path)?;
+        } else if kind.is_file() && !composed.ancestors().any(is_link) && !composed.exists() {
+            composed.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            std::fs::hard_link(entry.path(), composed)?;
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a blueprint that has an invalid or unsupported policy.

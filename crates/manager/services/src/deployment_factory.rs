@@ -177,6 +177,7 @@ impl DeploymentFactory {
         let declared = evaluate_at_creation(service, reader, &info, declared).await?;
         let labels = requested_labels.with_declared(&declared["labels"])?;
         service.check_parents(&labels).await?;
+        service.check_required_capabilities(&planned.plan, &labels).await?;
         let chosen_name =
             non_empty(request.display_name).or_else(|| declared["display_name"].as_str().map(str::to_owned));
         let chosen_name = chosen_name.filter(|name| !name.is_empty());

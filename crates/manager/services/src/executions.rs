@@ -78,7 +78,13 @@ impl Session {
             Ok::<_, Error>(self.store.executions_create(&all).await.map_err(StartError::from)?)
         };
         match create.await {
-            Ok(()) => self.get(id).await,
+            Ok(()) => {
+                let execution: Execution = self.get(id).await?;
+                if execution.status == ExecutionStatus::Queued {
+                    self.executor.notify_queued(id);
+                }
+                Ok(execution)
+            }
             Err(error) => Ok(self.store.find(&same).await?.pop().ok_or(error)?),
         }
     }

@@ -1,45 +1,111 @@
-//! Validates inputs whose values refer to a resource, such as another deployment. The lookup covers the resources that
-//! the user can see, like `/searches`.
+//! Looks up the resources that inputs and workflow parameters name, such as another deployment. The lookup covers the
+//! resources that the user can see, like `/searches`.
 
-use conclave_blueprint::{BlueprintError, ErrorClass};
-use conclave_executor::{DeploymentData, InputReference, Section};
-use conclave_model::{DeclaredCapabilities, ScalingGroup};
-use conclave_store::{FilterRule, ListQuery, NestedItem, Operator, Resource, TenantUser};
+use conclave_blueprint::{BlueprintError, ErrorClass, Plan};
+use conclave_executor::{DefinedNames, DeploymentData, InputReference, ResourceLookup, Section, StartError};
+use conclave_model::{Blueprint, BlueprintState, DeclaredCapabilities, Node, ScalingGroup};
+use conclave_runtime::compute;
+use conclave_secrets::Secrets;
+use conclave_store::{FilterRule, ListQuery, NestedItem, Operator, Resource, Store, TenantUser};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::rules::SearchCriteria;
-use crate::{Result, Services, rules};
+use crate::{Error, Result, Services, rules};
+
+/// Searches the database for the resources that values name.
+pub struct StoredResources {
+    pub store: Store,
+    pub secrets: Secrets,
+}
+
+#[async_trait::async_trait]
+impl ResourceLookup for StoredResources {
+    async fn exists(&self, reader: &TenantUser, reference: &InputReference) -> Result<bool, StartError> {
+        let found = resource_exists(self, reader, reference).await;
+        found.map_err(|error| StartError::Parameters(format!("failed to look up a {}: {error}", reference.kind)))
+    }
+}
 
 /// Rejects an input value if it does not refer to an existing resource that meets the input's constraints.
 pub(crate) async fn check(service: &Services, reader: &TenantUser, references: &[InputReference]) -> Result<()> {
-    for references in references {
-        if !resource_exists(service, reader, references).await? {
-            let mut message = format!(
-                "An input of type '{}' has the value {}, but no such resource exists",
-                references.kind, references.value
-            );
-            if !references.constraints.is_empty() {
-                message += &format!(
-                    " that meets its constraints {}",
-                    Value::from(references.constraints.clone())
-                );
-            }
+    let resources = StoredResources {
+        store: service.store.clone(),
+        secrets: service.secrets.clone(),
+    };
+    for reference in references {
+        if !resource_exists(&resources, reader, reference).await? {
+            let message = format!("An input {}", reference.describe_missing());
             return Err(BlueprintError::new(ErrorClass::Constraint, message, "inputs").into());
         }
     }
     Ok(())
 }
 
-async fn resource_exists(service: &Services, reader: &TenantUser, reference: &InputReference) -> Result<bool> {
+/// Returns the names that a blueprint defines. A blueprint that the user cannot see defines none.
+async fn names_in_blueprint(store: &Store, reader: &TenantUser, id: &str) -> Result<DefinedNames> {
+    #[derive(Deserialize)]
+    struct Outline {
+        nodes: Vec<NodeOutline>,
+        #[serde(default)]
+        scaling_groups: Value,
+    }
+    #[derive(Deserialize)]
+    struct NodeOutline {
+        id: String,
+        type_hierarchy: Vec<String>,
+        operations: Value,
+    }
+    let mut names = DefinedNames::default();
+    let found: Vec<Blueprint> = store.find(&ListQuery::all(reader.into()).with("id", id)).await?;
+    let Some(blueprint) = found.iter().find(|found| found.state == BlueprintState::Uploaded) else {
+        return Ok(names);
+    };
+    let text = store.blueprint_plan_text(&blueprint.owner.tenant_name, id).await?;
+    let unreadable = |error: String| Error::internal(format!("the plan of blueprint {id} cannot be read: {error}"));
+    let plan = compute(move || Plan::from_json_str(&text).map(|plan| plan.to_json())).await?;
+    let plan = plan.map_err(|error| unreadable(error.to_string()))?;
+    let outline = Outline::deserialize(plan).map_err(|error| unreadable(error.to_string()))?;
+    names.add_keys("scaling_group", &outline.scaling_groups);
+    for node in outline.nodes {
+        names.add_node(&node.id, &node.type_hierarchy, &node.operations);
+    }
+    Ok(names)
+}
+
+async fn names_in_deployment(store: &Store, reader: &TenantUser, id: &str) -> Result<DefinedNames> {
+    let mut names = DefinedNames::default();
+    for node in store
+        .find::<Node>(&ListQuery::all(reader.into()).with("deployment_id", id))
+        .await?
+    {
+        names.add_node(&node.id, &node.type_hierarchy, &node.operations);
+    }
+    Ok(names)
+}
+
+async fn resource_exists(service: &StoredResources, reader: &TenantUser, reference: &InputReference) -> Result<bool> {
+    let scope = |name: &str| reference.constraints.get(name).and_then(Value::as_str);
+    match (reference.kind.as_str(), scope("deployment_id"), scope("blueprint_id")) {
+        ("node_type" | "operation_name", Some(id), _) => {
+            return Ok(names_in_deployment(&service.store, reader, id)
+                .await?
+                .contains(reference));
+        }
+        ("node_id" | "node_type" | "operation_name" | "scaling_group", None, Some(id)) => {
+            return Ok(names_in_blueprint(&service.store, reader, id)
+                .await?
+                .contains(reference));
+        }
+        _ => {}
+    }
     let (target, field) = match reference.kind.as_str() {
         "blueprint_id" => (&rules::BLUEPRINTS, "id"),
         "deployment_id" => (&rules::DEPLOYMENTS, "id"),
         "secret_key" => (&rules::SECRETS, "key"),
         "node_id" => (&rules::NODES, "id"),
-        "node_type" => (&rules::NODE_TYPES, "type"),
         "node_instance" => (&rules::NODE_INSTANCES, "id"),
-        "operation_name" => (&rules::OPERATION_NAMES, "operation_name"),
         "scaling_group" => {
             let groups: Vec<ScalingGroup> =
                 find_nested_items(service, reader, &NestedItem::ScalingGroups, &reference.constraints).await?;
@@ -75,7 +141,7 @@ async fn resource_exists(service: &Services, reader: &TenantUser, reference: &In
 /// Returns the nested items (capabilities or scaling groups) of the deployment that the constraints select, filtered by
 /// the name constraints.
 async fn find_nested_items<T: DeserializeOwned>(
-    service: &Services,
+    service: &StoredResources,
     reader: &TenantUser,
     kind: &NestedItem,
     constraints: &Map<String, Value>,
@@ -100,7 +166,11 @@ async fn find_nested_items<T: DeserializeOwned>(
 
 /// Returns whether the value is that of a matching capability. Here `name_pattern` applies to the capability's name and
 /// `valid_values` to its value.
-async fn capability_value_exists(service: &Services, reader: &TenantUser, reference: &InputReference) -> Result<bool> {
+async fn capability_value_exists(
+    service: &StoredResources,
+    reader: &TenantUser,
+    reference: &InputReference,
+) -> Result<bool> {
     let mut constraints = reference.constraints.clone();
     if let Some(Value::Array(valid)) = constraints.shift_remove("valid_values")
         && !valid.contains(&reference.value)

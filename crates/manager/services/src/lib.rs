@@ -31,9 +31,11 @@ mod log_bundles;
 mod logins;
 mod node_instances;
 mod permissions;
+mod plugin_catalog;
 mod plugin_upload;
 mod plugins;
 mod plugins_updates;
+mod required_capabilities;
 mod resolver;
 pub mod rules;
 mod schedule_spec;
@@ -57,6 +59,7 @@ use conclave_runtime::TempWorkDir;
 
 pub use cluster::{BrokerView, ClusterError, ClusterView, Invitation, NodeView, version};
 pub use error::{Error, Result};
+pub use input_references::StoredResources;
 pub use labels::ALLOWED_RESERVED_KEYS;
 pub use schedules::with_next_occurrences;
 pub use session::Session;
@@ -76,6 +79,8 @@ pub struct Services {
     pub cluster: Arc<dyn ClusterView>,
     /// This node's defaults for the workflow settings.
     pub workflows: conclave_config::Workflows,
+    /// The URL of the plugin catalog, if there is one.
+    pub plugin_catalog: Option<String>,
     /// Directory in which uploads are unpacked before they are stored.
     pub work_dir: PathBuf,
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use conclave_filesync::Expected;
 use conclave_model::{List, PluginId, UploadPlugin, UploadedPlugins};
-use conclave_plugins::read_upload;
+use conclave_plugins::{UploadedPlugin, read_upload};
 use conclave_store::{NewPlugin, PluginRow, StoreError};
 use uuid::Uuid;
 
@@ -13,10 +13,18 @@ use crate::{Result, Session};
 impl Session {
     /// Parses, replicates and stores the plugins of an upload. Either all of them are stored or none.
     pub async fn plugin_upload(&self, upload: UploadPlugin, archive: PathBuf) -> Result<UploadedPlugins> {
-        let (tenant, visibility) = (self.tenant()?, self.visibility(&upload.visibility)?.unwrap_or_default());
         let work_dir = self.create_work_dir()?;
         let dir = work_dir.path().to_owned();
         let parsed = tokio::task::spawn_blocking(move || read_upload(&archive, &dir)).await??;
+        self.plugins_store(upload, parsed).await
+    }
+
+    pub(crate) async fn plugins_store(
+        &self,
+        upload: UploadPlugin,
+        parsed: Vec<UploadedPlugin>,
+    ) -> Result<UploadedPlugins> {
+        let (tenant, visibility) = (self.tenant()?, self.visibility(&upload.visibility)?.unwrap_or_default());
         let is_bundle = !matches!(parsed.as_slice(), [single] if !single.is_bundled);
         let (mut trees, mut new) = (Vec::new(), Vec::new());
         for plugin in parsed {

@@ -13,6 +13,7 @@ use conclave_store::{PluginRow, StoredBlueprint};
 use tokio::runtime::Handle;
 
 use crate::Result;
+use crate::plugin_catalog::MissingPlugins;
 
 /// Prefix that marks a location as a path in the resource tree.
 const STORED_PREFIX: &str = "stored:";
@@ -58,6 +59,7 @@ pub(crate) struct ManagerResolver<T> {
     plugins: Vec<PluginRow>,
     /// Version constraints by package name, in addition to those in the blueprint.
     constraints: HashMap<String, String>,
+    missing: MissingPlugins,
     started_at: Instant,
 }
 
@@ -77,6 +79,7 @@ impl<T: ResourceTree> ManagerResolver<T> {
             blueprints: by_id,
             plugins: Vec::new(),
             constraints: HashMap::new(),
+            missing: MissingPlugins::default(),
             started_at: Instant::now(),
         }
     }
@@ -85,6 +88,12 @@ impl<T: ResourceTree> ManagerResolver<T> {
     #[must_use]
     pub(crate) fn with_plugins(self, plugins: Vec<PluginRow>) -> Self {
         Self { plugins, ..self }
+    }
+
+    /// Sets where imports of missing plugins are noted.
+    #[must_use]
+    pub(crate) fn with_missing_plugins(self, missing: MissingPlugins) -> Self {
+        Self { missing, ..self }
     }
 
     /// Sets additional plugin version constraints, keyed by package name.
@@ -158,6 +167,10 @@ impl<T: ResourceTree> Resolver for ManagerResolver<T> {
                 }),
             })
             .collect()
+    }
+
+    fn plugin_is_missing(&self, package: &str, accepts: &dyn Fn(&str) -> bool) {
+        self.missing.add(package, accepts);
     }
 
     fn plugin_rule(&self, package: &str) -> PluginVersionRule {

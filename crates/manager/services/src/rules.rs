@@ -80,10 +80,6 @@ pub const NODE_TYPES: SearchTarget = SearchTarget {
     name_field: "type",
     ..NODES
 };
-pub(crate) const OPERATION_NAMES: SearchTarget = SearchTarget {
-    name_field: OPERATION_NAME,
-    ..NODES
-};
 /// Scaling groups, which are searched inside deployments.
 pub const SCALING_GROUPS: SearchTarget = SearchTarget {
     resource: Resource::DEPLOYMENTS,
@@ -315,7 +311,11 @@ fn pattern_rules(value: &Value, field: &str) -> Result<Vec<FilterRule>, &'static
                 "equals_to" => Operator::AnyOf,
                 _ => return Err("the supported operators are contains, starts_with, ends_with and equals_to"),
             },
-            values: vec![pattern.as_str().ok_or("strings are expected")?.to_owned()],
+            values: match pattern {
+                Value::String(text) => vec![text.clone()],
+                Value::Number(number) => vec![number.to_string()],
+                _ => return Err("strings are expected"),
+            },
         })
     };
     patterns.iter().map(rule).collect()

@@ -285,7 +285,8 @@ impl Store {
                 "Blueprint {id} is currently in use: {importing} imports it. You can \"force\" blueprint removal."
             )));
         }
-        let delete = "DELETE FROM blueprints WHERE row_id = $1";
+        let delete = "WITH deleted AS (DELETE FROM blueprints WHERE row_id = $1 RETURNING upload_execution_id)
+            DELETE FROM executions WHERE id IN (SELECT upload_execution_id FROM deleted)";
         transaction.write(delete, &[&row_id]).await?;
         transaction.commit().await
     }

@@ -135,6 +135,13 @@ impl Store {
                 "Cannot {end} deployment modification: {id}. It has already ended"
             )));
         }
+        if !is_finished {
+            // A workflow's rollback does not do this, because its operations have already undone their own changes.
+            let restore = "UPDATE node_instances i SET version = i.version + 1, runtime_properties = b.runtime_properties
+                FROM deployment_modifications m, jsonb_to_recordset(m.node_instances -> 'before_modification') AS b (id text, runtime_properties jsonb)
+                WHERE m.id = $1 AND i.deployment_row_id = m.deployment_row_id AND i.id = b.id AND i.runtime_properties <> b.runtime_properties";
+            transaction.write(restore, &[&id]).await?;
+        }
         transaction.commit().await
     }
 

@@ -24,13 +24,13 @@ pub struct InstancePatch {
 }
 
 impl Store {
-    /// Returns how many of a deployment's instances have started (`all`, `partial` or `none`), and the types of its
+    /// Returns how far a deployment is installed (`all`, `partial` or `none`), and the types of its
     /// nodes, including their ancestors.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
     pub async fn deployment_outline(&self, tenant: &str, id: &str) -> Result<(String, Vec<String>), StoreError> {
-        let sql = "SELECT (SELECT CASE WHEN bool_and(state = 'started') THEN 'all' WHEN bool_or(state = 'started') THEN 'partial' ELSE 'none' END
+        let sql = "SELECT (SELECT CASE WHEN bool_and(state = 'started') THEN 'all' WHEN bool_or(state NOT IN ('uninitialized', 'deleted')) THEN 'partial' ELSE 'none' END
                 FROM node_instances WHERE deployment_row_id = d.row_id),
             ARRAY(SELECT DISTINCT jsonb_array_elements_text(to_jsonb(type_hierarchy)) FROM nodes WHERE deployment_row_id = d.row_id)
             FROM deployments d WHERE tenant_name = $1 AND id = $2";

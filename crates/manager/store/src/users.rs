@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
 /// The fields of a user that authentication needs.
@@ -157,13 +158,35 @@ impl Store {
                 memberships.join(", ")
             )));
         }
-        let deleted = transaction.execute("DELETE FROM users WHERE id = $1", &[&id]).await;
-        deleted.map_err(|error| match StoreError::from_write(error) {
-            StoreError::Conflict(_) => StoreError::InUse(format!(
-                "user `{username}` owns resources: delete them first, or deactivate the user"
-            )),
-            other => other,
-        })?;
+        let owned = owned_resources(&transaction, id).await?;
+        if !owned.is_empty() {
+            return Err(StoreError::InUse(format!(
+                "user `{username}` owns resources ({}): delete them first, or deactivate the user",
+                owned.join("; ")
+            )));
+        }
+        transaction.write("DELETE FROM users WHERE id = $1", &[&id]).await?;
         transaction.commit().await
     }
+}
+
+/// Describes the rows that keep a user from being deleted: for each table, the first few names.
+async fn owned_resources(transaction: &Transaction<'_>, user: i32) -> Result<Vec<String>, StoreError> {
+    let references = "SELECT c.conrelid::regclass::text AS table_name, quote_ident(a.attname) AS column_name,
+            (SELECT quote_ident(min(n.attname)) FROM pg_attribute n WHERE n.attrelid = c.conrelid AND n.attname IN ('id', 'key', 'name')) AS label
+        FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = c.conkey[1]
+        WHERE c.confrelid = 'users'::regclass AND c.confdeltype IN ('a', 'r') ORDER BY 1";
+    let mut owned = Vec::new();
+    for reference in transaction.read(references, &[]).await? {
+        let (table, column): (String, String) = (reference.get("table_name"), reference.get("column_name"));
+        let label = reference
+            .get::<_, Option<String>>("label")
+            .unwrap_or_else(|| "'unnamed'".into());
+        let sql = format!("SELECT {label}::text AS name FROM {table} WHERE {column} = $1 LIMIT 4");
+        let rows = transaction.read(&sql, &[&user]).await?;
+        let mut names: Vec<String> = rows.iter().map(|row| row.get("name")).collect();
+        names.iter_mut().skip(3).for_each(|name| *name = "and more".into());
+        owned.extend((!names.is_empty()).then(|| format!("{}: {}", table.replace('_', " "), names.join(", "))));
+    }
+    Ok(owned)
 }

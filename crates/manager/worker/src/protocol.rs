@@ -50,6 +50,8 @@ pub(crate) enum OpenRequest {
     Operation(Box<OperationCall>, ClusterEndpoints),
     /// Starts the code of a workflow, which is cancelled when the connection closes.
     Workflow(Box<OperationCall>, ClusterEndpoints),
+    /// Starts an event hook, which is cancelled when the connection closes.
+    Hook(Box<OperationCall>, ClusterEndpoints),
     /// Continues the connection of the operation with this token.
     Attach(String),
     /// Reports that the result of the operation with this token is stored.

@@ -19,6 +19,10 @@ pub(crate) struct Preflight {
 impl Preflight {
     pub(crate) fn check(config: &NodeConfig, config_file: Option<&Path>) -> Result<Self> {
         config.backup.as_ref().map(archive::schedule).transpose()?;
+        if let Some(file) = &config.workflows.hooks_file {
+            let invalid = |reason| anyhow::anyhow!("workflows.hooks_file: {}: {reason}", file.display());
+            conclave_executor::check_hooks_file(file).map_err(invalid)?;
+        }
         let webhooks = config.status_api.webhooks.iter().enumerate().map(|(index, webhook)| {
             Webhook::load(&webhook.url, &webhook.secret_file, webhook.ca_file.as_deref())
                 .with_context(|| format!("status_api.webhooks[{index}]"))

@@ -213,6 +213,11 @@ pub(crate) async fn start_node(
         workdirs: workdirs.clone(),
         logs: messages.sink.clone(),
         resources: Arc::new(FileResources(files.clone())),
+        lookup: Arc::new(conclave_services::StoredResources {
+            store: store.clone(),
+            secrets: secrets.clone(),
+        }),
+        hooks_file: config.workflows.hooks_file.clone(),
         live: live.clone(),
         drained: view::drained_managers(&consensus, services),
     };
@@ -325,6 +330,7 @@ pub(crate) async fn start_node(
             config_file: preflight.config_file.clone(),
         }),
         workflows: config.workflows.clone(),
+        plugin_catalog: config.uploads.plugin_catalog.clone(),
         work_dir,
     };
     let state = Arc::new(RestParts {

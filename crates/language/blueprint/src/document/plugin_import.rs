@@ -83,7 +83,12 @@ pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(S
         .filter(is_match)
         .max_by_key(|plugin| Version::parse(&plugin.version));
     let Some(plugin) = found else {
-        let message = format!("Plugin {spec} not found: no uploaded plugin matches this name and these constraints");
+        resolver.plugin_is_missing(required.package, &|version| accepts_all(&required.specifiers, version));
+        let message = format!(
+            "Plugin {spec} not found: no uploaded plugin matches this name and these constraints. Get its wagon and \
+             plugin.yaml from the plugin's releases, or build the wagon with `wagon create`, and run \
+             `cfy plugins upload WAGON -y plugin.yaml`"
+        );
         return Err(invalid(message));
     };
     let Some(file) = file_for(&plugin.files, minor) else {

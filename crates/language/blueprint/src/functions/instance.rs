@@ -71,7 +71,9 @@ impl RuntimeEvaluator<'_> {
             [only] => Some(only.clone()),
             _ => match self.by_relationship(reference, &candidates, site)? {
                 Some(found) => Some(found),
-                None => self.by_group(&candidates, site)?,
+                None => self
+                    .by_group(&candidates, site)?
+                    .or_else(|| calling_instance(&candidates, site)),
             },
         };
         found.ok_or_else(|| {
@@ -194,6 +196,18 @@ impl RuntimeEvaluator<'_> {
         );
         Err(evaluation_error(FunctionName::GetAttribute, reason))
     }
+}
+
+/// Returns the instance for which the request is made, if it is one of the candidates.
+fn calling_instance(
+    candidates: &[Arc<StoredInstance>],
+    site: &CallSite<'_, RuntimeContext>,
+) -> Option<Arc<StoredInstance>> {
+    let RuntimeContext::Request { keywords, .. } = site.context else {
+        return None;
+    };
+    let id = instance_id_for_keyword(keywords, "SELF")?;
+    candidates.iter().find(|instance| *instance.id == *id).cloned()
 }
 
 fn missing_keyword_error(keyword: &str, path: &[Value], location: &ValuePath<'_>) -> BlueprintError {

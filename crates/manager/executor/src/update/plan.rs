@@ -16,9 +16,10 @@ use conclave_store::{DeploymentRows, NewNode, PlannedChanges, UpdateEnd, UpdateS
 use conclave_workflow::{Link, UpdateDiff};
 use serde_json::{Value, json};
 
-use crate::assumptions::{Assumptions, InputReference};
+use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
 use crate::modification::{added_instance_rows, plan_instances, plan_map};
+use crate::references::InputReference;
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
 
 /// The changes that an update would make.

@@ -18,6 +18,7 @@ An end of the input means that whoever gave the orders is gone: what still runs 
 known by a variable of its environment, for it may have left the operation's group.
 """
 import atexit
+import codecs
 import fcntl
 import gc
 import importlib
@@ -302,6 +303,7 @@ class Server(object):
             for module in ([WORKFLOW_CONTEXT] if order['workflow'] else []) + [order['module']]:
                 if module not in self.known:
                     self.try_import(module)
+            skip_byte_order_marks()
             write_input(order, order['workflow'] or is_resumable(order))
             os.close(self.reporting)
             sys.argv = [library.__file__, order['directory']]
@@ -350,6 +352,16 @@ def keep_order_of_managers():
     cluster = sys.modules.get('cloudify.cluster')
     if hasattr(cluster, 'random'):
         cluster.random = types.SimpleNamespace(shuffle=lambda hosts: None)
+
+
+def skip_byte_order_marks():
+    """The library compiles a script's byte order mark as code, which is a syntax error."""
+    runner = sys.modules.get('script_runner.tasks')
+    if hasattr(runner, 'codecs'):
+        patched = types.SimpleNamespace(**vars(codecs))
+        patched.open = lambda path, mode='r', encoding=None, **more: codecs.open(
+            path, mode, 'utf-8-sig' if (mode, encoding) == ('r', 'utf-8') else encoding, **more)
+        runner.codecs = patched
 
 
 def main():

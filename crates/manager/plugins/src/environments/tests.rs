@@ -217,6 +217,11 @@ async fn plugins_are_installed_once_and_share_a_library() {
     );
     // This plugin serves as the base environment below, so all accounts must be able to read it.
     package_source.plugins[0].visibility = "global".into();
+    let bundled = vec![
+        wheel("second", "Requires-Dist: cloudify_common\n", &[("second.py", "")]),
+        wheel("cloudify_common", "", LIBRARY),
+    ];
+    package_source.upload("second", "py3", bundled);
     package_source.upload("bare", "py3", vec![wheel("bare", "", &[("bare.py", "x = 2")])]);
     package_source.upload(
         "old",
@@ -284,6 +289,13 @@ def build_wheel(folder, *_):
     assert_eq!(
         run_python(&bare.python, "import bare, cloudify.dispatch; print(bare.x)"),
         "2"
+    );
+    let second = environments.provide(&plugin_spec("second"), &recorder).await.unwrap();
+    let origin = "import cloudify, sys, whole; print(cloudify.__file__.startswith(sys.prefix))";
+    assert_eq!(
+        run_python(&second.python, origin),
+        "True",
+        "the base packages follow the wagon's own"
     );
     let same = environments.provide(&with_library, &recorder).await.unwrap();
     assert_eq!(

@@ -130,6 +130,20 @@ impl ManagementWorker {
         }
     }
 
+    /// Runs an event hook to its end. It is cancelled if `cancel` fires or the future is dropped.
+    pub async fn run_hook(&self, call: OperationCall, services: &dyn LocalServices, cancel: &Shutdown) -> Outcome {
+        match self
+            .start_task(TaskInfo::of(&call), OpenRequest::Hook(Box::new(call), self.cluster()))
+            .await
+        {
+            Ok(mut task) => task
+                .serve(services, cancel, None)
+                .await
+                .unwrap_or_else(|_| TaskLost::WorkerExited.outcome()),
+            Err(error) => Outcome::Failed(error),
+        }
+    }
+
     /// Reads a file on this machine with the permissions of an operation.
     ///
     /// # Errors

@@ -61,6 +61,7 @@ impl Worker {
         match open {
             OpenRequest::Operation(call, cluster) => self.run_operation(*call, cluster, connection).await,
             OpenRequest::Workflow(call, cluster) => self.run_workflow(*call, cluster, connection).await,
+            OpenRequest::Hook(call, cluster) => self.run_hook(*call, cluster, connection).await,
             OpenRequest::Attach(token) => match self.find(&token) {
                 Some(task) => task.attach(connection).await,
                 None => connection.writer.send(&FromWorker::Unknown).await?,
@@ -118,6 +119,21 @@ impl Worker {
             task.finish(self.dispatcher.run(call, services, task.cancel.signal()).await);
         };
         tokio::join!(running, self.deliver(&task, Some(attachment), attachments));
+    }
+
+    async fn run_hook(&self, call: OperationCall, cluster: ClusterEndpoints, connection: Connection) {
+        self.prepare_call(cluster);
+        let (task, _attachments) = self.create_task(TaskInfo::of(&call));
+        let attachment = Attachment::new(&task, connection);
+        let running = async {
+            let services = Arc::new(TaskServices(Arc::clone(&task)));
+            task.finish(self.dispatcher.run(call, services, task.cancel.signal()).await);
+        };
+        let serving = async {
+            attachment.serve(&task, None).await;
+            task.cancel.fire();
+        };
+        tokio::join!(running, serving);
     }
 
     async fn run_workflow(&self, mut call: OperationCall, cluster: ClusterEndpoints, connection: Connection) {

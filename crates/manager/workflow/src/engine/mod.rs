@@ -124,9 +124,21 @@ impl Engine {
         self.interrupted.contains(&id)
     }
 
-    /// Returns when the next delayed task is due, in milliseconds since the Unix epoch.
+    /// Returns when the next delayed task is due or `wait_after_fail` ends, in milliseconds since the Unix epoch.
     pub fn next_wake_ms(&self) -> Option<i64> {
-        self.delayed.first().map(|(at, _)| *at)
+        let wait_ms = (self.settings.wait_after_fail * 1000.0).ceil() as i64;
+        let deadline = self.first_failure_ms.map(|at| at.saturating_add(wait_ms));
+        self.delayed
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(deadline)
+            .min()
+    }
+
+    /// Returns whether any dispatched operation has no result yet.
+    pub fn has_running_operations(&self) -> bool {
+        !self.running.is_empty()
     }
 
     /// Returns the instances for which a failure was ignored, in this run or an earlier one.
@@ -448,13 +460,11 @@ impl Engine {
         }
     }
 
-    /// Returns the graph's outcome once no task is running and no more can start.
+    /// Returns the graph's outcome once no task is running and no more can start, or once `wait_after_fail` has ended.
+    /// In that case, the caller must cancel the running operations.
     pub fn outcome(&self, now_ms: i64) -> Option<GraphOutcome> {
-        if !self.running.is_empty() || !self.results.is_empty() {
-            return None;
-        }
-        let waiting = !self.ready.is_empty() || !self.delayed.is_empty();
-        if waiting && !self.is_stopped(now_ms) {
+        let is_busy = !self.running.is_empty() || !self.ready.is_empty() || !self.delayed.is_empty();
+        if !self.results.is_empty() || is_busy && !self.is_stopped(now_ms) {
             return None;
         }
         match self.errors.as_slice() {

@@ -9,7 +9,7 @@ import zipfile
 from typing import Callable
 
 from cloudify import ctx
-from cloudify.exceptions import NonRecoverableError
+from cloudify.exceptions import HttpException, NonRecoverableError
 from cloudify_rest_client.exceptions import CloudifyClientError
 
 from cloudify_types._manager import Json, Manager, if_exists, labels_of
@@ -49,14 +49,25 @@ def upload_blueprint(manager: Manager, config: Json) -> None:
 
 def _fetch_archive(resource: str, directory: str) -> str:
     """Downloads an archive, a directory or a YAML file of the current blueprint, and returns an archive's path."""
-    path = os.path.join(directory, os.path.basename(resource.rstrip("/")))
-    if resource.endswith(ARCHIVE_EXTENSIONS):
-        return str(ctx.download_resource(resource, path))
+    resource = os.path.normpath(resource)
+    path = os.path.join(directory, os.path.basename(resource))
     is_file = resource.endswith((".yaml", ".yml"))
-    downloaded = ctx.download_resource(resource, path) if is_file else ctx.download_directory(resource, path)
+    try:
+        if resource.endswith(ARCHIVE_EXTENSIONS):
+            return str(ctx.download_resource(resource, path))
+        downloaded = ctx.download_resource(resource, path) if is_file else _download_directory(resource)
+    except HttpException as error:
+        if error.code != 404:
+            raise
+        raise NonRecoverableError(f"blueprint_archive: the blueprint has no file or directory {resource}") from error
     with tarfile.open(f"{path}.tar.gz", "w:gz") as archive:
         archive.add(downloaded, os.path.join("blueprint", os.path.basename(path)) if is_file else "blueprint")
     return f"{path}.tar.gz"
+
+
+def _download_directory(resource: str) -> str:
+    # The library drops only the first component of the files' paths.
+    return os.path.join(ctx.download_directory(resource), *resource.split("/")[1:])
 
 
 def delete_blueprint(manager: Manager, config: Json) -> None:

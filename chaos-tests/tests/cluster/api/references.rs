@@ -1,0 +1,91 @@
+//! Inputs, parameters and functions that name other resources.
+
+use conclave_chaos_tests::TestCluster;
+use serde_json::{Value, json};
+
+const OTHER: &str = "
+node_types: {base: {derived_from: cloudify.nodes.Root}, special: {derived_from: base}}
+node_templates: {db2: {type: special}}
+capabilities: {network: {value: {cidr: 10.0.0.0/8}}}
+";
+
+/// A type with its constraints, a value that meets them, and one that does not.
+fn cases() -> [(&'static str, Value, &'static str, &'static str); 6] {
+    [
+        ("blueprint_id", json!([]), "other", "nowhere"),
+        (
+            "deployment_id",
+            json!([{"name_pattern": {"starts_with": "ot"}}]),
+            "other",
+            "nowhere",
+        ),
+        ("secret_key", json!([]), "token", "nowhere"),
+        (
+            "node_id",
+            json!([{"deployment_id": "other"}, {"name_pattern": {"ends_with": 2}}]),
+            "db2",
+            "web2",
+        ),
+        (
+            "node_type",
+            json!([{"blueprint_id": "other"}, {"valid_values": ["base"]}]),
+            "special",
+            "nowhere",
+        ),
+        (
+            "operation_name",
+            json!([{"blueprint_id": "other"}]),
+            "cloudify.interfaces.lifecycle.create",
+            "nowhere",
+        ),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inputs_and_parameters_of_object_types_are_looked_up() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("other", OTHER, &[]).await;
+    api.send("PUT /secrets/token", json!({"value": "x"})).await;
+    for (kind, constraints, valid, invalid) in cases() {
+        let schema = json!({"x": {"type": kind, "constraints": constraints}});
+        let workflow = json!({"mapping": "default_workflows.cloudify.plugins.workflows.install", "parameters": schema});
+        let body = format!(
+            "inputs: {schema}\nworkflows: {{w: {workflow}}}\nnode_templates: {{a: {{type: cloudify.nodes.Root}}}}"
+        );
+        api.upload(kind, &body, &[]).await;
+        let create = format!("PUT /deployments/{kind}");
+        let inputs = |value| json!({"blueprint_id": kind, "inputs": {"x": value}});
+        api.assert_rejected(&create, inputs(invalid), &["400", invalid]).await;
+        api.send(&create, inputs(valid)).await;
+        let start = json!({"deployment_id": kind, "workflow_id": "w", "parameters": {"x": invalid}});
+        api.assert_rejected("POST /executions", start, &["400", invalid]).await;
+        api.run(kind, "w", json!({"x": valid})).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deployment_needs_a_parent_with_the_capabilities_that_it_reads() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.deploy("other", OTHER, &[]).await;
+    let reading = |key| {
+        format!("node_templates: {{}}\noutputs: {{o: {{value: {{get_environment_capability: [network, {key}]}}}}}}")
+    };
+    let child_of = |blueprint| json!({"blueprint_id": blueprint, "labels": [{"csys-obj-parent": "other"}]});
+    let uploaded = api.upload("cidr", &reading("cidr"), &[]).await;
+    assert_eq!(
+        uploaded["requirements"]["parent_capabilities"],
+        json!([["network", "cidr"]])
+    );
+    api.upload("gateway", &reading("gateway"), &[]).await;
+    api.assert_rejected(
+        "PUT /deployments/d",
+        json!({"blueprint_id": "cidr"}),
+        &["csys-obj-parent"],
+    )
+    .await;
+    api.assert_rejected("PUT /deployments/d", child_of("gateway"), &["gateway", "other"])
+        .await;
+    api.send("PUT /deployments/d", child_of("cidr")).await;
+}

@@ -1,0 +1,122 @@
+//! Inputs and workflow parameters whose value names a resource, such as a node or another deployment.
+
+use std::collections::{HashMap, HashSet};
+
+use conclave_blueprint::Value as PlanValue;
+use conclave_store::TenantUser;
+use serde_json::{Map, Value};
+
+use crate::error::StartError;
+
+/// A value that must name an existing resource.
+#[derive(Debug, Clone, PartialEq)]
+pub struct InputReference {
+    /// The declared type, such as `deployment_id`.
+    pub kind: String,
+    pub value: Value,
+    /// Constraint arguments by operator.
+    pub constraints: Map<String, Value>,
+}
+
+/// Searches the resources that a user can see.
+#[async_trait::async_trait]
+pub trait ResourceLookup: Send + Sync {
+    /// Returns whether the resource exists and meets the constraints.
+    async fn exists(&self, reader: &TenantUser, reference: &InputReference) -> Result<bool, StartError>;
+}
+
+impl InputReference {
+    pub(crate) fn new(kind: &str, value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> Self {
+        let to_json = |(operator, argument): &(&str, &PlanValue)| ((*operator).to_owned(), argument.to_json());
+        Self {
+            kind: kind.to_owned(),
+            value: value.to_json(),
+            constraints: constraints.iter().map(to_json).collect(),
+        }
+    }
+
+    /// Completes the sentence "An input …" for a value that names no suitable resource.
+    pub fn describe_missing(&self) -> String {
+        let mut text = format!(
+            "of type '{}' has the value {}, but no such resource exists",
+            self.kind, self.value
+        );
+        if !self.constraints.is_empty() {
+            text += &format!(" that meets its constraints {}", Value::from(self.constraints.clone()));
+        }
+        text
+    }
+
+    /// Returns whether the resource lies outside the deployment that the value belongs to.
+    pub(crate) fn is_external(&self) -> bool {
+        ["blueprint_id", "deployment_id", "secret_key"].contains(&self.kind.as_str())
+            || ["blueprint_id", "deployment_id"]
+                .iter()
+                .any(|scope| self.constraints.contains_key(*scope))
+    }
+
+    /// Checks the constraints that need no lookup. `valid_values` also accepts a value through one of its `ancestors`.
+    pub(crate) fn meets_name_constraints(&self, ancestors: &[String]) -> bool {
+        let Some(name) = self.value.as_str() else { return false };
+        let is_own_name = |valid: &Value| valid == name || ancestors.iter().any(|ancestor| valid == ancestor);
+        let matches = |(operator, part): (&String, &Value)| {
+            let part = part.as_str().map_or_else(|| part.to_string(), str::to_owned);
+            match operator.as_str() {
+                "starts_with" => name.starts_with(&part),
+                "ends_with" => name.ends_with(&part),
+                "contains" => name.contains(&part),
+                _ => name == part,
+            }
+        };
+        self.constraints
+            .iter()
+            .all(|(operator, argument)| match operator.as_str() {
+                "valid_values" => argument.as_array().is_some_and(|values| values.iter().any(is_own_name)),
+                "name_pattern" => argument.as_object().is_none_or(|patterns| patterns.iter().all(matches)),
+                _ => true,
+            })
+    }
+}
+
+/// The names that a deployment or a blueprint defines.
+#[derive(Default)]
+pub struct DefinedNames {
+    /// Each name with the type of the values that refer to it.
+    names: HashSet<(&'static str, String)>,
+    /// The ancestors of each node type.
+    ancestors: HashMap<String, Vec<String>>,
+}
+
+impl DefinedNames {
+    /// Adds a node. Its `hierarchy` starts with the root type and ends with its own.
+    pub fn add_node(&mut self, id: &str, hierarchy: &[String], operations: &Value) {
+        self.add("node_id", id);
+        self.add_keys("operation_name", operations);
+        for (depth, name) in hierarchy.iter().enumerate() {
+            self.add("node_type", name);
+            self.ancestors.insert(name.clone(), hierarchy[..depth].to_vec());
+        }
+    }
+
+    pub(crate) fn add(&mut self, kind: &'static str, name: &str) {
+        self.names.insert((kind, name.to_owned()));
+    }
+
+    /// Adds the keys of a mapping, such as the scaling groups.
+    pub fn add_keys(&mut self, kind: &'static str, mapping: &Value) {
+        mapping
+            .as_object()
+            .into_iter()
+            .flat_map(Map::keys)
+            .for_each(|name| self.add(kind, name));
+    }
+
+    /// Returns whether the value is one of these names and meets its constraints.
+    pub fn contains(&self, reference: &InputReference) -> bool {
+        let name = reference.value.as_str().unwrap_or_default();
+        let ancestors = self.ancestors.get(name).filter(|_| reference.kind == "node_type");
+        let names: &HashSet<(&str, String)> = &self.names;
+        names.contains(&(reference.kind.as_str(), name.to_owned()))
+            && reference.meets_name_constraints(ancestors.map_or(&[], Vec::as_slice))
+    }
+}

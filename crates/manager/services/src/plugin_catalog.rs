@@ -1,0 +1,118 @@
+//! Uploads the plugins that a blueprint imports from the operator's catalog (docs/plugins.md#the-catalog).
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use conclave_blueprint::compare_versions;
+use conclave_model::{ErrorCode, UploadPlugin};
+use conclave_net::EgressFilter;
+use conclave_operations::{DownloadLimits, download};
+use conclave_runtime::compute;
+use serde::Deserialize;
+
+use crate::{Error, Result, Session};
+
+const INDEX_BYTES_MAX: u64 = 16 << 20;
+const PLUGIN_BYTES_MAX: u64 = 2 << 30;
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// One version of a plugin. Its files are URLs, or paths relative to the catalog.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct CatalogEntry {
+    name: String,
+    version: String,
+    wagon: String,
+    yaml: Vec<String>,
+}
+
+/// The imports of one parse that no uploaded plugin satisfied. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct MissingPlugins {
+    /// The catalog. It is only downloaded once an import has failed.
+    catalog: Option<Arc<[CatalogEntry]>>,
+    /// For each import, the newest entry that satisfies it.
+    matches: Arc<Mutex<Vec<Option<CatalogEntry>>>>,
+    uploaded: Vec<CatalogEntry>,
+}
+
+impl MissingPlugins {
+    pub(crate) fn add(&self, package: &str, accepts: &dyn Fn(&str) -> bool) {
+        let entries = self.catalog.as_deref().unwrap_or_default().iter();
+        let suitable = entries.filter(|entry| entry.name == package && accepts(&entry.version));
+        let newest = suitable.max_by(|entry, other| compare_versions(&entry.version, &other.version));
+        self.matches
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(newest.cloned());
+    }
+}
+
+impl Session {
+    /// Takes one step toward providing the missing plugins. Returns whether the blueprint should be parsed again.
+    pub(crate) async fn consult_catalog(&self, missing: &mut MissingPlugins) -> Result<bool> {
+        let matches = std::mem::take(&mut *missing.matches.lock().unwrap_or_else(PoisonError::into_inner));
+        let Some(url) = self.plugin_catalog.as_deref().filter(|_| !matches.is_empty()) else {
+            return Ok(false);
+        };
+        let work_dir = self.create_work_dir()?;
+        if missing.catalog.is_none() {
+            let index = work_dir.path().join("catalog.json");
+            fetch(url, &index, INDEX_BYTES_MAX).await?;
+            let entries: Vec<_> =
+                serde_json::from_slice(&tokio::fs::read(index).await?).map_err(|error| unusable(url, &error))?;
+            missing.catalog = Some(entries.into());
+            return Ok(true);
+        }
+        let Some(entry) = matches
+            .into_iter()
+            .flatten()
+            .find(|entry| !missing.uploaded.contains(entry))
+        else {
+            return Ok(false);
+        };
+        self.authorize("plugin_upload")?;
+        let files = work_dir.path().join("plugin");
+        tokio::fs::create_dir(&files).await?;
+        fetch(&resolve(url, &entry.wagon), &files.join("plugin.wgn"), PLUGIN_BYTES_MAX).await?;
+        for yaml in &entry.yaml {
+            let name = Path::new(yaml)
+                .file_name()
+                .ok_or_else(|| unusable(url, &format!("{yaml:?} names no file")))?;
+            fetch(&resolve(url, yaml), &files.join(name), INDEX_BYTES_MAX).await?;
+        }
+        let unpacked = work_dir.path().to_owned();
+        let parsed = compute(move || conclave_plugins::read_directory(&files, &unpacked)).await??;
+        match self.plugins_store(UploadPlugin::default(), vec![parsed]).await {
+            // Another upload has needed the same plugin.
+            Err(error) if error.code != ErrorCode::Conflict => return Err(error),
+            _ => missing.uploaded.push(entry),
+        }
+        Ok(true)
+    }
+}
+
+fn resolve(catalog: &str, file: &str) -> String {
+    match catalog.rsplit_once('/') {
+        Some((directory, _)) if !file.contains("://") => format!("{directory}/{file}"),
+        _ => file.to_owned(),
+    }
+}
+
+fn unusable(url: &str, reason: &dyn std::fmt::Display) -> Error {
+    Error::new(
+        ErrorCode::UrlNotFound,
+        format!("failed to get a missing plugin from the catalog: {url}: {reason}"),
+    )
+}
+
+/// Downloads without an egress filter, because the operator has chosen the address.
+async fn fetch(url: &str, destination: &Path, max_bytes: u64) -> Result<()> {
+    let mut file = tokio::fs::File::create(destination).await?;
+    let limits = DownloadLimits {
+        max_bytes,
+        timeout: DOWNLOAD_TIMEOUT,
+    };
+    let downloaded = download(url, None, limits, EgressFilter::default(), &mut file).await;
+    downloaded.map_err(|error| unusable(url, &error))
+}
