@@ -354,6 +354,15 @@ def keep_order_of_managers():
         cluster.random = types.SimpleNamespace(shuffle=lambda hosts: None)
 
 
+def trust_missing_resources():
+    """The library retries a 404 for a blueprint or snapshot for five minutes, in case it has not been replicated yet.
+    Every node's API sees all committed changes, so the first response is final."""
+    client = getattr(sys.modules.get('cloudify.cluster'), 'ClusterHTTPClient', None)
+    original = getattr(client, '_is_fileserver_download', None)
+    if original:
+        client._is_fileserver_download = lambda self, response: '/api/' not in response.url and original(self, response)
+
+
 def skip_byte_order_marks():
     """The library compiles a script's byte order mark as code, which is a syntax error."""
     runner = sys.modules.get('script_runner.tasks')
@@ -374,6 +383,7 @@ def main():
     # This file's folder is no place for modules.
     sys.path[0] = MODULES
     keep_order_of_managers()
+    trust_missing_resources()
     gc.disable()
     server = Server(orders, answers)
     server.freeze()
