@@ -28,13 +28,13 @@ fn cases() -> [(&'static str, Value, &'static str, &'static str); 6] {
         ),
         (
             "node_type",
-            json!([{"blueprint_id": "other"}, {"valid_values": ["base"]}]),
+            json!([{"deployment_id": "other"}, {"valid_values": ["base"]}]),
             "special",
             "nowhere",
         ),
         (
             "operation_name",
-            json!([{"blueprint_id": "other"}]),
+            json!([{"deployment_id": "other"}]),
             "cloudify.interfaces.lifecycle.create",
             "nowhere",
         ),
