@@ -150,16 +150,27 @@ impl Provider {
     pub async fn check(&self) -> Result<(), String> {
         match self {
             Self::Local => Ok(()),
-            Self::Vault { path: Some(path), .. } => self
-                .get(&format!("v1/secret/data/{}", encode_path(path)?))
-                .await
-                .map(drop),
-            Self::Vault { path: None, .. } => self.get("v1/auth/token/lookup-self").await.map(drop),
+            Self::Vault { path, .. } => {
+                if let Some(path) = path {
+                    // Vault responds with 404 to a token that may read a path that is only a prefix of secrets.
+                    let (url, response) = self.send(&format!("v1/secret/data/{}", encode_path(path)?)).await?;
+                    if response.status != 404 {
+                        return parse_response(url, &response).map(drop);
+                    }
+                }
+                self.get("v1/auth/token/lookup-self").await.map(drop)
+            }
             Self::Manager { .. } => self.get("api/v3.1/status").await.map(drop),
         }
     }
 
     async fn get(&self, path: &str) -> Result<Value, String> {
+        let (url, response) = self.send(path).await?;
+        parse_response(url, &response)
+    }
+
+    /// Returns the provider's URL and its response.
+    async fn send(&self, path: &str) -> Result<(&str, conclave_net::BufferedResponse), String> {
         let to_message = |error: &dyn std::fmt::Display| error.to_string();
         let (url, client, headers) = match self {
             Self::Local => return Err("it is not a remote provider".into()),
@@ -194,18 +205,22 @@ impl Provider {
             .send(request, REQUEST_TIMEOUT)
             .await
             .map_err(|error| to_message(&error))?;
-        if response.status != 200 {
-            return Err(format!("{url} responded with status {}", response.status));
-        }
-        // The response is secret, so no part of it may appear in an error.
-        serde_json::from_slice(&response.body).map_err(|error| {
-            format!(
-                "{url} did not respond with JSON: line {}, column {} is invalid",
-                error.line(),
-                error.column()
-            )
-        })
+        Ok((url, response))
     }
+}
+
+fn parse_response(url: &str, response: &conclave_net::BufferedResponse) -> Result<Value, String> {
+    if response.status != 200 {
+        return Err(format!("{url} responded with status {}", response.status));
+    }
+    // The response is secret, so no part of it may appear in an error.
+    serde_json::from_slice(&response.body).map_err(|error| {
+        format!(
+            "{url} did not respond with JSON: line {}, column {} is invalid",
+            error.line(),
+            error.column()
+        )
+    })
 }
 
 fn parse_manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
