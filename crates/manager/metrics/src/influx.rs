@@ -188,12 +188,18 @@ impl Influx {
             .iter()
             .find(|(name, _)| name == "db")
             .map_or("cloudify", |(_, alias)| alias);
-        let alias_pattern = regex::Regex::new(&format!(r#"\b(?i:on)\s+("{0}"|{0}\b)"#, regex::escape(alias)));
+        let alias_pattern = regex::Regex::new(&format!(
+            r#"\b(?<on>(?i:on)\s+)(?:"{0}"|{0}\b)|\b(?<from>(?i:from)\s+)(?:"{0}"|{0})(?<policy>\.(?:"[^"]*"|\w*)\.)"#,
+            regex::escape(alias)
+        ));
         let alias_pattern = alias_pattern.map_err(|error| MetricsError::Rejected(error.to_string()))?;
         let forwarded = parameters.iter().filter(|(name, _)| name != "db");
-        let body = form_encode(
-            forwarded.map(|(name, value)| (name, alias_pattern.replace_all(value, format!("ON {database}")))),
-        );
+        let body = form_encode(forwarded.map(|(name, value)| {
+            (
+                name,
+                alias_pattern.replace_all(value, format!("${{on}}${{from}}{database}${{policy}}")),
+            )
+        }));
         let (status, response) = self.post(&format!("/query?db={database}"), &database, body).await?;
         Ok((status, response.replace(&database, alias)))
     }

@@ -46,6 +46,7 @@ impl Parameters for InfluxQuery {
         ("db", "A tenant, or `_managers`."),
         ("rp", "The retention policy."),
         ("epoch", "The unit of numeric times."),
+        ("precision", "Has no effect, as in InfluxDB. Its command line sends it."),
         ("pretty", "Whether the response is indented."),
         ("params", "Bound parameters, as JSON."),
         ("chunked", "Whether the response has several parts."),

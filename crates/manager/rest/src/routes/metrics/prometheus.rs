@@ -26,6 +26,7 @@ impl Parameters for Instant {
         QUERY,
         ("time", "The time of the evaluation. The default is now."),
         TIMEOUT,
+        LIMIT,
     ];
 }
 
@@ -36,6 +37,7 @@ impl Parameters for Range {
         END,
         ("step", "The interval between evaluations."),
         TIMEOUT,
+        LIMIT,
     ];
 }
 
@@ -50,6 +52,7 @@ impl Parameters for Match {
 
 const QUERY: (&str, &str) = ("query", "The expression in PromQL.");
 const TIMEOUT: (&str, &str) = ("timeout", "The timeout of the evaluation.");
+const LIMIT: (&str, &str) = ("limit", "The maximum number of series, or 0 for all.");
 const START: (&str, &str) = ("start", "The start, in RFC 3339 or Unix time.");
 const END: (&str, &str) = ("end", "The end, in RFC 3339 or Unix time.");
 /// Maximum number of `match[]` selectors. Each one runs a separate query.
@@ -135,8 +138,8 @@ impl<P: Parameters> Form<P> {
     fn milliseconds(&self, name: &str) -> Result<Option<i64>> {
         let Some(text) = self.get(name) else { return Ok(None) };
         let parse_duration = || {
-            text.parse()
-                .ok()
+            let span = text.parse::<jiff::Span>().ok();
+            span.and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok())
                 .or_else(|| text.parse().ok().map(jiff::Timestamp::as_duration))
         };
         let seconds = text
@@ -155,6 +158,8 @@ async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps)
         .get("query")
         .ok_or_else(|| bad_data("query is missing"))?
         .to_owned();
+    let limit = form.get("limit").map_or(Ok(0), str::parse::<usize>);
+    let limit = limit.map_err(|error| bad_data(format!("limit: {error}")))?;
     let evaluating = async {
         let query = compute(move || Query::parse(&text, steps))
             .await?
@@ -171,7 +176,21 @@ async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps)
                 interval / 1000
             )
         });
-        compute(move || success(query.evaluate(&samples).map_err(promql_error)?, Vec::from_iter(infos))).await?
+        compute(move || {
+            let (result, infos) = (query.evaluate(&samples).map_err(promql_error)?, Vec::from_iter(infos));
+            if limit == 0 {
+                return success(result, infos);
+            }
+            let mut data = serde_json::to_value(result)?;
+            // A scalar is also an array, of its time and value.
+            if let Some(Value::Array(series)) = data.get_mut("result")
+                && series.iter().all(Value::is_object)
+            {
+                series.truncate(limit);
+            }
+            success(data, infos)
+        })
+        .await?
     };
     let timeout = form
         .milliseconds("timeout")?
