@@ -7,6 +7,13 @@ use crate::DatabaseError;
 
 /// Where Debian's packages install PostgreSQL, with one directory per major version.
 const ROOT: &str = "/usr/lib/postgresql";
+/// The prefixes of the other distributions' directories, which end with the major version: PostgreSQL's own RPM packages,
+/// and SUSE's.
+const VERSIONED_PREFIXES: [&str; 2] = ["/usr/pgsql-", "/usr/lib/postgresql"];
+/// Where a single version is installed: by Red Hat's packages, and from source.
+const UNVERSIONED_DIRS: [&str; 2] = ["/usr/bin", "/usr/local/pgsql/bin"];
+/// Earlier versions lack `client_connection_check_interval` and `pg_read_all_data`.
+const SUPPORTED_VERSIONS: std::ops::Range<u32> = 14..40;
 
 /// The PostgreSQL versions that were installed on this machine at startup.
 #[derive(Debug, Clone)]
@@ -19,9 +26,19 @@ pub(crate) struct InstalledVersions {
 }
 
 impl InstalledVersions {
-    /// Finds Debian's installations and the configured ones, which take precedence.
+    /// Finds the packaged installations and the configured ones, which take precedence.
     pub(crate) fn find(configured: Option<&Path>) -> Result<Self, DatabaseError> {
-        Self::find_in(Path::new(ROOT), configured)
+        match Self::find_in(Path::new(ROOT), configured) {
+            Err(missing) if configured.is_none() => {
+                let others = other_distributions(Path::new("/"));
+                let fallback = others.values().next_back().cloned().ok_or(missing)?;
+                Ok(Self {
+                    fallback,
+                    versions: others,
+                })
+            }
+            found => found,
+        }
     }
 
     fn find_in(root: &Path, configured: Option<&Path>) -> Result<Self, DatabaseError> {
@@ -78,6 +95,19 @@ impl InstalledVersions {
     }
 }
 
+/// Finds the installations of distributions other than Debian, below the file system root `root`.
+fn other_distributions(root: &Path) -> BTreeMap<u32, PathBuf> {
+    let versioned =
+        SUPPORTED_VERSIONS.flat_map(|version| VERSIONED_PREFIXES.map(|prefix| format!("{prefix}{version}/bin")));
+    let dirs = UNVERSIONED_DIRS.map(str::to_owned).into_iter().chain(versioned);
+    let dirs = dirs
+        .map(|dir| root.join(dir.trim_start_matches('/')))
+        .filter(|dir| dir.join("postgres").exists());
+    dirs.filter_map(|dir| Some((version_in(&dir)?, dir)))
+        .filter(|(version, _)| SUPPORTED_VERSIONS.contains(version))
+        .collect()
+}
+
 /// Returns the major version of the binaries in a directory, parsed from `postgres (PostgreSQL) 17.2 (Debian …)`.
 fn version_in(bin: &Path) -> Option<u32> {
     let output = std::process::Command::new(bin.join("postgres"))
@@ -116,6 +146,23 @@ pub fn programs_dir(data_dir: &Path, configured: Option<&Path>) -> Result<PathBu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_distributions_are_found() {
+        let debian = InstalledVersions::find(None).unwrap();
+        let (version, real) = debian.versions.last_key_value().unwrap();
+        for dir in [
+            format!("usr/pgsql-{version}/bin"),
+            format!("usr/lib/postgresql{version}/bin"),
+            "usr/bin".into(),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let bin = root.path().join(dir);
+            std::fs::create_dir_all(&bin).unwrap();
+            std::os::unix::fs::symlink(real.join("postgres"), bin.join("postgres")).unwrap();
+            assert_eq!(other_distributions(root.path()), BTreeMap::from([(*version, bin)]));
+        }
+    }
 
     #[test]
     fn newer_installed_version_is_reported_but_not_used() {
