@@ -136,11 +136,16 @@ impl ClusterEventFeed {
             .chain(live)
             .map(Ok);
         let ended = async move { shutdown.requested().await };
-        Sse::new(until(lines, ended))
-            .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
+        (
+            UNBUFFERED,
+            Sse::new(until(lines, ended)).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)),
+        )
             .into_response()
     }
 }
+
+/// The header without which nginx holds back events until its buffer is full.
+pub(super) const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
 /// Returns the events after number `seen`, or all events if it is `None`.
 fn events_after(history: &VecDeque<Arc<ClusterEvent>>, seen: Option<u64>) -> Vec<Arc<ClusterEvent>> {

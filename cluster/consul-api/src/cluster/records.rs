@@ -93,7 +93,11 @@ async fn history_stream(
         shutdown.run_until(cut_off).await
     };
     let events = batches.flatten().map(to_sse).map(Ok::<_, Infallible>).take_until(ended);
-    Sse::new(events).keep_alive(KeepAlive::default()).into_response()
+    (
+        super::feed::UNBUFFERED,
+        Sse::new(events).keep_alive(KeepAlive::default()),
+    )
+        .into_response()
 }
 
 async fn drills(State(api): State<Arc<Api>>) -> Json<Vec<DrillReport>> {

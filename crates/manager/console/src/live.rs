@@ -177,7 +177,15 @@ async fn long_poll(visitor: Arc<Visitor>, current_version: String, render: Rende
         };
         Some((Ok(heartbeat.into()), Some((next_body, availability))))
     });
-    (failover_headers, PAGE_HEADERS, Body::from_stream(heartbeats)).into_response()
+    // nginx would otherwise hold back the heartbeats.
+    let unbuffered = [("x-accel-buffering", "no")];
+    (
+        failover_headers,
+        PAGE_HEADERS,
+        unbuffered,
+        Body::from_stream(heartbeats),
+    )
+        .into_response()
 }
 
 /// Returns the time until the next heartbeat. All pages share the same ticks, because a wakeup costs more than sending

@@ -219,6 +219,8 @@ impl Reply for EventStream {
         let headers = [
             (header::CONTENT_TYPE, "text/event-stream"),
             (header::CACHE_CONTROL, "no-store"),
+            // nginx would otherwise hold back events until its buffer is full.
+            (header::HeaderName::from_static("x-accel-buffering"), "no"),
         ];
         Ok((headers, self.0).into_response())
     }
