@@ -13,7 +13,7 @@ use crate::directories::{Area, Directories, DirectoryName, create_dir_with_mode}
 use crate::sandbox::{Sandbox, Sandboxes, mounts};
 
 /// The environment variables that operations inherit from this process. Other variables may contain secrets.
-const INHERITED_VARIABLES: [&str; 11] = [
+const INHERITED_VARIABLES: [&str; 12] = [
     "PATH",
     "LANG",
     "LANGUAGE",
@@ -25,6 +25,7 @@ const INHERITED_VARIABLES: [&str; 11] = [
     "no_proxy",
     "HTTP_PROXY",
     "HTTPS_PROXY",
+    "NO_PROXY",
 ];
 
 /// Options for the directories, accounts and environment variables of operations.

@@ -36,6 +36,7 @@ mod execution_environment;
 mod external;
 mod fetch;
 mod files;
+mod no_proxy;
 mod outcome;
 mod proxy;
 mod python;

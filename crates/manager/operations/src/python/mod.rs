@@ -328,6 +328,7 @@ impl Inner {
         let mut variables = self
             .execution_environment
             .environment(&call.context, directory, &overrides);
+        crate::no_proxy::bypass_proxy(&mut variables, &api.hosts());
         variables
             .entry("AGENT_LOG_LEVEL".into())
             .or_insert_with(|| "INFO".into());

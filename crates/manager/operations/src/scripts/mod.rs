@@ -281,7 +281,9 @@ impl Inner {
             "CTX_SOCKET_URL".into(),
             proxy.map(|proxy| proxy.url.clone()).unwrap_or_default(),
         );
-        self.execution_environment.environment(context, home, &overrides)
+        let mut variables = self.execution_environment.environment(context, home, &overrides);
+        crate::no_proxy::bypass_proxy(&mut variables, &self.api.access().hosts());
+        variables
     }
 
     /// Waits for the script to finish and logs its output. If the script exited on its own, also returns the process
