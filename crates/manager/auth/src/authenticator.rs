@@ -120,9 +120,30 @@ impl Authenticator {
             }
             Credentials::Basic { username, password } => {
                 let from = client_address(from, headers, &self.trusted_proxies);
-                self.check_password(username, password, from).await
+                let short_name = self.ldap_short_name(username).await?;
+                self.check_password(short_name.as_ref().unwrap_or(username), password, from)
+                    .await
             }
         }
+    }
+
+    /// Resolves a login that includes the LDAP domain, so that all spellings of a name share one user and one lockout.
+    async fn ldap_short_name(&self, login: &str) -> Result<Option<String>, AuthError> {
+        let Some(ldap) = self.ldap.as_ref().filter(|_| login.contains(['@', '\\'])) else {
+            return Ok(None);
+        };
+        if self
+            .store
+            .user_find(login)
+            .await?
+            .is_some_and(|user| !Ldap::is_ldap_user(&user))
+        {
+            return Ok(None);
+        }
+        ldap.short_name(login).await.map_err(|error| {
+            tracing::warn!(%error, "failed to read the LDAP settings");
+            AuthError::LdapUnavailable
+        })
     }
 
     async fn check_password(&self, username: &str, password: &str, from: IpAddr) -> Result<Principal, AuthError> {

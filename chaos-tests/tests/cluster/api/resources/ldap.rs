@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 const CONFIG: &str = "include /etc/ldap/schema/core.schema
 include /etc/ldap/schema/cosine.schema
+include extra.conf
 allow bind_anon_dn
 TLSCertificateFile server.pem
 TLSCertificateKeyFile server.key
@@ -44,7 +45,7 @@ impl Slapd {
         std::fs::write(dir.join("slapd.conf"), CONFIG).unwrap();
         run(
             dir,
-            "rm -rf entries && mkdir entries && /usr/sbin/slapadd -f slapd.conf -l entries.ldif",
+            "touch extra.conf && rm -rf entries && mkdir entries && /usr/sbin/slapadd -f slapd.conf -l entries.ldif",
         );
         let addresses = format!("ldap://127.0.0.1:{plain} ldaps://127.0.0.1:{tls}");
         let mut command = Command::new("/usr/sbin/slapd");
@@ -87,8 +88,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
     let (dir, ports) = (dir.path(), [free_port(), free_port()]);
     run(
         dir,
-        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ldap -addext subjectAltName=IP:127.0.0.1 \
-        -addext basicConstraints=CA:FALSE -keyout server.key -out server.pem",
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ldap -keyout server.key -out server.pem",
     );
     let slapd = Slapd::start(dir, ports, "lin");
     let admin =
@@ -133,8 +133,42 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
     let changed = call(&lin, "POST", "/api/v3.1/users/lin", json!({"password": "my-own"})).await;
     assert!(changed.unwrap_err().contains("change it there"));
 
-    // These settings use TLS, a service account for searches, and nested groups.
-    let mut settings = json!({"ldap_server": format!("ldaps://127.0.0.1:{}", ports[1]), "ldap_domain": "example.org",
+    assert_eq!(
+        [
+            status(2, "lin@example.org", "of-lin").await,
+            status(2, r"EXAMPLE\lin", "of-lin").await
+        ],
+        [200; 2]
+    );
+    assert_eq!(
+        [
+            status(2, "lin@other.org", "of-lin").await,
+            status(2, "admin@example.org", "of-admin").await
+        ],
+        [401; 2]
+    );
+
+    // These settings use a service account for searches, nested groups, and two servers with TLS. The first one requires
+    // StartTLS, and fails after the settings are stored.
+    let (first_dir, first_ports) = (dir.join("first"), [free_port(), free_port()]);
+    run(
+        dir,
+        "mkdir first && cp server.* first && echo 'security tls=1' > first/extra.conf",
+    );
+    let first = Slapd::start(&first_dir, first_ports, "lin");
+    let unencrypted =
+        json!({"ldap_server": format!("ldap://127.0.0.1:{}", first_ports[0]), "ldap_domain": "example.org"});
+    assert!(
+        admin("POST", "ldap", unencrypted)
+            .await
+            .unwrap_err()
+            .contains("requires TLS")
+    );
+    let servers = format!(
+        "ldap+tls://127.0.0.1:{}, ldaps://127.0.0.1:{}",
+        first_ports[0], ports[1]
+    );
+    let mut settings = json!({"ldap_server": servers, "ldap_domain": "example.org",
         "ldap_username": "searcher", "ldap_password": "wrong", "ldap_nested_levels": "2"});
     assert!(
         admin("POST", "ldap", settings.clone())
@@ -157,6 +191,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
             .to_string()
             .contains("of-searcher")
     );
+    drop(first);
     assert_eq!(status(3, "lin", "of-searcher").await, 401);
     call(
         &client(test, 3, "lin", "of-lin"),

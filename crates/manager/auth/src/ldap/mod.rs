@@ -90,7 +90,12 @@ impl Ldap {
     /// effect.
     pub async fn enable(&self, settings: &LdapSettings) -> Result<(), LdapError> {
         settings.validate().map_err(LdapError::Settings)?;
-        self.with_permit_and_timeout(Session::probe(settings)).await?;
+        for server in settings.servers() {
+            let probed = self
+                .with_permit_and_timeout(LOGIN_TIMEOUT, Session::probe(settings, &server))
+                .await;
+            probed.map_err(|error| LdapError::Settings(format!("{}: {error}", server.0)))?;
+        }
         let ciphertext = self
             .secrets
             .encrypt(&settings_location(), &serde_json::json!(settings).to_string())
@@ -115,21 +120,10 @@ impl Ldap {
         if password.is_empty() || !settings::is_username(username) {
             return Ok(None);
         }
-        let Some(ciphertext) = self.store.identity_provider_get(PROVIDER_NAME).await? else {
+        let Some(settings) = self.settings().await? else {
             return Ok(None);
         };
-        let settings = serde_json::from_str(&self.secrets.decrypt(&settings_location(), &ciphertext).await?);
-        // The parser's message could quote the password.
-        let settings = settings.map_err(|error| {
-            LdapError::Settings(format!(
-                "the LDAP settings are damaged at column {}: set them again",
-                error.column()
-            ))
-        })?;
-        let Some(groups) = self
-            .with_permit_and_timeout(Session::log_in(&settings, username, password))
-            .await?
-        else {
+        let Some(groups) = self.log_in_to_any(&settings, username, password).await? else {
             return Ok(None);
         };
         let id = self.store.external_user_sync(PROVIDER_NAME, username, &groups).await?;
@@ -143,15 +137,61 @@ impl Ldap {
         Ok(id)
     }
 
+    /// Returns the user name in a login such as `ada@example.org`, if that is a name in the configured domain.
+    pub(crate) async fn short_name(&self, login: &str) -> Result<Option<String>, LdapError> {
+        Ok(self
+            .settings()
+            .await?
+            .and_then(|settings| settings.short_name(login))
+            .map(str::to_owned))
+    }
+
+    async fn settings(&self) -> Result<Option<LdapSettings>, LdapError> {
+        let Some(ciphertext) = self.store.identity_provider_get(PROVIDER_NAME).await? else {
+            return Ok(None);
+        };
+        let settings = serde_json::from_str(&self.secrets.decrypt(&settings_location(), &ciphertext).await?);
+        // The parser's message could quote the password.
+        settings.map(Some).map_err(|error| {
+            LdapError::Settings(format!(
+                "the LDAP settings are damaged at column {}: set them again",
+                error.column()
+            ))
+        })
+    }
+
+    /// Asks the servers in order, until one accepts or rejects the login.
+    async fn log_in_to_any(
+        &self,
+        settings: &LdapSettings,
+        username: &str,
+        password: &str,
+    ) -> Result<Option<Vec<String>>, LdapError> {
+        let servers = settings.servers();
+        let timeout = LOGIN_TIMEOUT / u32::try_from(servers.len().max(1)).unwrap_or(1);
+        let mut outcome = Err(LdapError::NoResponse);
+        for server in &servers {
+            outcome = self
+                .with_permit_and_timeout(timeout, Session::log_in(settings, server, username, password))
+                .await;
+            match &outcome {
+                Ok(_) => break,
+                Err(error) => tracing::info!(server = server.0, %error, "failed to query an LDAP server"),
+            }
+        }
+        outcome
+    }
+
     async fn with_permit_and_timeout<T>(
         &self,
+        timeout: Duration,
         session: impl Future<Output = Result<T, LdapError>>,
     ) -> Result<T, LdapError> {
         let work = async {
             let _permit = self.session_permits.acquire().await;
             session.await
         };
-        tokio::time::timeout(LOGIN_TIMEOUT, Box::pin(work))
+        tokio::time::timeout(timeout, Box::pin(work))
             .await
             .map_err(|_| LdapError::NoResponse)?
     }

@@ -7,8 +7,13 @@ use ldap3::{LdapConnAsync, LdapConnSettings, Scope, SearchEntry};
 
 use super::{LdapError, LdapSettings};
 
-/// The `invalidCredentials` result code (RFC 4511, appendix A).
-const INVALID_CREDENTIALS: u32 = 49;
+/// The result codes that reject a login (RFC 4511, appendix A): `invalidCredentials`, and the `constraintViolation` and
+/// `unwillingToPerform` with which some servers report a locked account.
+const REJECTED_LOGIN: [u32; 3] = [49, 19, 53];
+/// `strongerAuthRequired` and `confidentialityRequired`.
+const TLS_REQUIRED: [u32; 2] = [8, 13];
+/// The user that the connection test looks for.
+const PROBE_USER: &str = "conclave-connection-test";
 const NO_ATTRIBUTES: &str = "1.1";
 
 pub(super) struct Session<'s> {
@@ -17,21 +22,23 @@ pub(super) struct Session<'s> {
 }
 
 impl<'s> Session<'s> {
-    /// Checks that the server is reachable and accepts the search account.
-    pub(super) async fn probe(settings: &'s LdapSettings) -> Result<(), LdapError> {
-        let (connection, mut session) = Self::open(settings).await?;
+    /// Checks that the server is reachable, and accepts the search account or the kind of bind that logins use.
+    pub(super) async fn probe(settings: &'s LdapSettings, server: &(String, bool)) -> Result<(), LdapError> {
+        let (connection, mut session) = Self::open(settings, server).await?;
         let work = async {
             if session.bind_search_account().await? {
                 session
                     .search(
                         &settings.user_base(),
-                        &settings.user_search_filter("nobody"),
+                        &settings.user_search_filter(PROBE_USER),
                         &[NO_ATTRIBUTES],
                     )
                     .await?;
             } else {
-                // Even a rejection shows that the server implements LDAP.
-                let _response = session.ldap.simple_bind("", "").await?;
+                // A server that would accept a correct password rejects this one as wrong.
+                session
+                    .bind(&settings.bind_name(PROBE_USER), &crate::new_secret(20))
+                    .await?;
             }
             Ok(())
         };
@@ -41,10 +48,11 @@ impl<'s> Session<'s> {
     /// Returns the distinguished names of a user's groups, or `None` if the user name or password is wrong.
     pub(super) async fn log_in(
         settings: &'s LdapSettings,
+        server: &(String, bool),
         username: &str,
         password: &str,
     ) -> Result<Option<Vec<String>>, LdapError> {
-        let (connection, mut session) = Self::open(settings).await?;
+        let (connection, mut session) = Self::open(settings, server).await?;
         let work = async {
             match session.authenticate_user(username, password).await? {
                 Some(user) => session.groups(&user, username).await.map(Some),
@@ -54,11 +62,16 @@ impl<'s> Session<'s> {
         drive_connection(connection, work).await
     }
 
-    async fn open(settings: &'s LdapSettings) -> Result<(LdapConnAsync, Self), LdapError> {
+    async fn open(
+        settings: &'s LdapSettings,
+        (url, needs_starttls): &(String, bool),
+    ) -> Result<(LdapConnAsync, Self), LdapError> {
         let tls = conclave_net::external_client(settings.ca_cert.as_ref().map(String::as_bytes));
         let tls = tls.map_err(|error| LdapError::Settings(format!("ldap_ca_cert: {error}")))?;
-        let options = LdapConnSettings::new().set_config(Arc::new(tls));
-        let (connection, ldap) = LdapConnAsync::with_settings(options, &settings.server).await?;
+        let options = LdapConnSettings::new()
+            .set_config(Arc::new(tls))
+            .set_starttls(*needs_starttls);
+        let (connection, ldap) = LdapConnAsync::with_settings(options, url).await?;
         Ok((connection, Self { ldap, settings }))
     }
 
@@ -128,8 +141,12 @@ impl<'s> Session<'s> {
 
     async fn bind(&mut self, name: &str, password: &str) -> Result<bool, LdapError> {
         let response = self.ldap.simple_bind(name, password).await?;
-        if response.rc == INVALID_CREDENTIALS {
+        if REJECTED_LOGIN.contains(&response.rc) {
             return Ok(false);
+        }
+        if TLS_REQUIRED.contains(&response.rc) {
+            let advice = "ldap_server: the server requires TLS: use ldaps:// or ldap+tls://";
+            return Err(LdapError::Settings(advice.into()));
         }
         response.success()?;
         Ok(true)

@@ -5,11 +5,14 @@ use ldap3::{ldap_escape, parse_filter};
 use serde::{Deserialize, Serialize};
 
 const MAX_NESTED_LEVELS: i32 = 10;
+/// The servers share the timeout of a login.
+const MAX_SERVERS: usize = 4;
+const STARTTLS_SCHEME: &str = "ldap+tls://";
 
 /// LDAP connection and search settings. Fields that are `None` use the defaults in docs/ldap.md.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct LdapSettings {
-    /// `ldap://HOST[:PORT]` or `ldaps://…`.
+    /// `ldap://HOST[:PORT]`, `ldap+tls://…` or `ldaps://…`. Several servers are separated by commas or spaces.
     pub server: String,
     /// CA certificates (PEM) for verifying the server.
     pub ca_cert: Option<String>,
@@ -51,18 +54,17 @@ pub(super) fn is_username(name: &str) -> bool {
 impl LdapSettings {
     /// Validates the settings. Error messages use the API's field names.
     pub(super) fn validate(&self) -> Result<(), String> {
-        let address = self.server.parse::<Uri>().unwrap_or_default();
-        let is_address = matches!(address.scheme_str(), Some("ldap" | "ldaps"))
-            && address.host().is_some_and(|host| !host.is_empty());
+        let is_address = |(url, _): &(String, bool)| {
+            let address = url.parse::<Uri>().unwrap_or_default();
+            matches!(address.scheme_str(), Some("ldap" | "ldaps"))
+                && address.host().is_some_and(|host| !host.is_empty())
+        };
+        let servers = self.servers();
         let is_filter = |filter: String| !filter.contains('{') && parse_filter(filter).is_ok();
         let requirements = [
             (
-                is_address,
-                "ldap_server: ldap://HOST[:PORT] or ldaps://HOST[:PORT] is expected",
-            ),
-            (
-                self.ca_cert.is_none() || address.scheme_str() == Some("ldaps"),
-                "ldap_ca_cert requires an ldaps:// server",
+                (1..=MAX_SERVERS).contains(&servers.len()) && servers.iter().all(is_address),
+                "ldap_server: one to four URLs such as ldaps://HOST[:PORT], ldap+tls://HOST or ldap://HOST are expected",
             ),
             (
                 self.username.is_some() == self.password.is_some(),
@@ -98,6 +100,29 @@ impl LdapSettings {
             .into_iter()
             .find(|(is_met, _)| !is_met)
             .map_or(Ok(()), |(_, message)| Err(message.to_owned()))
+    }
+
+    /// Returns each server's URL, and whether it needs StartTLS. A CA certificate implies TLS.
+    pub(super) fn servers(&self) -> Vec<(String, bool)> {
+        let urls = self.server.split([',', ' ']).filter(|url| !url.is_empty());
+        urls.map(|url| match url.strip_prefix(STARTTLS_SCHEME) {
+            Some(address) => (format!("ldap://{address}"), true),
+            None => (url.to_owned(), url.starts_with("ldap://") && self.ca_cert.is_some()),
+        })
+        .collect()
+    }
+
+    /// Returns the user name in `ada@example.org` or `EXAMPLE\ada`, if the domain is the configured one.
+    pub(super) fn short_name<'n>(&self, login: &'n str) -> Option<&'n str> {
+        let domain = self.domain.as_deref()?;
+        let (name, given, expected) = match login.rsplit_once('@') {
+            Some((name, given)) => (name, given, domain),
+            None => {
+                let (given, name) = login.split_once('\\')?;
+                (name, given, domain.split('.').next()?)
+            }
+        };
+        (given.eq_ignore_ascii_case(expected) && is_username(name)).then_some(name)
     }
 
     fn domain_dn(&self) -> String {
@@ -201,6 +226,16 @@ mod tests {
         settings.is_active_directory = true;
         assert_eq!(settings.bind_name("ada"), "ada@example.org");
         assert_eq!(settings.user_search_filter("ada"), "(sAMAccountName=ada)");
+    }
+
+    #[test]
+    fn only_the_configured_domain_is_removed_from_a_name() {
+        let short = |login| settings().short_name(login);
+        assert_eq!([short("ada@Example.org"), short(r"EXAMPLE\ada")], [Some("ada"); 2]);
+        assert_eq!(
+            [short("ada@other.org"), short(r"OTHER\ada"), short("a*@example.org")],
+            [None; 3]
+        );
     }
 
     #[test]
