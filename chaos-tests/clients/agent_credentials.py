@@ -52,6 +52,7 @@ session.headers = {'Authentication-Token': 'setup.%s.%s' % (user, password), 'Ex
 for method, path, body in [
     ('GET', '/agent/setup', None),
     ('GET', '/agent/wagon/any', None),
+    ('GET', '/agent/python-packages', None),
     ('GET', '/agent/script?token=' + password, None),
     ('POST', '/agent/task', {'take': 'life'}),
     ('POST', '/agent/heartbeat', {'queue': other, 'password': password, 'life': '', 'version': '', 'system': ''}),

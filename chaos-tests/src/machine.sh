@@ -14,7 +14,8 @@ if [ ! -e host_key ]; then
     chown deploy /home/deploy
     cp ../key.pub /etc/authorized_keys
 fi
-/usr/sbin/sshd -f /dev/null -h "$PWD/host_key" -o AuthorizedKeysFile=/etc/authorized_keys -o StrictModes=no -o MaxStartups=200
+touch sshd_config
+/usr/sbin/sshd -f "$PWD/sshd_config" -h "$PWD/host_key" -o AuthorizedKeysFile=/etc/authorized_keys -o StrictModes=no -o MaxStartups=200
 for service in /etc/rc2.d/S*cloudify-worker*; do [ ! -e "$service" ] || "$service" start; done
 while sleep 0.5; do
     if [ -e user-data ]; then

@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 mod access;
+mod addresses;
+mod administration;
 mod agents;
 mod alerts;
 mod api;

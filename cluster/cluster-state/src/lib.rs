@@ -12,12 +12,14 @@ pub mod consul;
 pub mod database;
 pub mod files;
 mod generations;
+mod moves;
 mod nodes;
 mod proposal;
 mod state;
 mod tokens;
 
 pub use generations::{ClientFacingCa, MemberGeneration, report_generation, request_client_facing_ca};
+pub use moves::NodeMove;
 pub use nodes::{NodeId, NodePorts, NodeRecord};
 pub use proposal::{Command, Proposal, Rejection, RequestId, Response};
 pub use state::{ClusterIdentity, ClusterState};

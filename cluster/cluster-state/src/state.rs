@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::consul::ConsulState;
 use crate::database::DatabaseState;
 use crate::files::Manifest;
-use crate::{Command, JoinToken, NodeId, NodePorts, NodeRecord, Proposal, Rejection, RequestId, Response, TokenId};
+use crate::{
+    Command, JoinToken, NodeId, NodeMove, NodePorts, NodeRecord, Proposal, Rejection, RequestId, Response, TokenId,
+};
 
 /// Number of responses that are cached to deduplicate retries. It is about one second of requests under the heaviest
 /// load. A later retry is rejected with [`Rejection::TooLate`] and is never applied a second time.
@@ -211,9 +213,24 @@ impl ClusterState {
                 Ok(Response::Consul(response))
             }
             Command::PutSetting { key, value } => {
-                self.settings.insert(key, value);
+                match NodeMove::from_setting(&key, &value) {
+                    Some(next) => self.move_node(index, &next),
+                    None => drop(self.settings.insert(key, value)),
+                }
                 Ok(Response::Done)
             }
+        }
+    }
+
+    /// Changes a node's address, unless it has made this move or a later one.
+    pub fn move_node(&mut self, index: u64, next: &NodeMove) {
+        if self.is_new_move(next)
+            && let Some(record) = self.nodes.get_mut(&next.node)
+        {
+            record.address.clone_from(&next.address);
+            self.consul.member_joined(index, record);
+            self.consul.set_member_liveness(index, &record.name, record.alive);
+            self.settings.extend([next.setting()]);
         }
     }
 

@@ -103,6 +103,7 @@ pub fn bootstrap_cluster(options: &BootstrapOptions) -> Result<BootstrappedClust
         generation: 0,
         ca_bundle: authorities,
         cluster_key,
+        addresses: conclave_net::AddressBook::default(),
     };
     identity.store(&dir)?;
     Ok(BootstrappedCluster {
@@ -155,6 +156,7 @@ pub async fn join(options: &JoinOptions) -> Result<NodeIdentity, ConsensusError>
         generation: 0,
         ca_bundle: CaBundle::new(&response.ca_certificate_pem)?,
         cluster_key,
+        addresses: conclave_net::AddressBook::default(),
     };
     identity.store(&identity_dir(&options.data_dir))?;
     Ok(identity)

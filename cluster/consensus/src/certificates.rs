@@ -152,17 +152,7 @@ impl CertificateRenewer {
     /// Generates a new key and signs certificates for it.
     async fn renew(&mut self, state: Arc<ClusterState>) -> Result<(), ConsensusError> {
         let identity = self.identity.clone();
-        let renewed = run_blocking(move || {
-            let (key, request) = new_key_and_request(&identity.name)?;
-            let signed = NodeCertificates::new(&identity.cluster_key, &state, NodeId(identity.node_id), &request)?;
-            Ok(NodeIdentity {
-                credentials: Credentials::new(signed.client_facing, key.clone(), &signed.trusted_cas)?,
-                ca_bundle: identity.ca_bundle.with_prepended(&signed.trusted_cas)?,
-                member_keys: MemberKeys::new(signed.generations, signed.member, key)?,
-                generation: state.certificate_generation(),
-                ..identity
-            })
-        });
+        let renewed = run_blocking(move || renewed_identity(identity, &state));
         self.install_identity(renewed.await?).await?;
         let (generation, until) = (self.identity.generation, self.identity.credentials.validity().until);
         tracing::info!(generation, %until, "certificates renewed");
@@ -217,6 +207,20 @@ impl CertificateRenewer {
         }
         Ok(())
     }
+}
+
+/// Returns the identity with a new key, and with certificates for the node's current address.
+pub(crate) fn renewed_identity(identity: NodeIdentity, state: &ClusterState) -> Result<NodeIdentity, ConsensusError> {
+    let state = crate::addresses::with_pending_moves(&identity.addresses, state, 0);
+    let (key, request) = new_key_and_request(&identity.name)?;
+    let signed = NodeCertificates::new(&identity.cluster_key, &state, NodeId(identity.node_id), &request)?;
+    Ok(NodeIdentity {
+        credentials: Credentials::new(signed.client_facing, key.clone(), &signed.trusted_cas)?,
+        ca_bundle: identity.ca_bundle.with_prepended(&signed.trusted_cas)?,
+        member_keys: MemberKeys::new(signed.generations, signed.member, key)?,
+        generation: state.certificate_generation(),
+        ..identity
+    })
 }
 
 async fn run_blocking<T: Send + 'static>(

@@ -319,7 +319,7 @@ impl Consensus {
         })?;
         Ok(Peer {
             id: node.0,
-            address: format!("{}:{}", record.address, record.ports.peer),
+            address: conclave_net::host_port(&record.address, record.ports.peer),
         })
     }
 

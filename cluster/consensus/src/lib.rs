@@ -10,6 +10,7 @@
 //! - Node IDs are never reused.
 //! - Every message except a join request comes from an authenticated current member.
 
+mod addresses;
 mod admission;
 mod backup;
 mod bootstrap;
@@ -51,6 +52,7 @@ mod timings;
 mod types;
 mod wire;
 
+pub use addresses::set_addresses;
 pub use backup::{Backup, StateBackupMetadata, read_backup};
 pub use bootstrap::{BootstrapOptions, BootstrappedCluster, JoinOptions, bootstrap_cluster, identity_dir, join};
 pub use drain::is_drained;
@@ -62,5 +64,6 @@ pub use key_generations::EXTRA_NAMES_SETTING;
 pub use operator::Inspection;
 pub use raft_status::{RaftMemberStatus, RaftStatus, Role};
 pub use recovery::{RecoveredCluster, RestoredCluster, StoppedNode, recover_single_node, restore};
+pub use repair::known_members;
 pub use startup::{Profile, StartOptions, start};
 pub use timings::{DurationStats, Timings};

@@ -230,7 +230,7 @@ impl Reconciler {
             Step::AddLearner(id) => {
                 let state = self.consensus.state().borrow().clone();
                 let node = state.nodes().get(&NodeId(id)).ok_or("the node has left the cluster")?;
-                let node = BasicNode::new(format!("{}:{}", node.address, node.ports.peer));
+                let node = BasicNode::new(conclave_net::host_port(&node.address, node.ports.peer));
                 self.raft.add_learner(id, node, false).await
             }
             Step::SetVoters(voters) => self.raft.change_membership(voters, true).await,

@@ -15,6 +15,7 @@ use conclave_wal::{Disk, Options, OsDisk};
 use openraft::storage::RaftLogStorage;
 use openraft::{BasicNode, EntryPayload, Membership};
 
+use crate::addresses::with_pending_moves;
 use crate::bootstrap::{ensure_no_identity, identity_dir, pending_proposal};
 use crate::key_generations::NodeCertificates;
 use crate::log_store::LogStore;
@@ -59,9 +60,10 @@ pub async fn recover_single_node(data_dir: &Path, peer_address: &str) -> Result<
     let identity = NodeIdentity::load(&identity_dir(data_dir))?;
     let me = NodeId(identity.node_id);
     let storage = OfflineStorage::open(data_dir.join("raft")).await?;
-    let (mut state, applied) = storage.replay_all()?;
-    let removed_nodes = node_names(&state, Some(me));
+    let (state, applied) = storage.replay_all()?;
     let index = applied.map_or(0, |applied| applied.index);
+    let mut state = with_pending_moves(&identity.addresses, &state, index);
+    let removed_nodes = node_names(&state, Some(me));
     if !state.force_single_node(me, index) {
         return Err(ConsensusError::Setup(format!(
             "the state in {} does not list this node as a member: it never caught up, or was removed; use another \
@@ -109,7 +111,7 @@ impl StoppedNode {
         Ok(Self {
             me: NodeId(identity.node_id),
             storage,
-            state,
+            state: with_pending_moves(&identity.addresses, &state, applied.map_or(0, |applied| applied.index)),
             applied,
         })
     }
@@ -222,12 +224,13 @@ pub async fn restore(
         generation: state.certificate_generation(),
         ca_bundle: CaBundle::new(&ca_certificate)?,
         cluster_key,
+        addresses: conclave_net::AddressBook::default(),
     };
     let applied = log_id_from_proto(conclave_proto::consensus::LogId {
         term: metadata.term,
         index: metadata.index,
     });
-    let peer_address = format!("{address}:{}", ports.peer);
+    let peer_address = conclave_net::host_port(address, ports.peer);
     let storage = OfflineStorage::open(raft_dir).await?;
     storage
         .write_single_node_snapshot(me, &peer_address, Some(applied), state)
@@ -245,9 +248,7 @@ pub async fn restore(
 /// Checks that the configured address is the one registered for this node. A configuration copied from another node
 /// would make this node unreachable.
 fn check_address(state: &ClusterState, me: NodeId, peer_address: &str) -> Result<(), ConsensusError> {
-    let address = peer_address
-        .rsplit_once(':')
-        .map_or(peer_address, |(address, _)| address);
+    let address = conclave_net::split_host_port(peer_address).map_or(peer_address, |(address, _)| address);
     match state.nodes().get(&me) {
         Some(known) if known.address != address => Err(ConsensusError::Setup(format!(
             "the cluster knows {} at {}, but node.address is {address}: correct node.address",

@@ -32,8 +32,8 @@ pub(crate) async fn maintain_members_file(consensus: Consensus, data_dir: PathBu
         let members: Members = {
             let metrics = server_metrics.borrow_and_update();
             let nodes = metrics.membership_config.nodes().filter_map(|(id, node)| {
-                let (host, port) = node.addr.rsplit_once(':')?;
-                Some((*id, (host.to_owned(), port.parse().ok()?)))
+                let (host, port) = conclave_net::split_host_port(&node.addr)?;
+                Some((*id, (host.to_owned(), port)))
             });
             nodes.collect()
         };
@@ -47,6 +47,16 @@ pub(crate) async fn maintain_members_file(consensus: Consensus, data_dir: PathBu
             return;
         }
     }
+}
+
+/// Returns the addresses of the members that this node last knew, by ID. There are none before its first start.
+pub fn known_members(data_dir: &Path, identity: &NodeIdentity) -> BTreeMap<u64, String> {
+    let text = std::fs::read(data_dir.join(MEMBERS_FILE)).unwrap_or_default();
+    let members = serde_json::from_slice::<Members>(&text).unwrap_or_default();
+    members
+        .into_iter()
+        .map(|(id, (host, _))| (id, identity.addresses.current(id, &host)))
+        .collect()
 }
 
 /// Moves the corrupt Raft directory to quarantine, if that is safe, and returns its new path. The node must not be

@@ -22,7 +22,7 @@ use crate::peers::GrpcPeers;
 use crate::server::{Service, router};
 use crate::snapshot::SnapshotStore;
 use crate::timings::Timings;
-use crate::{Consensus, ConsensusError, bootstrap, repair};
+use crate::{Consensus, ConsensusError, addresses, bootstrap, repair};
 
 /// Preset of Raft timers whose values were measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +92,10 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
     };
     let member_list_writer =
         repair::maintain_members_file(member.consensus.clone(), options.data_dir.clone(), tasks.shutdown());
+    let dir = bootstrap::identity_dir(&options.data_dir);
+    let moves = addresses::synchronize(options.identity.clone(), dir, member.consensus.clone());
+    let shutdown = tasks.shutdown();
+    tasks.spawn("address book", async move { shutdown.run_until(moves).await });
     tasks.spawn("member list writer", member_list_writer);
     tasks.spawn_critical("certificate renewal", renewal.run(tasks.shutdown()));
     let member_check = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());

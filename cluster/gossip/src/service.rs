@@ -47,6 +47,8 @@ struct Shared {
     socket: UdpSocket,
     connector: PeerConnector,
     state: watch::Receiver<Arc<ClusterState>>,
+    /// The IP addresses of the nodes whose address is a DNS name, by that name.
+    resolved: watch::Sender<BTreeMap<String, IpAddr>>,
     tasks: Tasks,
 }
 
@@ -73,6 +75,7 @@ impl Gossip {
             socket: options.socket,
             connector: PeerConnector::new(&options.identity)?,
             state: consensus.state(),
+            resolved: watch::Sender::default(),
             tasks: tasks.child("gossip"),
         });
         let tls = ServerTls::for_peers(&options.identity)?;
@@ -88,6 +91,11 @@ impl Gossip {
         tasks.spawn_critical(
             "gossip datagrams",
             receive_datagrams(Arc::clone(&shared), tasks.shutdown()),
+        );
+        let (resolving, shutdown) = (resolve_names(Arc::clone(&shared)), tasks.shutdown());
+        tasks.spawn(
+            "gossip name resolution",
+            async move { shutdown.run_until(resolving).await },
         );
         Ok(Self { shared })
     }
@@ -117,7 +125,11 @@ impl Shared {
     fn address(&self, id: NodeId) -> Option<SocketAddr> {
         let state = self.state.borrow();
         let node = state.nodes().get(&id)?;
-        let ip: IpAddr = node.address.parse().ok()?;
+        let ip = node
+            .address
+            .parse()
+            .ok()
+            .or_else(|| self.resolved.borrow().get(&node.address).copied())?;
         Some(SocketAddr::new(ip, node.ports.gossip))
     }
 
@@ -217,6 +229,29 @@ async fn send_heartbeats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> HealthSumma
         }
     }
     shared.tasks.stop(Duration::ZERO).await;
+}
+
+/// Resolves the nodes' names in the background, so that a slow DNS server does not delay heartbeats. The last result
+/// stays in use while the server is down.
+async fn resolve_names(shared: Arc<Shared>) {
+    const INTERVAL: Duration = Duration::from_secs(2);
+    let is_ipv6 = shared.socket.local_addr().is_ok_and(|own| own.is_ipv6());
+    loop {
+        let state = shared.state.borrow().clone();
+        let names = state.nodes().values().map(|node| &node.address);
+        for name in names.filter(|address| address.parse::<IpAddr>().is_err()) {
+            match conclave_net::resolve(name).await {
+                Ok(addresses) => {
+                    let usable = addresses.into_iter().find(|ip| is_ipv6 || ip.is_ipv4());
+                    shared
+                        .resolved
+                        .send_modify(|resolved| resolved.extend(usable.map(|ip| (name.clone(), ip))));
+                }
+                Err(error) => tracing::debug!(name, %error, "failed to resolve a node's name; retrying"),
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
 }
 
 async fn receive_datagrams(shared: Arc<Shared>, shutdown: Shutdown) {

@@ -97,7 +97,7 @@ impl ExternalDatabase {
         };
         let (status, status_receiver) = watch::channel(ExternalStatus {
             role: "external",
-            address: format!("{}:{}", options.host, options.port),
+            address: conclave_net::host_port(&options.host, options.port),
             tls: connector.tls.is_some(),
             version: None,
             writable: false,

@@ -127,6 +127,11 @@ async fn ports_and_commands_reject_unauthenticated_clients() {
             "logs_probe" => std::io::read_to_string(std::net::TcpStream::connect((host.as_str(), port)).unwrap())
                 .unwrap()
                 .is_empty(),
+            "redirect" => {
+                let client = HttpsClient::for_external(None, true).unwrap();
+                status(&client, format!("http://{host}:{port}/api/v3.1/blueprints")).await == 400
+            }
+            "broker_management" => status(&client, url("/api/overview")).await == 401,
             // This port only listens on loopback, which is also the node's address in this test.
             "broker_distribution" => test
                 .cluster

@@ -5,6 +5,7 @@ mod extended;
 mod installing;
 mod interruptions;
 mod metrics;
+mod restricted_host;
 mod shop;
 
 use std::collections::BTreeMap;

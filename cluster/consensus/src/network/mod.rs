@@ -78,10 +78,8 @@ impl ChannelCache {
             peer: address.into(),
             reason: "the address is not of the form host:port".into(),
         };
-        let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
-        let channel = self
-            .connector
-            .channel(node, host, port.parse().map_err(|_| malformed())?)?;
+        let (host, port) = conclave_net::split_host_port(address).ok_or_else(malformed)?;
+        let channel = self.connector.channel(node, host, port)?;
         cache.insert(key, channel.clone());
         Ok(channel)
     }

@@ -140,7 +140,9 @@ fn stats(api: &Api, members: usize, failed: usize) -> BTreeMap<&'static str, BTr
                 ("leader", leadership.is_leader.to_string()),
                 (
                     "leader_addr",
-                    leader.map_or_else(String::new, |node| format!("{}:{}", node.address, node.ports.peer)),
+                    leader.map_or_else(String::new, |node| {
+                        conclave_net::host_port(&node.address, node.ports.peer)
+                    }),
                 ),
                 ("server", "true".into()),
             ]),

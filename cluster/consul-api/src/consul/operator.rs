@@ -29,7 +29,7 @@ pub(super) fn capitalize(word: &str) -> String {
 }
 
 fn address(node: &NodeRecord) -> String {
-    format!("{}:{}", node.address, node.ports.peer)
+    conclave_net::host_port(&node.address, node.ports.peer)
 }
 
 fn servers(api: &Api) -> Vec<Value> {

@@ -11,7 +11,7 @@ pub(super) fn leader(api: &Api, request: &ApiRequest) -> Result<ApiResponse, Api
     let address = api
         .leader()
         .and_then(|id| state.nodes().get(&id))
-        .map(|node| format!("{}:{}", node.address, node.ports.peer));
+        .map(|node| conclave_net::host_port(&node.address, node.ports.peer));
     request.json(&address.unwrap_or_default())
 }
 
@@ -21,7 +21,7 @@ pub(super) fn peers(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiE
     let voters = facts.members.iter().filter(|(_, member)| member.voter);
     let addresses = voters.filter_map(|(id, _)| state.nodes().get(id));
     let addresses: Vec<_> = addresses
-        .map(|node| format!("{}:{}", node.address, node.ports.peer))
+        .map(|node| conclave_net::host_port(&node.address, node.ports.peer))
         .collect();
     request.json(&addresses)
 }

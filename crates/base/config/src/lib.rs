@@ -3,16 +3,18 @@
 //! Cluster-wide settings are stored in the replicated state, not here. This crate does not depend on the components
 //! that it configures.
 
+mod host;
 mod load;
 mod monitoring;
 mod node;
 #[cfg(test)]
 mod reference;
 
+pub use host::Host;
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use monitoring::{DrillsSection, StatusApiSection, WebhookSection};
 pub use node::{
     Accounts, AgentsSection, BackupSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection,
-    LogFormat, NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusContract, Testing, Uploads,
-    Workflows,
+    LogFormat, NodeConfig, NodeSection, OPTIONAL_PORTS, Operations, Ports, Retention, S3Section, StatusContract,
+    Testing, TlsSection, Uploads, Workflows,
 };

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::NodeConfig;
+use crate::{NodeConfig, OPTIONAL_PORTS};
 
 /// Default path of the node's configuration file.
 pub const DEFAULT_FILE: &str = "/etc/conclave/node.yaml";
@@ -77,6 +77,7 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
             config.data_dir.display()
         ));
     }
+    validate_network(config)?;
     if let Some(external) = &config.external_database {
         if config.backup.is_some() {
             return Err(
@@ -145,6 +146,29 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
             return Err(format!(
                 "operations: the interpreter {} is not an absolute path",
                 path.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn validate_network(config: &NodeConfig) -> Result<(), String> {
+    if let Some(tls) = &config.tls {
+        for (key, file) in [("certificate_file", &tls.certificate_file), ("key_file", &tls.key_file)] {
+            if !file.is_absolute() {
+                return Err(format!("tls.{key}: must be an absolute path"));
+            }
+        }
+    }
+    let mut used = std::collections::HashMap::new();
+    for (key, address) in config.listeners() {
+        if !OPTIONAL_PORTS.contains(&key)
+            && address.port() != 0
+            && let Some(other) = used.insert(address, key)
+        {
+            return Err(format!(
+                "{key}: {other} also uses port {}: choose another port",
+                address.port()
             ));
         }
     }
@@ -257,13 +281,18 @@ mod tests {
             port.contains("ports.rest: ") && port.contains("a number from 0 to 65535"),
             "{port}"
         );
+        assert!(with("ports: {rest: 8500}").contains("ports.status: ports.rest also uses port 8500"));
         assert!(with("ports: {rest: 70000}").contains("ports.rest: "));
         assert!(with("backup: {}").contains("backup: missing field `target`"));
     }
 
     #[test]
     fn invalid_values_are_rejected() {
-        for (from, to) in [("node1", "node_1"), ("/var/lib", "var/lib"), ("127.0.0.11", "here")] {
+        for (from, to) in [
+            ("node1", "node_1"),
+            ("/var/lib", "var/lib"),
+            ("127.0.0.11", "127.0.0.256"),
+        ] {
             assert!(
                 from_text(&MINIMAL.replace(from, to), Path::new("node.yaml")).is_err(),
                 "{to}"

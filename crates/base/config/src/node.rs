@@ -1,10 +1,10 @@
 //! The types of the configuration file.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 
-use crate::{DrillsSection, StatusApiSection};
+use crate::{DrillsSection, Host, StatusApiSection};
 use serde::{Deserialize, Serialize};
 
 /// The configuration of one node. The doc comments of the fields below are the text of docs/configuration.md.
@@ -20,6 +20,10 @@ pub struct NodeConfig {
     /// Listening ports.
     #[serde(default)]
     pub ports: Ports,
+    /// Your own certificate for the REST API, the console and the status API. Without it, they use a certificate from
+    /// the cluster's CA.
+    #[serde(default)]
+    pub tls: Option<TlsSection>,
     /// Operating system accounts for child processes.
     #[serde(default)]
     pub accounts: Accounts,
@@ -69,8 +73,8 @@ pub struct NodeConfig {
     /// address.
     #[serde(default)]
     pub trusted_proxies: Vec<IpAddr>,
-    /// Directories of PostgreSQL's programs, separated by `:`. By default they are found below
-    /// `/usr/lib/postgresql`. A node runs the version that wrote its data, and creates new data with the last one
+    /// Directories of PostgreSQL's programs, separated by `:`. By default they are found where Debian, Red Hat and
+    /// SUSE install them. A node runs the version that wrote its data, and creates new data with the last one
     /// listed.
     #[serde(default)]
     pub postgres_bin_dir: Option<PathBuf>,
@@ -80,7 +84,7 @@ pub struct NodeConfig {
     /// The backup target. Without it, WAL is not archived.
     #[serde(default)]
     pub backup: Option<BackupSection>,
-    /// RabbitMQ's directory, which contains `plugins`. By default it is found below `/usr/lib/rabbitmq/lib`: the
+    /// RabbitMQ's directory, which contains `plugins`. By default it is found where packages install it: the
     /// version that wrote the data, or else the newest. An `erlang` directory next to it replaces the system's
     /// Erlang.
     #[serde(default)]
@@ -93,16 +97,58 @@ pub struct NodeConfig {
     pub log_format: LogFormat,
 }
 
+/// The keys of the ports without which a node still runs.
+pub const OPTIONAL_PORTS: [&str; 4] = [
+    "ports.redirect",
+    "ports.broker_management",
+    "ports.metrics",
+    "ports.logs_probe",
+];
+
 impl NodeConfig {
+    /// Returns every TCP address that the node listens on, with its configuration key.
+    pub fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let (ports, public, loopback) = (&self.ports, self.listen_address(), self.loopback());
+        let all = [
+            ("ports.rest", public, Some(ports.rest)),
+            ("ports.redirect", public, ports.redirect),
+            ("ports.internal", public, Some(ports.internal)),
+            ("ports.broker", public, Some(ports.broker)),
+            ("ports.broker_distribution", loopback, Some(ports.broker_distribution)),
+            ("ports.broker_management", loopback, ports.broker_management),
+            ("ports.database_proxy", self.proxy_address(), Some(ports.database_proxy)),
+            ("ports.database", public, Some(ports.database)),
+            ("ports.peer", public, Some(ports.peer)),
+            ("ports.gossip", public, Some(ports.gossip)),
+            ("ports.status", public, Some(ports.status)),
+            ("ports.files", public, Some(ports.files)),
+            ("ports.metrics", loopback, Some(ports.metrics)),
+            ("ports.logs_probe", loopback, Some(ports.logs_probe)),
+        ];
+        all.into_iter()
+            .filter_map(|(key, ip, port)| Some((key, SocketAddr::new(ip, port?))))
+            .collect()
+    }
+
+    /// Returns the address that the node's public and cluster ports are bound to. A name is not resolved for this,
+    /// because many machines resolve their own name to a loopback address.
+    pub fn listen_address(&self) -> IpAddr {
+        let all_addresses = || match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)) {
+            Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
+            Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        self.node
+            .listen
+            .or(self.node.address.ip())
+            .unwrap_or_else(all_addresses)
+    }
+
     /// Returns the address for local-only listeners. Nodes that share a machine each have their own loopback
     /// address.
     pub fn loopback(&self) -> IpAddr {
-        let own = self.node.address;
-        if own.is_loopback() {
-            own
-        } else {
-            Ipv4Addr::LOCALHOST.into()
-        }
+        let own = self.node.listen.or(self.node.address.ip());
+        own.filter(|own| own.is_ipv4() && own.is_loopback())
+            .unwrap_or(Ipv4Addr::LOCALHOST.into())
     }
 
     /// Returns the address of the database proxy.
@@ -128,8 +174,24 @@ pub enum LogFormat {
 pub struct NodeSection {
     /// The node's name, which must be unique in the cluster: letters, digits and dashes.
     pub name: String,
-    /// The IP address that the node listens on, and that others use to reach it.
-    pub address: IpAddr,
+    /// The IPv4 address, IPv6 address or DNS name at which nodes, agents and this node itself reach it.
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub address: Host,
+    /// The IP address to listen on, such as a private address behind NAT, or `"::"` for all. The default is `address`,
+    /// or all addresses if that is a name.
+    #[serde(default)]
+    pub listen: Option<IpAddr>,
+}
+
+/// The operator's certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct TlsSection {
+    /// Absolute path of the certificate (PEM), followed by those of its CAs. Changes take effect within seconds.
+    pub certificate_file: PathBuf,
+    /// Absolute path of its private key (PEM, without a passphrase).
+    pub key_file: PathBuf,
 }
 
 /// Listening ports.
@@ -139,7 +201,7 @@ pub struct NodeSection {
 pub struct Ports {
     /// REST API and web console (HTTPS).
     pub rest: u16,
-    /// Has no effect. It is accepted so that configurations from release 1 stay valid.
+    /// Redirects HTTP to HTTPS. `null` turns it off. The node also starts if this port is not available.
     pub redirect: Option<u16>,
     /// REST API for agents, and the file server (HTTPS).
     pub internal: u16,
@@ -147,6 +209,8 @@ pub struct Ports {
     pub broker: u16,
     /// Erlang distribution for this node's RabbitMQ (loopback only). Brokers never connect to each other.
     pub broker_distribution: u16,
+    /// RabbitMQ's management API (HTTPS, loopback only). `null` turns it off.
+    pub broker_management: Option<u16>,
     /// Proxy to the current PostgreSQL primary (loopback only, unless `database.proxy_address` is set).
     pub database_proxy: u16,
     /// Relay to this node's PostgreSQL, for replication and for other nodes' proxies (mutual TLS).
@@ -169,10 +233,11 @@ impl Default for Ports {
     fn default() -> Self {
         Self {
             rest: 443,
-            redirect: None,
+            redirect: Some(80),
             internal: 53333,
             broker: 5671,
             broker_distribution: 25672,
+            broker_management: Some(15671),
             database_proxy: 5432,
             database: 15432,
             peer: 8300,

@@ -20,9 +20,10 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::identity::identity_name;
+use crate::public_certificate::CLUSTER_CLIENT_PROTOCOL;
 use crate::server::MAX_FRAME_BYTES;
 use crate::tls::{external_client, joining_client, peer_client, user_client};
-use crate::{CaBundle, EgressFilter, NetError, NodeIdentity};
+use crate::{AddressBook, CaBundle, EgressFilter, NetError, NodeIdentity, host_port};
 
 /// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
 const CONNECT_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
@@ -48,6 +49,7 @@ pub type PeerStream = TlsStream<TcpStream>;
 pub struct PeerConnector {
     runtime: Handle,
     cluster_id: String,
+    addresses: AddressBook,
     grpc: Dialer,
     raw: Dialer,
 }
@@ -92,18 +94,22 @@ impl PeerConnector {
         Ok(Self {
             runtime: Handle::current(),
             cluster_id: identity.cluster_id.clone(),
+            addresses: identity.addresses.clone(),
             grpc: dialer(&[b"h2"])?,
             raw: dialer(&[])?,
         })
     }
 
-    /// Returns a gRPC channel to a node. The channel connects on first use and reconnects after a lost connection.
+    /// Returns a gRPC channel to a node. The channel connects on first use and reconnects after a lost connection, to
+    /// the node's new address if it has moved.
     ///
     /// # Errors
     /// Fails if the address is malformed.
     pub fn channel(&self, node_id: u64, address: &str, port: u16) -> Result<Channel, NetError> {
         let name = identity_name(&self.cluster_id, node_id);
-        channel(&self.runtime, self.grpc.clone(), name, format!("{address}:{port}"))
+        let (addresses, known) = (self.addresses.clone(), address.to_owned());
+        let current = move || host_port(&addresses.current(node_id, &known), port);
+        channel(&self.runtime, self.grpc.clone(), name, current)
     }
 
     /// Opens a raw TLS connection to a node.
@@ -112,7 +118,12 @@ impl PeerConnector {
     /// Fails if the node is unreachable, the connection times out, or the node's identity cannot be verified.
     pub async fn connect(&self, node_id: u64, address: &str, port: u16) -> Result<PeerStream, NetError> {
         let name = identity_name(&self.cluster_id, node_id);
-        connect(&self.raw, &name, &format!("{address}:{port}")).await
+        connect(
+            &self.raw,
+            &name,
+            &host_port(&self.addresses.current(node_id, address), port),
+        )
+        .await
     }
 }
 
@@ -126,8 +137,11 @@ pub fn join_channel(ca_fingerprint: &str, address: &str) -> Result<Channel, NetE
         tls: TlsConnector::from(Arc::new(joining_client(ca_fingerprint)?)),
         loopback: None,
     };
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
-    channel(&Handle::current(), connector, host, address.to_owned())
+    // The peer may be given by any of its names, and every node's certificate includes this one.
+    let address = address.to_owned();
+    channel(&Handle::current(), connector, "localhost".into(), move || {
+        address.clone()
+    })
 }
 
 /// Spawns a channel's tasks on a fixed runtime. The tasks exit when the last clone of the channel is dropped.
@@ -139,7 +153,13 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Runtime
     }
 }
 
-fn channel(runtime: &Handle, connector: Dialer, server_name: String, address: String) -> Result<Channel, NetError> {
+fn channel(
+    runtime: &Handle,
+    connector: Dialer,
+    server_name: String,
+    current_address: impl Fn() -> String + Send + 'static,
+) -> Result<Channel, NetError> {
+    let address = current_address();
     let malformed = |error: tonic::transport::Error| NetError::Connect {
         peer: address.clone(),
         reason: format!("malformed address: {error}"),
@@ -155,7 +175,7 @@ fn channel(runtime: &Handle, connector: Dialer, server_name: String, address: St
         .tcp_nodelay(true);
     Ok(
         endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-            let (connector, name, address) = (connector.clone(), server_name.clone(), address.clone());
+            let (connector, name, address) = (connector.clone(), server_name.clone(), current_address());
             async move { connect(&connector, &name, &address).await.map(TokioIo::new) }
         })),
     )
@@ -300,11 +320,10 @@ impl HttpsClient {
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(CONNECT_TIMEOUT.get()));
-        let https = HttpsConnectorBuilder::new()
-            .with_tls_config(user_client(authorities)?)
-            .https_only()
-            .enable_http1()
-            .wrap_connector(http);
+        let mut tls = user_client(authorities)?;
+        tls.alpn_protocols = vec![b"http/1.1".to_vec(), CLUSTER_CLIENT_PROTOCOL.to_vec()];
+        let mut https = HttpsConnector::from((http, tls));
+        https.enforce_https();
         let inner = Client::builder(TokioExecutor::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build::<_, Full<Bytes>>(https);

@@ -117,7 +117,7 @@ impl CertifiedPair {
     }
 }
 
-fn validity(der: &[u8]) -> Result<Validity, NetError> {
+pub(crate) fn validity(der: &[u8]) -> Result<Validity, NetError> {
     let unusable = |reason: String| NetError::Certificate(reason);
     let (_, certificate) = X509Certificate::from_der(der).map_err(|error| unusable(error.to_string()))?;
     let time = |seconds: i64| jiff::Timestamp::from_second(seconds).map_err(|error| unusable(error.to_string()));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::{CaBundle, ClusterKey, Credentials, MemberKeys, NetError};
+use crate::{AddressBook, CaBundle, ClusterKey, Credentials, MemberKeys, NetError};
 
 /// File with the member certificate followed by its private key. The node uses them to authenticate as a cluster
 /// member, and other programs on its machine may do the same. In the first generation, they are also the user-facing
@@ -48,6 +48,8 @@ pub struct NodeIdentity {
     pub generation: u64,
     /// The key that decrypts encrypted values in the replicated state.
     pub cluster_key: ClusterKey,
+    /// The addresses of the nodes that have moved.
+    pub addresses: AddressBook,
 }
 
 /// A peer's identity, read from the certificate that it authenticated with.
@@ -165,6 +167,7 @@ impl NodeIdentity {
             member_keys,
             generation: metadata.generation,
             cluster_key,
+            addresses: AddressBook::load(dir)?,
         })
     }
 
@@ -175,7 +178,7 @@ impl NodeIdentity {
 }
 
 /// Replaces a file atomically: it always has either the old or the new content.
-fn write(dir: &Path, name: &str, mode: u32, content: &[u8]) -> Result<(), NetError> {
+pub(crate) fn write(dir: &Path, name: &str, mode: u32, content: &[u8]) -> Result<(), NetError> {
     use std::io::Write;
     let path = dir.join(name);
     let write_and_rename = || {

@@ -6,6 +6,8 @@
 //! A node's certificate contains its identity as a DNS name, `node-<id>.<cluster id>.conclave.internal`. Clients verify
 //! that exact name, so the handshake fails if an address now belongs to another node.
 
+mod address;
+mod address_book;
 mod aead;
 mod ca_bundle;
 mod certificate_authority;
@@ -21,12 +23,15 @@ mod join_token;
 mod key;
 mod member_keys;
 mod probe;
+mod public_certificate;
 mod read_ahead;
 mod server;
 mod tls;
 mod trust;
 mod verifiers;
 
+pub use address::{host_port, resolve, split_host_port, url_host};
+pub use address_book::{AddressBook, MovedAddress};
 pub use aead::EncryptionKey;
 pub use ca_bundle::CaBundle;
 pub use certificate_authority::{CertificateAuthority, HostName};
@@ -39,6 +44,7 @@ pub use join_token::{JoinSecret, sha256_hex};
 pub use key::ClusterKey;
 pub use member_keys::{FIRST_GENERATION, Generation, Generations, MemberKeys};
 pub use probe::{ProbeClient, ProbeTls};
+pub use public_certificate::PublicCertificate;
 pub use read_ahead::ReadAhead;
 pub use server::{AcceptedStream, accept_peers, bind, serve};
 pub use tls::{ServerTls, external_client, install_crypto_provider, user_client};

@@ -104,6 +104,8 @@ async fn accept(
             () = shutdown.requested() => break,
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => {
+                    // A socket that listens on all addresses reports IPv4 clients as IPv6 addresses.
+                    let from = SocketAddr::new(from.ip().to_canonical(), from.port());
                     let Some(permit) = handshake_limiter.try_acquire(from.ip()) else { continue };
                     let (acceptor, sender, client_limiter) = (acceptor.clone(), sender.clone(), client_limiter.clone());
                     handshakes.spawn("tls handshake", async move {

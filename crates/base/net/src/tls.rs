@@ -12,7 +12,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, S
 use crate::join_token::sha256_hex;
 use crate::trust::{CertificateResolver, DynamicServerVerifier, MemberVerifier, SessionCache};
 use crate::verifiers::{provider, roots};
-use crate::{CaBundle, NetError, NodeIdentity};
+use crate::{CaBundle, NetError, NodeIdentity, PublicCertificate};
 
 /// Installs *ring* as the process-wide crypto provider. Repeated calls have no effect.
 pub fn install_crypto_provider() {
@@ -77,6 +77,18 @@ impl ServerTls {
     /// Fails if the identity's certificate or key is unusable.
     pub fn for_database_clients(identity: &NodeIdentity) -> Result<Self, NetError> {
         Self::new(identity, ClientAuth::No, &[b"postgresql"])
+    }
+
+    /// Presents the operator's certificate, if there is one, to clients from outside the cluster.
+    #[must_use]
+    pub fn with_public_certificate(self, identity: &NodeIdentity, public: Option<PublicCertificate>) -> Self {
+        let mut resolver = CertificateResolver::new(identity);
+        resolver.public = public;
+        let mut config = Arc::unwrap_or_clone(self.config);
+        config.cert_resolver = Arc::new(resolver);
+        Self {
+            config: Arc::new(config),
+        }
     }
 
     fn new(identity: &NodeIdentity, client_auth: ClientAuth, protocols: &[&[u8]]) -> Result<Self, NetError> {
@@ -144,25 +156,30 @@ fn add_system_roots(roots: &mut RootCertStore) {
 }
 
 /// Returns a client configuration for servers outside the cluster. It trusts the CAs in `bundle` (PEM), or the system's
-/// CAs by default.
+/// CAs by default. A server whose own certificate is in the bundle is trusted too, as a self-signed one needs.
 ///
 /// # Errors
 /// Fails if the bundle contains no certificate.
 pub fn external_client(bundle: Option<&[u8]>) -> Result<ClientConfig, NetError> {
     let mut roots = RootCertStore::empty();
-    match bundle {
-        Some(pem) => {
-            let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
-            for certificate in certificates {
-                roots.add(certificate)?;
-            }
-            if roots.is_empty() {
-                return Err(NetError::Certificate("the CA bundle contains no certificates".into()));
-            }
-        }
-        None => add_system_roots(&mut roots),
+    let Some(pem) = bundle else {
+        add_system_roots(&mut roots);
+        return client_with_roots(roots);
+    };
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
+    if certificates.is_empty() {
+        return Err(NetError::Certificate("the CA bundle contains no certificates".into()));
     }
-    client_with_roots(roots)
+    for certificate in &certificates {
+        roots.add(certificate.clone())?;
+    }
+    let issued = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+    let issued = issued.map_err(|error| NetError::Tls(error.to_string()))?;
+    Ok(ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier::new(Trust::Bundle { certificates, issued })))
+        .with_no_client_auth())
 }
 
 /// Returns a client configuration for health checks, which trusts both the given CAs and the system's CAs.
@@ -196,13 +213,18 @@ pub(crate) fn joining_client(ca_fingerprint: &str) -> Result<ClientConfig, NetEr
     Ok(config)
 }
 
-/// The trust policy of a client that has no CA certificate.
+/// The trust policy of a client that needs more than a list of CAs.
 #[derive(Debug)]
 enum Trust {
     AnyCertificate,
     /// Trusts servers that present the CA with this fingerprint and a certificate issued by it.
     PinnedCa {
         fingerprint: String,
+    },
+    /// Trusts servers that present one of these certificates, or a certificate that one of them has issued.
+    Bundle {
+        certificates: Vec<CertificateDer<'static>>,
+        issued: Arc<WebPkiServerVerifier>,
     },
 }
 
@@ -230,8 +252,19 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let Trust::PinnedCa { fingerprint } = &self.trust else {
-            return Ok(ServerCertVerified::assertion());
+        let fingerprint = match &self.trust {
+            Trust::AnyCertificate => return Ok(ServerCertVerified::assertion()),
+            Trust::PinnedCa { fingerprint } => fingerprint,
+            Trust::Bundle { certificates, issued } => {
+                let is_current =
+                    |valid: crate::Validity| (valid.from..=valid.until).contains(&conclave_runtime::clock::now());
+                if certificates.iter().any(|pinned| **pinned == **end_entity)
+                    && crate::credentials::validity(end_entity).is_ok_and(is_current)
+                {
+                    return Ok(ServerCertVerified::assertion());
+                }
+                return issued.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+            }
         };
         let authority = intermediates
             .iter()

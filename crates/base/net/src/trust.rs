@@ -13,7 +13,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use crate::identity::is_identity_name;
-use crate::{CaBundle, Credentials, MemberKeys, NodeIdentity};
+use crate::public_certificate::CLUSTER_CLIENT_PROTOCOL;
+use crate::{CaBundle, Credentials, MemberKeys, NodeIdentity, PublicCertificate};
 
 /// Number of TLS sessions that a listener caches, so that returning clients can skip the full handshake.
 const SESSION_CACHE_SIZE: usize = 256;
@@ -24,6 +25,8 @@ const SESSION_CACHE_SIZE: usize = 256;
 pub(crate) struct CertificateResolver {
     users: Credentials,
     members: MemberKeys,
+    /// Replaces the user-facing certificate for clients from outside the cluster.
+    pub(crate) public: Option<PublicCertificate>,
 }
 
 impl CertificateResolver {
@@ -31,14 +34,21 @@ impl CertificateResolver {
         Self {
             users: identity.credentials.clone(),
             members: identity.member_keys.clone(),
+            public: None,
         }
     }
 }
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(match hello.server_name() {
-            Some(name) if is_identity_name(name) => self.members.certified(),
+        let trusts_only_cluster = hello
+            .alpn()
+            .into_iter()
+            .flatten()
+            .any(|name| name == CLUSTER_CLIENT_PROTOCOL);
+        Some(match (hello.server_name(), &self.public) {
+            (Some(name), _) if is_identity_name(name) => self.members.certified(),
+            (_, Some(public)) if !trusts_only_cluster => public.certified(),
             _ => self.users.certified(),
         })
     }

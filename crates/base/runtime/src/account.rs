@@ -44,7 +44,7 @@ impl Account {
             source: source.into(),
         };
         if Uid::effective().is_root() {
-            let user = User::from_name(name)
+            let user = find_user(Some(name))
                 .map_err(|error| system_error("look up", error))?
                 .ok_or_else(|| AccountError::Unknown(name.into()))?;
             return Ok(Self {
@@ -54,8 +54,7 @@ impl Account {
                 needs_switch: true,
             });
         }
-        let current_user =
-            User::from_uid(Uid::effective()).map_err(|error| system_error("look up own account", error))?;
+        let current_user = find_user(None).map_err(|error| system_error("look up own account", error))?;
         let name = current_user.map_or_else(|| Uid::effective().to_string(), |user| user.name);
         Ok(Self {
             name,
@@ -144,4 +143,32 @@ impl Account {
             source: error.into(),
         })
     }
+}
+
+/// Looks up an account by name, or else the account of this process. It falls back to `getent`, because the static agent
+/// cannot load the NSS modules that provide accounts from a directory service.
+///
+/// # Errors
+/// Fails if the account database cannot be read.
+pub fn find_user(name: Option<&str>) -> nix::Result<Option<User>> {
+    let found = name.map_or_else(|| User::from_uid(Uid::effective()), User::from_name)?;
+    Ok(found.or_else(|| {
+        let key = name.map_or_else(|| Uid::effective().to_string(), str::to_owned);
+        // A machine without `getent` has no NSS modules either.
+        let output = std::process::Command::new("getent")
+            .args(["passwd", "--", &key])
+            .output()
+            .ok()?;
+        let line = String::from_utf8(output.stdout).ok()?;
+        let [name, _, uid, gid, _, dir, shell] = line.trim_end().split(':').collect::<Vec<_>>().try_into().ok()?;
+        Some(User {
+            name: name.into(),
+            passwd: std::ffi::CString::default(),
+            uid: Uid::from_raw(uid.parse().ok()?),
+            gid: Gid::from_raw(gid.parse().ok()?),
+            gecos: std::ffi::CString::default(),
+            dir: dir.into(),
+            shell: shell.into(),
+        })
+    }))
 }

@@ -5,8 +5,10 @@ has() { command -v "$1" >/dev/null 2>&1; }
 # BusyBox's wget would call it too, but takes the port for a part of the address that the certificate has to name.
 by_openssl() {
     server=${1%%/*}
+    host=$(echo "${server%:*}" | tr -d '][')
+    case $host in *:*) check=ip ;; *[!0-9.]*) check=hostname ;; *) check=ip ;; esac
     printf 'GET /%s HTTP/1.0\r\n\r\n' "${1#*/}" |
-        timeout 300 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile "$ca" -verify_ip "$(echo "${server%:*}" | tr -d '][')" -connect "$server" | {
+        timeout 300 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile "$ca" "-verify_$check" "$host" -connect "$server" | {
         read -r _ status _ && [ "$status" = 200 ] || return 1
         while read -r line && [ ${#line} -gt 1 ]; do :; done
         cat

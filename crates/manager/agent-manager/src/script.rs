@@ -41,11 +41,7 @@ pub(crate) fn daemons_script(settings: &AgentSettings, command: &str) -> String 
 }
 
 fn base_url(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("https://[{host}]:{port}")
-    } else {
-        format!("https://{host}:{port}")
-    }
+    format!("https://{}", conclave_net::host_port(host, port))
 }
 
 impl AgentManager {

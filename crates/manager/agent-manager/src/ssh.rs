@@ -3,8 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use russh::client::KeyboardInteractiveAuthResponse;
 use russh::keys::{HashAlg, PrivateKeyWithHashAlg, PublicKey, PublicKeyOrCertificate, decode_secret_key};
-use russh::{ChannelMsg, client};
+use russh::{ChannelMsg, client, kex};
 
 use crate::AgentManagerError;
 
@@ -73,6 +74,12 @@ impl SshLogin<'_> {
             nodelay: true,
             ..client::Config::default()
         };
+        // Hosts in FIPS mode offer no Curve25519.
+        config.preferred.kex.to_mut().extend([
+            kex::ECDH_SHA2_NISTP256,
+            kex::ECDH_SHA2_NISTP384,
+            kex::ECDH_SHA2_NISTP521,
+        ]);
         if let Some(algorithm) = public.map(|key| key.algorithm()) {
             config
                 .preferred
@@ -110,11 +117,8 @@ impl SshLogin<'_> {
                     .success();
             }
             if let Some(password) = self.password.filter(|_| !is_authenticated) {
-                is_authenticated = handle
-                    .authenticate_password(self.user, password)
-                    .await
-                    .map_err(|reason| connection_error(&reason))?
-                    .success();
+                let logging_in = log_in_with_password(&mut handle, self.user, password);
+                is_authenticated = logging_in.await.map_err(|reason| connection_error(&reason))?;
             }
             // This error is recoverable, because a booting host may start its SSH server before it creates its
             // accounts.
@@ -135,6 +139,32 @@ impl SshLogin<'_> {
             .await
             .map_err(|_| connection_error(&format!("timed out connecting after {CONNECT_TIMEOUT:?}")))?
     }
+}
+
+/// Sends the password with the `password` method, or as the answer to a keyboard-interactive prompt if the server offers
+/// only that. It is sent once, so that a wrong password counts once towards the host's lockout.
+async fn log_in_with_password(
+    handle: &mut client::Handle<HostKeyRecorder>,
+    user: &str,
+    password: &str,
+) -> Result<bool, russh::Error> {
+    let client::AuthResult::Failure { remaining_methods, .. } = handle.authenticate_none(user).await? else {
+        return Ok(true);
+    };
+    if !remaining_methods.contains(&russh::MethodKind::KeyboardInteractive)
+        || remaining_methods.contains(&russh::MethodKind::Password)
+    {
+        return Ok(handle.authenticate_password(user, password).await?.success());
+    }
+    let mut password = Some(password);
+    let mut response = handle.authenticate_keyboard_interactive_start(user, None).await?;
+    while let KeyboardInteractiveAuthResponse::InfoRequest { prompts, .. } = &response {
+        // PAM ends with a request that has no prompts. A second question, such as a one-time code, cannot be answered.
+        let answers: Option<Vec<String>> = prompts.iter().map(|_| password.take().map(str::to_owned)).collect();
+        let Some(answers) = answers else { return Ok(false) };
+        response = handle.authenticate_keyboard_interactive_respond(answers).await?;
+    }
+    Ok(matches!(response, KeyboardInteractiveAuthResponse::Success))
 }
 
 impl SshSession {

@@ -90,13 +90,15 @@ fn detach_command(config: &DaemonConfig) -> String {
     format!("{} detach {}", quote_path(&config.program()), quote_path(&config.file))
 }
 
+/// Returns the unit. It starts the agent through `env`, because SELinux does not let systemd itself run a file in a home
+/// directory.
 fn systemd_unit(config: &DaemonConfig) -> String {
     let path = |path: &Path| path.to_string_lossy().replace('%', "%%");
     let (program, file) = (path(&config.program()), path(&config.file));
     let (name, user) = (&config.settings.name, config.settings.user.as_deref().unwrap_or("root"));
     format!(
         "[Unit]\nDescription=Conclave agent {name}\nAfter=network.target\nConditionPathExists={file}\nStartLimitIntervalSec=0\n\n\
-         [Service]\nUser={user}\nExecStart={program:?} run {file:?}\nRestart=on-failure\nRestartSec=2\n\
+         [Service]\nUser={user}\nExecStart=/usr/bin/env {program:?} run {file:?}\nRestart=on-failure\nRestartSec=2\n\
          # Services that operations have started outlive it.\nKillMode=process\n\n\
          [Install]\nWantedBy=multi-user.target\n"
     )

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use conclave_agent_protocol::{AgentSettings, ClusterEndpoints, PROGRAM};
-use nix::unistd::{Uid, User};
+use nix::unistd::User;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -24,7 +24,7 @@ pub(crate) struct DaemonConfig {
 
 /// Looks up an account on this host. Without a name, it returns the account of this process.
 pub(crate) fn find_account(name: Option<&str>) -> Result<User, AgentError> {
-    let found = name.map_or_else(|| User::from_uid(Uid::effective()), User::from_name);
+    let found = conclave_runtime::account::find_user(name);
     let unknown = || {
         AgentError::Invalid(format!(
             "this host has no account {}",

@@ -17,6 +17,9 @@ use uuid::Uuid;
 
 use crate::worker::lock;
 
+/// How long the request for the base packages is retried. The manager may have to install them first.
+const BASE_PACKAGES_TIMEOUT: Duration = Duration::from_secs(300);
+
 pub(crate) struct HostPackageSource {
     managers: ManagerClient,
     name: String,
@@ -175,6 +178,20 @@ impl PackageSource for HostPackageSource {
                 .map_err(recoverable)?;
         }
         Ok(true)
+    }
+
+    async fn fetch_base_packages(&self, archive: &Path) -> Result<bool, OperationError> {
+        let request = ManagerRequest::get("/agent/python-packages".to_owned())
+            .with_header("authentication-token", &self.credentials);
+        let content = self
+            .managers
+            .send(&request, BASE_PACKAGES_TIMEOUT)
+            .await
+            .map_err(recoverable)?;
+        tokio::fs::write(archive, content)
+            .await
+            .map(|()| true)
+            .map_err(recoverable)
     }
 
     /// Always returns true: a plugin stays on the host until it is uninstalled or the agent is removed.

@@ -93,8 +93,8 @@ pub(crate) struct RenderedPage {
 /// Returns the origins of all nodes, including this one.
 pub(crate) fn nodes(cluster: Option<&ClusterStatus>) -> Vec<String> {
     let origin = |node: &NodeStatus| match node.ports.rest {
-        443 => format!("https://{}", node.address),
-        port => format!("https://{}:{port}", node.address),
+        443 => format!("https://{}", conclave_net::url_host(&node.address)),
+        port => format!("https://{}", conclave_net::host_port(&node.address, port)),
     };
     cluster.iter().flat_map(|cluster| &cluster.nodes).map(origin).collect()
 }
@@ -135,7 +135,7 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
                         }
                     }
                     a href=(visitor.page_url("/password")) { "Change password" }
-                    a href=(visitor.page_url("/ca.pem")) download { "Download CA certificate" }
+                    a href="/ca.pem" download { "Download CA certificate" }
                     a href=(visitor.page_url("/api")) { "REST API" }
                     button type="button" popovertarget="keys" { "Keyboard shortcuts" }
                     button type="button" data-theme-switch { "Toggle theme" }

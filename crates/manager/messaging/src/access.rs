@@ -13,7 +13,7 @@ pub const MANAGER_USER: &str = "cloudify";
 pub type Passwords = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
 /// Returns the password that a broker should currently be configured with.
-pub(crate) fn current_password(identity: &NodeIdentity) -> String {
+pub fn current_password(identity: &NodeIdentity) -> String {
     let mut all = identity.member_keys.passwords(KEY_PURPOSE);
     all.remove(all.len() - 1)
 }
@@ -33,7 +33,7 @@ pub struct BrokerAddress {
 
 impl std::fmt::Display for BrokerAddress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({}:{})", self.name, self.host, self.port)
+        write!(f, "{} ({})", self.name, conclave_net::host_port(&self.host, self.port))
     }
 }
 

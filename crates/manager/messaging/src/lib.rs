@@ -19,10 +19,10 @@ mod message;
 mod publisher;
 pub mod topology;
 
-pub use access::{BrokerAddress, BrokerCredentials, MANAGER_USER, Passwords};
+pub use access::{BrokerAddress, BrokerCredentials, MANAGER_USER, Passwords, current_password};
 pub use agent_link::AgentLink;
 pub use agent_route::AgentRoute;
-pub use broker::{AgentAccount, Broker, BrokerOptions, BrokerState, BrokerStatus};
+pub use broker::{AgentAccount, Broker, BrokerOptions, BrokerState, BrokerStatus, installed_rabbitmq};
 pub use consumer::{Consumer, ConsumerOptions, Delivery, Queue};
 pub use error::MessagingError;
 pub use message::Message;

@@ -57,8 +57,7 @@ impl ApiAccess {
     /// Returns the URL of a path on one of the hosts.
     #[must_use]
     pub fn url(&self, host: &str, path: &str) -> String {
-        let (open, close) = if host.contains(':') { ("[", "]") } else { ("", "") };
-        format!("https://{open}{host}{close}:{}{path}", self.port)
+        format!("https://{}{path}", conclave_net::host_port(host, self.port))
     }
 }
 

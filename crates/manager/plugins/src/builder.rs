@@ -26,12 +26,14 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_VERSION_FOR_BUNDLED_PIP: Version = Version(3, 8);
 const UPGRADED_PIP: &str = "pip>=21.3";
 /// The packages of the base environment. Plugins use `pkg_resources`, which later releases of setuptools lack, and run
-/// `virtualenv`. The library imports `cgi`, which Python 3.13 has removed.
-const BASE_PACKAGES: [&str; 4] = [
+/// `virtualenv`. The library needs `legacy-cgi` from Python 3.13 on, and `async-timeout` before 3.11. They are always
+/// included, because hosts with another Python may get a copy of these packages.
+const BASE_PACKAGES: [&str; 5] = [
     "cloudify-common[dispatcher]==7.0.5",
     "setuptools<81",
     "virtualenv",
-    "legacy-cgi; python_version >= '3.13'",
+    "legacy-cgi",
+    "async-timeout",
 ];
 /// The file name prefix of the wheels that provide `cloudify.dispatch`.
 const LIBRARY_WHEEL_PREFIX: &str = "cloudify_common-";
@@ -45,12 +47,21 @@ const LINK_BASE_SCRIPT: &str = "import os, sys, sysconfig
 with open(os.path.join(sysconfig.get_path('purelib'), 'conclave-base.pth'), 'w') as link:
     link.write('import site; site.addsitedir(%r)\\n' % sys.argv[1])";
 
+/// A Python script that copies the packages that this environment lacks from a directory.
+const COPY_PACKAGES_SCRIPT: &str = "import os, shutil, sys, sysconfig
+for name in os.listdir(sys.argv[1]):
+    source, target = os.path.join(sys.argv[1], name), os.path.join(sysconfig.get_path('purelib'), name)
+    if not os.path.exists(target) and not name.startswith('pip-'):
+        (shutil.copytree if os.path.isdir(source) else shutil.copy)(source, target)";
+/// The top directory in the archive of a manager's base packages.
+pub(crate) const PACKAGES_DIR: &str = "packages";
+
 /// An environment with Cloudify's library.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BaseEnvironment {
     pub(crate) python: PathBuf,
     pub(crate) version: Version,
-    packages: PathBuf,
+    pub(crate) packages: PathBuf,
     has_pip: bool,
 }
 
@@ -297,16 +308,49 @@ impl<'a> EnvironmentBuilder<'a> {
         Ok(copy)
     }
 
-    /// Installs Cloudify's library from the package index that this machine uses.
-    pub(crate) async fn install_base(&mut self) -> Result<(), OperationError> {
-        let installed = self.pip(BASE_PACKAGES.map(str::to_owned).to_vec(), None).await;
-        installed.map_err(|error| {
-            recoverable(format!(
-                "failed to install Cloudify's library: {error}. If this machine has no package index, set \
-                 `operations.python` in the node's configuration (for an agent, `extra.python` in `agent_config`) to \
-                 the interpreter of an environment that has cloudify-common"
-            ))
-        })?;
+    /// Copies a manager's base packages, and returns whether there is a manager to ask. Their compiled modules only load
+    /// in the manager's Python version, but all that the library needs have pure Python fallbacks.
+    async fn copy_base_from_manager(&self, package_source: &dyn PackageSource) -> Result<bool, OperationError> {
+        let (archive, unpacked) = (self.draft.work.join("base.tar.gz"), self.draft.work.join("base"));
+        if !package_source.fetch_base_packages(&archive).await? {
+            return Ok(false);
+        }
+        let packages = unpacked.join(PACKAGES_DIR).to_string_lossy().into_owned();
+        blocking(move || {
+            unpack_file(&archive, &unpacked)?;
+            Ok(share(&unpacked, None)?)
+        })
+        .await?;
+        let arguments = ["-c", COPY_PACKAGES_SCRIPT, &packages];
+        let copied = self.runner.run(&self.python(), arguments, None, VENV_TIMEOUT).await;
+        copied.map(|_| true).map_err(classify_error)
+    }
+
+    /// Installs Cloudify's library from the package index that this machine uses, or else from a manager.
+    pub(crate) async fn install_base(&mut self, package_source: &dyn PackageSource) -> Result<(), OperationError> {
+        let mut arguments = vec!["--retries=1".to_owned()];
+        arguments.extend(BASE_PACKAGES.map(str::to_owned));
+        if let Err(error) = self.pip(arguments, None).await {
+            let failed = |advice: &str| recoverable(format!("failed to install Cloudify's library: {error}. {advice}"));
+            match self.copy_base_from_manager(package_source).await {
+                Ok(true) => {
+                    tracing::info!(%error, "failed to install Cloudify's library with pip; using the manager's copy")
+                }
+                Ok(false) => {
+                    return Err(failed(
+                        "If this machine has no package index, set `operations.python` in the node's configuration to the \
+                     interpreter of an environment that has cloudify-common",
+                    ));
+                }
+                Err(copy) => {
+                    return Err(failed(&format!(
+                        "Copying it from a manager also failed: {}. Set `extra.python` in `agent_config` to the interpreter \
+                     of an environment that has cloudify-common",
+                        copy.message
+                    )));
+                }
+            }
+        }
         describe(&self.python(), &self.runner)
             .await
             .map(drop)

@@ -19,8 +19,8 @@ use tokio::sync::{OnceCell, Semaphore};
 use uuid::Uuid;
 
 use crate::builder::{
-    BaseEnvironment, BuiltEnvironment, EnvironmentBuilder, SourceLocation, SourcePlugin, bundles_library, describe,
-    interpreter_for, non_recoverable, recoverable,
+    BaseEnvironment, BuiltEnvironment, EnvironmentBuilder, PACKAGES_DIR, SourceLocation, SourcePlugin, bundles_library,
+    describe, interpreter_for, non_recoverable, recoverable,
 };
 use crate::interpreter_selection::{DEFAULT_PYTHON_VERSION, Interpreter, Version};
 use crate::interpreters;
@@ -158,6 +158,16 @@ impl PluginEnvironments {
         store.find(key).map_or(Ok(()), |_| {
             store.link(key).and_then(std::fs::remove_file).map_err(recoverable)
         })
+    }
+
+    /// Returns the packages of the base environment as a `tar.gz` archive, for hosts without a package index.
+    ///
+    /// # Errors
+    /// Fails if the base environment cannot be built or read.
+    pub async fn base_packages(&self) -> Result<Vec<u8>, OperationError> {
+        let dir = self.inner.base(None, None).await?.packages;
+        let packed = conclave_runtime::compute(move || conclave_archive::pack_tar_gz(&dir, PACKAGES_DIR));
+        packed.await.map_err(recoverable)?.map_err(recoverable)
     }
 
     /// Returns the value of `CFY_PLUGINS_ROOT` for operations.
@@ -458,7 +468,7 @@ impl Inner {
                 environment_builder.install_wagon(plugin, packages, arguments).await?
             }
             BuildSource::Source(source) => environment_builder.install_source(source, packages).await?,
-            BuildSource::Base => environment_builder.install_base().await?,
+            BuildSource::Base => environment_builder.install_base(packages).await?,
         }
         let built = environment_builder
             .finish(key.tenant().and(account.ids()).map(|(_, group)| group))

@@ -31,6 +31,7 @@ pub fn agent_router(state: RestState) -> Router {
         .route("/agent/program/{machine}", get(agent_binary))
         .route("/agent/script", get(install_script))
         .route("/agent/wagon/{id}", get(wagon))
+        .route("/agent/python-packages", get(python_packages))
         .route("/agent/setup", get(setup))
         .route(
             "/agent/heartbeat",
@@ -84,9 +85,7 @@ async fn setup(State(state): State<RestState>, headers: HeaderMap) -> Result<Jso
 
 /// Serves the wagon of a plugin that operations in the agent's tenant may use.
 async fn wagon(State(state): State<RestState>, Path(id): Path<String>, headers: HeaderMap) -> Result<Body, Rejection> {
-    let (queue, password) = header_str(&headers, "authentication-token")
-        .split_once(':')
-        .unwrap_or_default();
+    let (queue, password) = broker_login(&headers);
     let agent = state.agent_manager.authenticate(queue, password).await?;
     let usable = state.store.plugins_usable(&agent.tenant, None).await?;
     let plugin = usable
@@ -100,6 +99,22 @@ async fn wagon(State(state): State<RestState>, Path(id): Path<String>, headers: 
             .await?
             .read_all(),
     ))
+}
+
+/// Serves Cloudify's library and its dependencies to a host without a package index.
+async fn python_packages(State(state): State<RestState>, headers: HeaderMap) -> Result<Bytes, Rejection> {
+    let (queue, password) = broker_login(&headers);
+    state.agent_manager.authenticate(queue, password).await?;
+    let pack = async || state.environments.base_packages().await.map(Bytes::from);
+    let archive = state.python_packages.get_or_try_init(pack).await;
+    Ok(archive.map_err(|error| Error::conflict(error.message))?.clone())
+}
+
+/// Returns the queue and the broker password with which an agent identifies itself.
+fn broker_login(headers: &HeaderMap) -> (&str, &str) {
+    header_str(headers, "authentication-token")
+        .split_once(':')
+        .unwrap_or_default()
 }
 
 async fn heartbeat(

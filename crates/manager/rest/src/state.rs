@@ -16,6 +16,10 @@ pub struct RestParts {
     pub bodies: crate::BodyBudget,
     /// Cache of recently requested list pages.
     pub list_cache: crate::ListCache,
+    /// This node's Python environments.
+    pub environments: conclave_plugins::PluginEnvironments,
+    /// Cache of the archive of Python packages that agents download.
+    pub python_packages: tokio::sync::OnceCell<axum::body::Bytes>,
     /// Metrics from hosts and managers.
     pub metrics: Arc<conclave_metrics::Metrics>,
     /// Internal addresses from which archives may be downloaded despite the egress filter.

@@ -33,12 +33,15 @@ pub(crate) async fn fetch(state: &RestState, url: &str, destination: &Path, byte
         max_bytes: bytes_max,
         timeout: DOWNLOAD_TIMEOUT,
     };
-    let nodes = state
-        .cluster
-        .brokers()
-        .iter()
-        .filter_map(|node| node.address.parse().ok())
-        .collect();
+    let mut nodes = Vec::new();
+    for node in state.cluster.brokers() {
+        match conclave_net::resolve(&node.address).await {
+            Ok(addresses) => nodes.extend(addresses),
+            Err(error) => {
+                tracing::warn!(address = node.address, %error, "failed to resolve a node's name for the egress filter")
+            }
+        }
+    }
     download(
         url,
         None,

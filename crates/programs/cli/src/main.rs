@@ -2,11 +2,14 @@
 //!
 //! When started under other names, the same program acts as the `ctx` command for scripts and as the script supervisor.
 
+mod admin;
 mod backup;
 mod blueprint;
 mod cluster;
+mod config;
 mod consul;
 mod database;
+mod doctor;
 mod drill;
 mod files;
 mod inputs;
@@ -60,6 +63,20 @@ enum Command {
     /// Manage the cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Check or reload this node's configuration.
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Check this machine's ports, programs, disk, clock and sandbox, and its connections to other nodes.
+    ///
+    /// The command works before and after the installation. It exits with 1 if a check has failed.
+    #[command(after_help = "Examples:\n  conclave doctor\n  conclave doctor --peer 192.0.2.11")]
+    Doctor(doctor::DoctorCommand),
+    /// Collect this node's logs, status and configuration in a zip file, also without quorum.
+    #[command(after_help = "Example:\n  conclave support-bundle node1.zip")]
+    SupportBundle(doctor::BundleCommand),
+    /// Reset a lost password, or log in to RabbitMQ.
+    #[command(subcommand)]
+    Admin(admin::AdminCommand),
     /// Back up the database, files and keys, and restore them to a point in time.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
@@ -169,6 +186,12 @@ fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Status(node) => runtime()?.block_on(cluster::run(cluster::ClusterCommand::Status(node))),
         Command::Cluster(command) => runtime()?.block_on(cluster::run(command)),
+        Command::Config(command) => runtime()?.block_on(config::run(command)).map(|()| ExitCode::SUCCESS),
+        Command::Doctor(command) => runtime()?.block_on(doctor::run(command)),
+        Command::SupportBundle(command) => runtime()?
+            .block_on(doctor::support_bundle(command))
+            .map(|()| ExitCode::SUCCESS),
+        Command::Admin(command) => runtime()?.block_on(admin::run(command)).map(|()| ExitCode::SUCCESS),
         Command::Backup(command) => runtime()?.block_on(backup::run(command)),
         Command::Files(command) => runtime()?.block_on(files::run(command)),
         Command::Consul(command) => runtime()?.block_on(consul::run(command)),

@@ -34,8 +34,8 @@ impl Client {
 
     pub(crate) async fn status(&self, node: &NodeRecord) -> Result<ClusterStatus> {
         let request = Request::get(format!(
-            "https://{}:{}/v1/cluster/status",
-            node.address, node.ports.status
+            "https://{}/v1/cluster/status",
+            conclave_net::host_port(&node.address, node.ports.status)
         ));
         self.send(node, request.body(Full::default())?, REQUEST_TIMEOUT.get())
             .await
@@ -87,7 +87,10 @@ impl Client {
     ) -> Result<T> {
         let request = Request::builder()
             .method(method)
-            .uri(format!("https://{}:{}/drill/{path}", node.address, node.ports.internal))
+            .uri(format!(
+                "https://{}/drill/{path}",
+                conclave_net::host_port(&node.address, node.ports.internal)
+            ))
             .header(
                 header::AUTHORIZATION,
                 authorizations(&self.identity)

@@ -1,6 +1,7 @@
 //! Cuts a node off from its peers with nftables. The kernel ends the partition, even if every process has died.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,32 +12,36 @@ use tokio::process::Command;
 /// The rules that drop one node's cluster traffic. The ports for clients stay open.
 pub(crate) struct Partition {
     table: String,
-    /// The blocked connections, as `CLIENT . SERVER . PORT`.
-    elements: Vec<String>,
+    /// The blocked connections: client, server and port.
+    connections: BTreeSet<(IpAddr, IpAddr, u16)>,
 }
 
 impl Partition {
-    pub(crate) fn of_node(state: &ClusterState, me: NodeId) -> Result<Self> {
+    pub(crate) async fn of_node(state: &ClusterState, me: NodeId) -> Result<Self> {
         let own = state.nodes().get(&me).context("this node is not a member")?;
-        let address = |node: &NodeRecord| {
-            node.address
-                .parse::<Ipv4Addr>()
-                .with_context(|| format!("{} has no IPv4 address", node.name))
+        let ports = |node: &NodeRecord| {
+            [
+                node.ports.peer,
+                node.ports.gossip,
+                node.ports.database,
+                node.ports.files,
+            ]
         };
-        let mut elements = Vec::new();
+        let advertised = addresses(own).await?;
+        let mut connections = BTreeSet::new();
         for peer in state.nodes().values().filter(|peer| peer.id != me) {
-            for (client, server) in [(own, peer), (peer, own)] {
-                let (from, to, ports) = (address(client)?, address(server)?, &server.ports);
-                elements.extend(
-                    [ports.peer, ports.gossip, ports.database, ports.files]
-                        .map(|port| format!("{from} . {to} . {port}")),
-                );
+            for remote in addresses(peer).await? {
+                let locals = advertised.iter().copied().chain(source_address(remote));
+                for local in locals.filter(|local| local.is_ipv4() == remote.is_ipv4()) {
+                    connections.extend(ports(peer).map(|port| (local, remote, port)));
+                    connections.extend(ports(own).map(|port| (remote, local, port)));
+                }
             }
         }
-        ensure!(!elements.is_empty(), "this node has no peers");
+        ensure!(!connections.is_empty(), "this node has no peers");
         Ok(Self {
-            table: format!("ip conclave_drill_{}", std::process::id()),
-            elements,
+            table: format!("inet conclave_drill_{}", std::process::id()),
+            connections,
         })
     }
 
@@ -48,11 +53,29 @@ impl Partition {
 
     /// Drops the traffic for `duration`, and removes the expired rules afterwards.
     pub(crate) async fn start(self, duration: Duration, tasks: &Tasks) -> Result<()> {
-        let (table, elements, milliseconds) = (self.table, self.elements.join(", "), duration.as_millis());
-        let rules = "ip saddr . ip daddr . th dport @cut drop; ip daddr . ip saddr . th sport @cut drop;";
+        let (table, milliseconds) = (self.table, duration.as_millis());
+        let (mut sets, mut rules) = (String::new(), String::new());
+        for (is_ipv4, ip, kind) in [(true, "ip", "ipv4_addr"), (false, "ip6", "ipv6_addr")] {
+            let connections = self
+                .connections
+                .iter()
+                .filter(|(client, ..)| client.is_ipv4() == is_ipv4);
+            let elements: Vec<_> = connections
+                .map(|(client, server, port)| format!("{client} . {server} . {port}"))
+                .collect();
+            if !elements.is_empty() {
+                sets += &format!(
+                    "set cut_{ip} {{ type {kind} . {kind} . inet_service; timeout {milliseconds}ms; elements = {{ {} }}; }}\n",
+                    elements.join(", ")
+                );
+                rules += &format!(
+                    "{ip} saddr . {ip} daddr . th dport @cut_{ip} drop; {ip} daddr . {ip} saddr . th sport @cut_{ip} drop; "
+                );
+            }
+        }
         nft(&format!(
             "table {table} {{
-                set cut {{ type ipv4_addr . ipv4_addr . inet_service; timeout {milliseconds}ms; elements = {{ {elements} }}; }}
+                {sets}
                 chain input {{ type filter hook input priority raw; {rules} }}
                 chain output {{ type filter hook output priority raw; {rules} }}
             }}"
@@ -67,6 +90,20 @@ impl Partition {
         });
         Ok(())
     }
+}
+
+async fn addresses(node: &NodeRecord) -> Result<Vec<IpAddr>> {
+    conclave_net::resolve(&node.address)
+        .await
+        .with_context(|| format!("failed to resolve {}", node.address))
+}
+
+/// Returns the address from which this machine reaches another one. Behind NAT, it is not the advertised address.
+fn source_address(remote: IpAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    // Connecting a UDP socket sends no packets.
+    socket.connect((remote, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip()).filter(|source| !source.is_loopback())
 }
 
 async fn nft(commands: &str) -> Result<()> {

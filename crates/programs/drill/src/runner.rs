@@ -55,7 +55,7 @@ impl Runner {
     /// Fails if the identity's certificates cannot be used.
     pub fn new(config: &NodeConfig, identity: NodeIdentity) -> Result<Self> {
         Ok(Self {
-            admin: AdminClient::new(identity.clone(), &config.node.address.to_string(), config.ports.peer)?,
+            admin: AdminClient::new(identity.clone(), &config.node.address, config.ports.peer)?,
             client: Client::new(identity)?,
             node_name: config.node.name.clone(),
             objectives: Objectives::from_config(config),

@@ -98,7 +98,8 @@ impl DrillTarget {
                 process_fault(Some(servers.collect())).spawn(&self.program, &self.tasks)?;
             }
             Fault::Cut => {
-                Partition::of_node(&state, self.consensus.me())?
+                Partition::of_node(&state, self.consensus.me())
+                    .await?
                     .start(FAULT_DURATION.get(), &self.tasks)
                     .await?
             }

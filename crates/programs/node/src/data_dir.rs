@@ -79,6 +79,26 @@ impl DataDirectoryLock {
     }
 }
 
+/// Returns the process ID of the manager that is using the directory, and the time at which it started or restarted.
+///
+/// # Errors
+/// Fails if this account may not read the lock file.
+pub fn running_manager(data_dir: &Path) -> Result<Option<(i32, std::time::SystemTime)>> {
+    let path = data_dir.join(LOCK_FILE);
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        read => read.with_context(|| format!("read {}", path.display()))?,
+    };
+    let Ok(pid) = text.trim().parse::<i32>() else {
+        return Ok(None);
+    };
+    // Testing the lock itself could make a starting manager fail.
+    let (lock, open_files) = (path.canonicalize()?, std::fs::read_dir(format!("/proc/{pid}/fd")));
+    let mut open_files = open_files.into_iter().flatten().flatten();
+    let is_holder = open_files.any(|file| file.path().read_link().is_ok_and(|target| target == lock));
+    Ok(is_holder.then_some((pid, path.metadata()?.modified()?)))
+}
+
 /// Rejects a directory that a newer version wrote. Its data would otherwise be treated as corrupt and repaired.
 fn check_format(data_dir: &Path) -> Result<()> {
     let path = data_dir.join(FORMAT_FILE);
@@ -120,13 +140,25 @@ pub fn check_name(config: &NodeConfig, identity: &NodeIdentity) -> Result<()> {
 /// this node.
 pub(crate) fn check_address(config: &NodeConfig, identity: &NodeIdentity, state: &ClusterState) -> Result<()> {
     let registered = state.nodes().get(&conclave_cluster_state::NodeId(identity.node_id));
-    if let Some(registered) = registered.filter(|registered| registered.address != config.node.address.to_string()) {
+    let known = registered.map(|registered| identity.addresses.current(identity.node_id, &registered.address));
+    compare_address(config, identity, known)
+}
+
+/// Checks the configured address against the one that this node last knew, without reading the cluster state.
+///
+/// # Errors
+/// Fails if the addresses differ.
+pub fn check_known_address(config: &NodeConfig, identity: &NodeIdentity) -> Result<()> {
+    let known = conclave_consensus::known_members(&config.data_dir, identity).remove(&identity.node_id);
+    compare_address(config, identity, known)
+}
+
+fn compare_address(config: &NodeConfig, identity: &NodeIdentity, known: Option<String>) -> Result<()> {
+    if let Some(known) = known.filter(|known| *known != *config.node.address) {
+        let (name, address) = (&identity.name, &config.node.address);
         bail!(
-            "the cluster knows {} at {}, but node.address is {}: correct node.address, or remove this node and \
-             join it again",
-            identity.name,
-            registered.address,
-            config.node.address
+            "the cluster knows {name} at {known}, but node.address is {address}: correct node.address, or run `conclave \
+             cluster set-addresses {name}={address}`"
         );
     }
     Ok(())

@@ -30,6 +30,26 @@ pub(crate) struct DatabaseLogin {
     pub(crate) database: String,
 }
 
+impl DatabaseLogin {
+    pub(crate) fn new(config: &NodeConfig, identity: &NodeIdentity) -> Result<Self> {
+        let Some(external) = &config.external_database else {
+            return Ok(Self {
+                user: conclave_postgres::USER.into(),
+                password: conclave_postgres::password(identity),
+                database: conclave_postgres::DATABASE.into(),
+            });
+        };
+        let file = &external.password_file;
+        let password = std::fs::read_to_string(file)
+            .with_context(|| format!("external_database.password_file: read {}", file.display()))?;
+        Ok(Self {
+            user: external.user.clone(),
+            password: password.trim().to_owned(),
+            database: external.name.clone(),
+        })
+    }
+}
+
 impl DatabaseBackend {
     /// Starts the database. The returned router must be served on the peer port (8300 by default).
     pub(crate) fn start(
@@ -40,21 +60,15 @@ impl DatabaseBackend {
         consensus: &Consensus,
         control_plane: &Tasks,
     ) -> Result<(Self, DatabaseLogin, axum::Router)> {
+        let login = DatabaseLogin::new(config, identity)?;
         if let Some(external) = &config.external_database {
-            let file = &external.password_file;
-            let password = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
             let options = ExternalOptions {
                 host: external.host.clone(),
                 port: external.port,
                 user: external.user.clone(),
-                password: password.trim().to_owned(),
+                password: login.password.clone(),
                 database: external.name.clone(),
                 ca_file: external.ca_file.clone(),
-            };
-            let login = DatabaseLogin {
-                user: options.user.clone(),
-                password: options.password.clone(),
-                database: options.database.clone(),
             };
             let database = ExternalDatabase::start(options, identity, proxy, control_plane)?;
             return Ok((Self::External(database), login, axum::Router::new()));
@@ -70,11 +84,6 @@ impl DatabaseBackend {
             primary_wait_timeout: config.database.client_wait(),
         };
         let (database, routes) = Database::start(options, consensus, control_plane)?;
-        let login = DatabaseLogin {
-            user: conclave_postgres::USER.into(),
-            password: conclave_postgres::password(identity),
-            database: conclave_postgres::DATABASE.into(),
-        };
         Ok((Self::Managed(Box::new(database)), login, routes))
     }
 

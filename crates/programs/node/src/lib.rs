@@ -10,6 +10,7 @@ mod condition;
 mod data_dir;
 mod database;
 mod disk;
+pub mod doctor;
 mod elections;
 mod file_probe;
 mod lifecycle;
@@ -19,9 +20,11 @@ mod log_bundles;
 mod loopback;
 mod messaging;
 mod operations;
+mod password_reset;
 mod plugin_source;
 mod preflight;
 mod primary_changes;
+mod public_ports;
 mod report;
 mod request_metrics;
 pub mod restart;
@@ -35,9 +38,12 @@ use conclave_cluster_state::NodePorts;
 use conclave_config::NodeConfig;
 
 pub use archive::{backup_options, postgres_programs};
-pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_name};
+pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_known_address, check_name, running_manager};
 pub use lifecycle::{ExitReason, run, run_embedded};
+pub use log_bundles::support_bundle;
 pub use operations::{init_logging, run_worker};
+pub use password_reset::reset_password;
+pub use preflight::{check_config, check_settings};
 
 /// Returns the ports that this node advertises to the cluster.
 pub fn advertised_ports(config: &NodeConfig) -> NodePorts {

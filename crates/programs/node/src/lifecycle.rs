@@ -200,7 +200,7 @@ async fn wait_for_stop_cause(
         loop {
             match next_request().await {
                 Request::LogStatus => log_status(&node.consensus).await,
-                Request::Reload => match config_file.map_or(Ok(()), check_config) {
+                Request::Reload => match config_file.map_or(Ok(()), check_config_file) {
                     Ok(()) => return Request::Reload,
                     Err(error) => tracing::error!("not restarting, because the configuration is invalid: {error:#}"),
                 },
@@ -228,11 +228,10 @@ async fn wait_for_stop_cause(
     }
 }
 
-fn check_config(file: &Path) -> Result<()> {
+fn check_config_file(file: &Path) -> Result<()> {
     let config = conclave_config::load(file)?;
-    let identity = NodeIdentity::load(&identity_dir(&config.data_dir))?;
-    check_name(&config, &identity)?;
-    Preflight::check(&config, Some(file)).map(drop)
+    let identity = crate::check_config(&config)?.context("data_dir: the directory has no node identity")?;
+    crate::check_known_address(&config, &identity)
 }
 
 async fn log_status(consensus: &Consensus) {

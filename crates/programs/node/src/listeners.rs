@@ -23,7 +23,7 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     pub(crate) async fn bind(config: &NodeConfig) -> Result<Self> {
-        let (ports, address) = (&config.ports, config.node.address);
+        let (ports, address) = (&config.ports, config.listen_address());
         let datagrams = Gossip::bind(SocketAddr::new(address, ports.gossip)).await;
         Ok(Self {
             peer: bind_port("ports.peer", address, ports.peer).await?,
@@ -43,18 +43,25 @@ impl Listeners {
 async fn bind_port(key: &'static str, address: IpAddr, port: u16) -> Result<TcpListener> {
     bind(SocketAddr::new(address, port)).await.map_err(|error| {
         let advice = match &error {
-            NetError::Listen { source, .. } => match source.kind() {
-                ErrorKind::AddrInUse => format!("{key}: the port is in use: stop the process that is using it, or choose another port"),
-                ErrorKind::AddrNotAvailable => "node.address: this machine does not have that address".to_owned(),
-                ErrorKind::PermissionDenied => {
-                    format!("{key}: this account is not permitted to use the port: choose a port from 1024 up, or start as root")
-                }
-                _ => key.to_owned(),
-            },
+            NetError::Listen { source, .. } => bind_advice(key, source.kind()),
             _ => key.to_owned(),
         };
         anyhow::Error::new(error).context(advice)
     })
+}
+
+/// Names the configuration key that a failure to bind is due to, and the fix.
+pub(crate) fn bind_advice(key: &str, kind: ErrorKind) -> String {
+    match kind {
+        ErrorKind::AddrInUse => format!("{key}: the port is in use: stop the process that is using it, or choose another port"),
+        ErrorKind::AddrNotAvailable => {
+            "node.address: this machine does not have that address: correct it, or set node.listen to an address that it has".to_owned()
+        }
+        ErrorKind::PermissionDenied => {
+            format!("{key}: this account is not permitted to use the port: choose a port from 1024 up, or start as root")
+        }
+        _ => key.to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -43,24 +43,43 @@ async fn process_open_bundles(store: &Store, node: &str, data_dir: &Path) -> Res
 }
 
 fn pack(node: &str, data_dir: &Path) -> Result<Vec<u8>> {
+    pack_logs(node, data_dir, Some("self".into()), Vec::new())
+}
+
+/// Returns a zip archive with a node's logs and the `extra` files. It needs no running manager.
+///
+/// # Errors
+/// Fails if this account may not read the data directory.
+pub fn support_bundle(node: &str, data_dir: &Path, extra: Vec<(&'static str, Vec<u8>)>) -> Result<Vec<u8>> {
+    let manager = crate::running_manager(data_dir)?.map(|(pid, _)| pid.to_string());
+    pack_logs(node, data_dir, manager, extra)
+}
+
+fn pack_logs(
+    node: &str,
+    data_dir: &Path,
+    manager: Option<String>,
+    extra: Vec<(&'static str, Vec<u8>)>,
+) -> Result<Vec<u8>> {
     let mut zip = ZipWriter::new(Cursor::new(Vec::new()));
     // The servers' accounts can write to these directories, so symlinks are not followed.
     let server_logs = SERVER_LOGS
         .into_iter()
         .map(|name| (name, tail(&data_dir.join(name), OFlag::O_NOFOLLOW)));
-    for (name, log) in server_logs.chain([("manager.log", manager_log())]) {
+    let extra = extra.into_iter().map(|(name, content)| (name, Ok(content)));
+    for (name, log) in server_logs.chain([("manager.log", manager_log(manager))]).chain(extra) {
         zip.start_file(format!("{node}/{name}"), SimpleFileOptions::default())?;
         zip.write_all(&log.unwrap_or_else(|error| format!("This log could not be read: {error}\n").into()))?;
     }
     Ok(zip.finish()?.into_inner())
 }
 
-/// Reads the manager log from the destination of standard error, so that it includes output from before the last
-/// restart.
-fn manager_log() -> std::io::Result<Vec<u8>> {
-    let stderr_path = Path::new("/proc/self/fd/2");
-    if stderr_path.is_file() {
-        return tail(stderr_path, OFlag::empty());
+/// Reads the manager log from the destination of its standard error, so that it includes output from before the last
+/// restart. `process` is the manager's entry in `/proc`.
+fn manager_log(process: Option<String>) -> std::io::Result<Vec<u8>> {
+    let stderr_path = process.map(|process| PathBuf::from(format!("/proc/{process}/fd/2")));
+    if let Some(file) = stderr_path.filter(|path| path.is_file()) {
+        return tail(&file, OFlag::empty());
     }
     let journal = Command::new("timeout")
         .args(["10", "journalctl", "--unit=conclave", "--lines=50000", "--output=cat"])

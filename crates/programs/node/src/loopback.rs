@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-async fn listen(key: &str, address: SocketAddr) -> Option<TcpListener> {
+pub(crate) async fn listen(key: &str, address: SocketAddr) -> Option<TcpListener> {
     let bound = TcpListener::bind(address).await;
     bound
         .inspect_err(

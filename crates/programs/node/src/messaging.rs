@@ -39,7 +39,12 @@ impl Messaging {
             rabbitmq_dir: config.rabbitmq_dir.clone(),
             account: config.accounts.rabbitmq.clone(),
             identity: identity.clone(),
-            address: config.node.address,
+            host: config.node.address.to_string(),
+            address: config.listen_address(),
+            management: config
+                .ports
+                .broker_management
+                .map(|port| SocketAddr::new(config.loopback(), port)),
             port: config.ports.broker,
             distribution: SocketAddr::new(config.loopback(), config.ports.broker_distribution),
             start_after: Some(ready.clone()),

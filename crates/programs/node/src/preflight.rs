@@ -4,16 +4,20 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
+use conclave_consensus::identity_dir;
 use conclave_consul_api::Webhook;
 use conclave_drill::DrillSchedule;
+use conclave_net::{NodeIdentity, PublicCertificate};
 
-use crate::archive;
+use crate::listeners::bind_advice;
+use crate::{archive, check_name};
 
 pub(crate) struct Preflight {
     /// The configuration file, unless the node runs inside another process.
     pub(crate) config_file: Option<PathBuf>,
     pub(crate) webhooks: Vec<Webhook>,
     pub(crate) drill_schedule: Option<DrillSchedule>,
+    pub(crate) certificate: Option<PublicCertificate>,
 }
 
 impl Preflight {
@@ -27,7 +31,12 @@ impl Preflight {
             Webhook::load(&webhook.url, &webhook.secret_file, webhook.ca_file.as_deref())
                 .with_context(|| format!("status_api.webhooks[{index}]"))
         });
+        let certificate = config
+            .tls
+            .as_ref()
+            .map(|tls| PublicCertificate::load(&tls.certificate_file, &tls.key_file));
         Ok(Self {
+            certificate: certificate.transpose().context("tls")?,
             config_file: config_file.map(Path::to_owned),
             webhooks: webhooks.collect::<Result<_>>()?,
             drill_schedule: config
@@ -38,4 +47,44 @@ impl Preflight {
                 .transpose()?,
         })
     }
+}
+
+/// Checks everything in a configuration that can be checked while its node is running, or before it exists. Returns the
+/// node's identity if it has one.
+///
+/// # Errors
+/// The message names the key and the fix.
+pub fn check_config(config: &NodeConfig) -> Result<Option<NodeIdentity>> {
+    let dir = identity_dir(&config.data_dir);
+    let exists = dir
+        .join("node.json")
+        .try_exists()
+        .with_context(|| format!("read {}", dir.display()))?;
+    let identity = exists.then(|| NodeIdentity::load(&dir)).transpose()?;
+    identity
+        .as_ref()
+        .map(|identity| check_name(config, identity))
+        .transpose()?;
+    check_settings(config)?;
+    Ok(identity)
+}
+
+/// Like [`check_config`], but ignores the data directory.
+///
+/// # Errors
+/// The message names the key and the fix.
+pub fn check_settings(config: &NodeConfig) -> Result<()> {
+    Preflight::check(config, None)?;
+    let (address, listen) = (&config.node.address, config.listen_address());
+    std::net::ToSocketAddrs::to_socket_addrs(&(&**address, 0)).with_context(|| {
+        format!("node.address: failed to resolve {address}: add it to DNS or /etc/hosts, or use an IP address")
+    })?;
+    if let Err(error) = std::net::UdpSocket::bind((listen, 0)) {
+        let advice = match config.node.listen {
+            Some(_) => "node.listen: use one of this machine's addresses".to_owned(),
+            None => bind_advice("node.address", error.kind()),
+        };
+        anyhow::bail!("{advice}: {listen}: {error}");
+    }
+    Ok(())
 }

@@ -39,7 +39,7 @@ use crate::store_probe::StoreProbe;
 use crate::view::{FileResources, RaftView, live_managers};
 use crate::{
     bootstrap, data_dir, disk, elections, file_probe, links, log_bundles, loopback, operations, primary_changes,
-    restart, secrets, view,
+    public_ports, restart, secrets, view,
 };
 
 const STORE_CONNECTIONS: usize = 24;
@@ -97,7 +97,7 @@ pub(crate) async fn start_node(
     let options = StartOptions {
         data_dir: config.data_dir.clone(),
         identity: identity.clone(),
-        peer_address: format!("{}:{}", config.node.address, config.ports.peer),
+        peer_address: conclave_net::host_port(&config.node.address, config.ports.peer),
         profile: match config.election {
             Election::Lan => Profile::Lan,
             Election::Cautious => Profile::Cautious,
@@ -199,7 +199,8 @@ pub(crate) async fn start_node(
         tracing::warn!(protection, "{reason}");
     }
     let environments = operations::environments(config, &sandboxes, &store, &files, services)?;
-    let (worker, inherited) = operations::worker(config, &identity, program, &consensus, environments, stores).await?;
+    let (worker, inherited) =
+        operations::worker(config, &identity, program, &consensus, environments.clone(), stores).await?;
     let workdirs = operations::workdirs(config, &sandboxes, &store, &files, services)?;
     let options = ExecutorOptions {
         manager_name: config.node.name.clone(),
@@ -266,23 +267,32 @@ pub(crate) async fn start_node(
     let requests = reporting.requests.clone();
     // This is the only place that sets the value, so it cannot fail.
     let _ignored = reporter.set(reporting);
-    let user_tls = ServerTls::for_users(&identity)?;
+    let (user_tls, certificate) = (ServerTls::for_users(&identity)?, preflight.certificate);
     serve(
         consul,
         "status",
         listeners.status,
-        ServerTls::for_users_and_peers(&identity)?,
+        ServerTls::for_users_and_peers(&identity)?.with_public_certificate(&identity, certificate.clone()),
         consul_api.router(&config.status_api.allowed_origins),
     );
-    if config.ports.redirect.is_some() {
-        tracing::warn!("ports.redirect has no effect: remove it from the configuration");
+    if let Some(certificate) = certificate.clone() {
+        services.spawn_critical(
+            "certificate reload",
+            public_ports::reload_certificate(certificate, services.shutdown()),
+        );
+    }
+    if let Some(port) = config.ports.redirect {
+        let address = std::net::SocketAddr::new(config.listen_address(), port);
+        let redirecting = public_ports::redirect(address, config.ports.rest, config.node.address.to_string());
+        let shutdown = services.shutdown();
+        services.spawn("redirect", async move { shutdown.run_until(redirecting).await });
     }
     let work_dir = config.data_dir.join("uploads");
     std::fs::create_dir_all(&work_dir).with_context(|| format!("create {}", work_dir.display()))?;
     data_dir::remove_leftovers(&work_dir, services)?;
     let admin = Arc::new(AdminClient::new(
         identity.clone(),
-        &config.node.address.to_string(),
+        &config.node.address,
         config.ports.peer,
     )?);
     let snapshots = Snapshots::start(
@@ -335,6 +345,8 @@ pub(crate) async fn start_node(
     };
     let state = Arc::new(RestParts {
         services: service_layer.into(),
+        environments,
+        python_packages: tokio::sync::OnceCell::new(),
         metrics,
         authenticator,
         admission: conclave_rest::Admission::default(),
@@ -388,8 +400,10 @@ pub(crate) async fn start_node(
         services,
         "rest",
         listeners.rest,
-        user_tls.clone(),
-        rest.clone().merge(pages),
+        user_tls.clone().with_public_certificate(&identity, certificate.clone()),
+        rest.clone()
+            .merge(pages)
+            .merge(public_ports::ca_download(identity.ca_bundle.clone(), certificate)),
     );
     serve(
         services,

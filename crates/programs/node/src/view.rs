@@ -53,7 +53,7 @@ impl RaftView {
         let state = self.consensus.state();
         let state = state.borrow();
         let node = state.nodes().get(&id)?;
-        Some(format!("{}:{}", node.address, node.ports.peer))
+        Some(conclave_net::host_port(&node.address, node.ports.peer))
     }
 }
 

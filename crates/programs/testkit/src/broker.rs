@@ -47,7 +47,9 @@ impl TestBroker {
             rabbitmq_dir: None,
             account: "rabbitmq".into(),
             identity: create_identity("node1"),
+            host: ADDRESS.to_string(),
             address: ADDRESS,
+            management: None,
             port: free_port(),
             distribution: (ADDRESS, free_port()).into(),
             start_after: None,
@@ -213,5 +215,6 @@ fn create_identity(name: &str) -> NodeIdentity {
         ca_bundle: CaBundle::new(&ca_certificate_pem).expect("the CA certificate is invalid"),
         generation: 0,
         cluster_key,
+        addresses: conclave_net::AddressBook::default(),
     }
 }

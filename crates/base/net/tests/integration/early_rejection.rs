@@ -30,6 +30,7 @@ fn identity() -> NodeIdentity {
         credentials,
         generation: 0,
         cluster_key,
+        addresses: conclave_net::AddressBook::default(),
     }
 }
 

@@ -40,6 +40,7 @@ fn identity_with_lifetime(
         credentials,
         generation: 0,
         cluster_key,
+        addresses: conclave_net::AddressBook::default(),
     }
 }
 

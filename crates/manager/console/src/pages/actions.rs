@@ -121,19 +121,6 @@ pub(super) async fn download(visitor: Arc<Visitor>, kind: &str) -> Response {
     response_or_error(&visitor, visitor.api.download(&path).await).await
 }
 
-/// Downloads the cluster's CA certificate.
-pub(super) async fn download_ca(visitor: Arc<Visitor>) -> Response {
-    let managers = visitor.api.list::<conclave_model::Manager>("/managers", &[]).await;
-    let pem = managers.map(|list| {
-        list.items
-            .into_iter()
-            .next()
-            .map(|manager| manager.ca_cert_content)
-            .unwrap_or_default()
-    });
-    response_or_error(&visitor, pem.map(|pem| attachment("ca.pem", pem))).await
-}
-
 /// Returns a text file that the browser saves.
 pub(super) fn attachment(name: &str, body: impl Into<axum::body::Body>) -> Response {
     let headers = [

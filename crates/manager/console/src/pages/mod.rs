@@ -88,7 +88,6 @@ pub(crate) fn routes() -> Router<Console> {
             "/password",
             view(|visitor| password::page(visitor).boxed()).post(password::submit),
         )
-        .route("/ca.pem", get(actions::download_ca))
         .route("/log.txt", get(log::download))
         .route("/cluster/drills/{id}", get(failover_history::drill_report))
         .route(

@@ -6,10 +6,20 @@ use std::path::{Path, PathBuf};
 use super::layout::Layout;
 use crate::error::MessagingError;
 
-/// The directory in which Debian's package installs the server, with one subdirectory per version.
-const INSTALL_ROOT: &str = "/usr/lib/rabbitmq/lib";
-/// The paths of `erl` for a packaged and for a manual installation of Erlang.
-const ERL_PATHS: [&str; 2] = ["/usr/lib/erlang/bin/erl", "/usr/local/lib/erlang/bin/erl"];
+/// The directories in which packages install the server, with one subdirectory per version.
+const INSTALL_ROOTS: [&str; 3] = [
+    "/usr/lib/rabbitmq/lib",
+    "/usr/lib64/rabbitmq/lib",
+    "/usr/local/lib/rabbitmq/lib",
+];
+/// The paths of `erl` for packaged and manual installations of Erlang.
+const ERL_PATHS: [&str; 5] = [
+    "/usr/lib/erlang/bin/erl",
+    "/usr/lib64/erlang/bin/erl",
+    "/usr/local/lib/erlang/bin/erl",
+    "/usr/local/bin/erl",
+    "/usr/bin/erl",
+];
 
 /// An installation of RabbitMQ and Erlang.
 #[derive(Debug, Clone)]
@@ -28,7 +38,10 @@ impl Installation {
     pub(crate) fn find(configured: Option<&Path>, layout: &Layout) -> Result<Self, MessagingError> {
         let (home, newer) = match configured {
             Some(home) => (home.to_owned(), None),
-            None => select_version(Path::new(INSTALL_ROOT), layout)?,
+            None => {
+                let root = INSTALL_ROOTS.into_iter().find(|root| Path::new(root).is_dir());
+                select_version(Path::new(root.unwrap_or(INSTALL_ROOTS[0])), layout)?
+            }
         };
         if !home.join("plugins").is_dir() {
             return Err(MessagingError::NotInstalled {

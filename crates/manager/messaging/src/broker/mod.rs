@@ -62,12 +62,16 @@ pub struct BrokerOptions {
     pub account: String,
     /// The node's name, certificates and keys.
     pub identity: NodeIdentity,
+    /// The address or name at which clients reach the broker.
+    pub host: String,
     /// The address to listen on.
     pub address: IpAddr,
     /// The port for AMQP over TLS.
     pub port: u16,
     /// The Erlang distribution address, which the broker's own tools use on this machine.
     pub distribution: SocketAddr,
+    /// The address of the management API, if it is enabled.
+    pub management: Option<SocketAddr>,
     /// Delays the start of a new server until this becomes true, for a few seconds at most. On a small machine, a
     /// starting broker takes CPU time away from the services that users are waiting for.
     pub start_after: Option<watch::Receiver<bool>>,
@@ -127,7 +131,7 @@ impl Broker {
     fn with_task(options: BrokerOptions) -> (Self, Supervisor) {
         let address = BrokerAddress {
             name: options.identity.name.clone(),
-            host: options.address.to_string(),
+            host: options.host.clone(),
             port: options.port,
         };
         let initial = BrokerStatus {
@@ -172,6 +176,17 @@ impl Broker {
     pub fn status(&self) -> watch::Receiver<BrokerStatus> {
         self.status.clone()
     }
+}
+
+/// Returns the directory of the RabbitMQ version that a node would run.
+///
+/// # Errors
+/// Fails if RabbitMQ or Erlang is not installed.
+pub fn installed_rabbitmq(
+    data_dir: &std::path::Path,
+    configured: Option<&std::path::Path>,
+) -> Result<PathBuf, MessagingError> {
+    Ok(Installation::find(configured, &Layout::new(data_dir))?.home)
 }
 
 struct Supervisor {
@@ -297,6 +312,7 @@ impl Supervisor {
             address: self.options.address,
             amqps: self.options.port,
             distribution: self.options.distribution,
+            management: self.options.management,
         };
         let salt = salt(identity);
         let launch = LaunchSettings::new(&self.layout, &programs, endpoints, MANAGER_USER, password, salt);

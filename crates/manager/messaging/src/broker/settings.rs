@@ -37,6 +37,7 @@ pub(crate) struct Endpoints {
     pub(crate) amqps: u16,
     /// The Erlang distribution address.
     pub(crate) distribution: SocketAddr,
+    pub(crate) management: Option<SocketAddr>,
 }
 
 /// All settings that a server is started with. The server is restarted when any of them changes.
@@ -94,7 +95,11 @@ fn arguments(layout: &Layout, endpoints: Endpoints) -> Vec<String> {
         ok = application:set_env(rabbit, tcp_listeners, [], [{persistent, true}]), \
         rabbit:boot(), \
         supervisor:terminate_child(rabbit_sup, rabbit_epmd_monitor_sup), \
-        supervisor:delete_child(rabbit_sup, rabbit_epmd_monitor_sup).";
+        supervisor:delete_child(rabbit_sup, rabbit_epmd_monitor_sup)";
+    // The plugin starts after the broker is ready, and the broker survives its failure, for example if the port is in use.
+    const MANAGEMENT: &str =
+        ", catch rabbit:start_apps([rabbitmq_web_dispatch, rabbitmq_management_agent, rabbitmq_management])";
+    let boot = format!("{BOOT}{}.", endpoints.management.map_or("", |_| MANAGEMENT));
     let distribution = endpoints.distribution.port().to_string();
     let interface = erlang_address(endpoints.distribution.ip());
     let config = layout.config_stem().display().to_string();
@@ -109,7 +114,7 @@ fn arguments(layout: &Layout, endpoints: Endpoints) -> Vec<String> {
         "-kernel", "inet_dist_use_interface", &interface,
         "-kernel", "prevent_overlapping_partitions", "false",
         "-syslog", "logger", "[]", "-syslog", "syslog_error_logger", "false",
-        "-eval", BOOT,
+        "-eval", &boot,
     ];
     arguments.into_iter().map(str::to_owned).collect()
 }
@@ -154,12 +159,28 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
          {{disk_free_limit, {MIN_FREE_DISK_BYTES}}},\n\
          {{log, [{{console, [{{enabled, false}}]}},\n\
          \x20 {{file, [{{file, \"rabbitmq.log\"}}, {{level, info}}, {{size, {MAX_LOG_BYTES}}}, {{count, {LOG_FILES}}}]}}]}}\n\
-         ]}}].\n",
+         ]}}{management}].\n",
+        management = endpoints
+            .management
+            .map(|address| management_config(layout, address))
+            .unwrap_or_default(),
         address = erlang_string(&endpoints.address.to_string()),
         port = endpoints.amqps,
         ca = file(&layout.ca()),
         certificate = file(&layout.certificate()),
         definitions = file(&layout.definitions()),
+    )
+}
+
+/// Returns the settings of the management API. It collects no message rates, which would cost CPU time on an idle node.
+fn management_config(layout: &Layout, address: SocketAddr) -> String {
+    format!(
+        ",\n{{rabbitmq_management, [{{disable_management_stats, true}}, {{enable_queue_totals, true}},\n\
+         \x20 {{ssl_config, [{{ip, {ip}}}, {{port, {port}}}, {{ssl_opts, [{{certfile, {certificate}}}, {{keyfile, {certificate}}}]}}]}}]}},\n\
+         {{rabbitmq_management_agent, [{{disable_metrics_collector, true}}]}}",
+        ip = erlang_string(&address.ip().to_string()),
+        port = address.port(),
+        certificate = erlang_string(&layout.certificate().display().to_string()),
     )
 }
 
@@ -226,6 +247,7 @@ mod tests {
             address: IpAddr::from([10, 0, 0, 21]),
             amqps: port,
             distribution: SocketAddr::from(([127, 0, 0, 1], 25672)),
+            management: None,
         };
         LaunchSettings::new(&layout, &installation, endpoints, "cloudify", "secret", [1, 2, 3, 4])
     }

@@ -319,7 +319,7 @@ pub(super) async fn run(command: RestoreCommand) -> Result<()> {
 
     database.begin_replacing()?;
     conclave_worker::discard_results(&config.data_dir).context("remove the undelivered results of operations")?;
-    let peer_address = format!("{}:{}", config.node.address, config.ports.peer);
+    let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     let recovered = stopped
         .recover_with_database(&peer_address, system_id.clone(), restored.timeline)
         .await?;

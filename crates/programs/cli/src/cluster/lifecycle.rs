@@ -8,20 +8,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use conclave_auth::{hash_password, new_secret};
 use conclave_cluster_state::{Command, request_client_facing_ca};
-use conclave_config::{NodeConfig, Ports};
+use conclave_config::{Host, NodeConfig, Ports};
 use conclave_consensus::{BootstrapOptions, JoinOptions, bootstrap_cluster, identity_dir, join};
 use serde_json::{Value, json};
 
 use super::NodeArgs;
 
-const ADMIN_PASSWORD_LENGTH: usize = 20;
 /// Timeout for switching to the next CA. Every member checks for the request at least once a second.
 const CA_SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Creates the data directory with mode 0755, because PostgreSQL's account must traverse it to reach its own directory.
+/// Checks the configuration, and creates the data directory with mode 0755, because PostgreSQL's account must traverse it to reach its own directory.
 pub(super) fn prepare_data_dir(config: &NodeConfig) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
+    conclave_node::check_settings(config)?;
     let path = &config.data_dir;
     std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
     let permissions = std::fs::Permissions::from_mode(0o755);
@@ -42,7 +42,7 @@ fn with_default_port(peer: &str) -> String {
 pub(super) fn init(node: &NodeArgs) -> Result<()> {
     let config = node.load()?;
     prepare_data_dir(&config)?;
-    let password = new_secret(ADMIN_PASSWORD_LENGTH);
+    let password = new_secret(crate::admin::PASSWORD_LENGTH);
     let settings = BTreeMap::from([(
         "admin_password_hash".to_owned(),
         Value::String(hash_password(&password)),
@@ -123,6 +123,24 @@ pub(super) async fn remove(node: &NodeArgs, name: &str) -> Result<()> {
         &json!({"removed": name, "id": other.id}),
         &format!("{name} has been removed from the cluster; its certificate is no longer accepted"),
     );
+    Ok(())
+}
+
+pub(super) async fn set_addresses(node: &NodeArgs, assignments: &[String]) -> Result<()> {
+    let config = node.load()?;
+    let _lock = super::lock_stopped_data_dir(&config).await?;
+    let parse = |assignment: &String| {
+        let (name, address) = assignment
+            .split_once('=')
+            .with_context(|| format!("{assignment}: NAME=ADDRESS is expected"))?;
+        let address = Host::try_from(address.to_owned()).map_err(|reason| anyhow::anyhow!("{name}: {reason}"))?;
+        Ok((name.to_owned(), address.to_string()))
+    };
+    let addresses = assignments.iter().map(parse).collect::<Result<Vec<_>>>()?;
+    conclave_node::check_settings(&config)?;
+    conclave_consensus::set_addresses(&config.data_dir, &config.node.address, &addresses).await?;
+    let text = "recorded the new addresses; run the same command on every other node that moves, then start them";
+    node.print_result(&json!({"addresses": BTreeMap::from_iter(addresses)}), text);
     Ok(())
 }
 

@@ -69,6 +69,18 @@ pub(crate) enum ClusterCommand {
         /// Name of the node that takes over.
         name: String,
     },
+    /// Change the addresses of nodes, keeping their data.
+    ///
+    /// Stop the nodes that move, and change `node.address` in their configurations. Then run this command on each of
+    /// them with the same list, and start them.
+    #[command(after_help = "Example:\n  conclave cluster set-addresses node2=192.0.2.22 node3=node3.example.org")]
+    SetAddresses {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// The name and the new address of each node that moves.
+        #[arg(required = true, value_name = "NAME=ADDRESS")]
+        addresses: Vec<String>,
+    },
     /// Restart the cluster one node at a time, with the active node last.
     #[command(after_help = "Example:\n  conclave cluster restart --rolling")]
     Restart {
@@ -220,7 +232,7 @@ impl NodeArgs {
     /// Loads the configuration and creates an admin client for the running node.
     pub(crate) fn connect(&self) -> Result<(NodeConfig, AdminClient)> {
         let config = self.load()?;
-        let admin = AdminClient::new(identity(&config)?, &config.node.address.to_string(), config.ports.peer)?;
+        let admin = AdminClient::new(identity(&config)?, &config.node.address, config.ports.peer)?;
         Ok((config, admin))
     }
 
@@ -250,6 +262,7 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Leave(node) => lifecycle::leave(&node).await?,
         ClusterCommand::Remove { node, name } => lifecycle::remove(&node, &name).await?,
         ClusterCommand::SetActive { node, name } => switchover::set_active(&node, &name).await?,
+        ClusterCommand::SetAddresses { node, addresses } => lifecycle::set_addresses(&node, &addresses).await?,
         ClusterCommand::Restart {
             node, postgres_only, ..
         } => restart::rolling(&node, postgres_only).await?,

@@ -92,7 +92,7 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
     }
     let config = node.load()?;
     let _dir = lock_stopped_data_dir(&config).await?;
-    let peer_address = format!("{}:{}", config.node.address, config.ports.peer);
+    let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     let recovered = recover_single_node(&config.data_dir, &peer_address).await?;
     let text = format!(
         "{} is now a single-node cluster, as of Raft log entry {}\nremoved: {}. They must never start again with \
@@ -125,13 +125,11 @@ pub(crate) async fn lock_stopped_data_dir(config: &NodeConfig) -> Result<DataDir
 
 /// Fails if the manager is running, because it would continue with its in-memory state.
 async fn ensure_not_running(config: &NodeConfig) -> Result<()> {
-    let address = (config.node.address, config.ports.peer);
-    if let Err(error) = TcpListener::bind(address).await {
-        bail!(
-            "cannot listen on {}:{} ({error}): stop this node's manager first",
-            address.0,
-            address.1
-        );
+    let address = std::net::SocketAddr::new(config.listen_address(), config.ports.peer);
+    match TcpListener::bind(address).await {
+        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => conclave_node::check_settings(config)?,
+        Err(error) => bail!("cannot listen on {address} ({error}): stop this node's manager first"),
+        Ok(_) => {}
     }
     Ok(())
 }

@@ -57,8 +57,8 @@ pub(super) async fn nodes(node: &NodeArgs) -> Result<()> {
 pub(crate) async fn fetch_status(config: &NodeConfig) -> Result<Value> {
     let client = HttpsClient::trusting(&identity(config)?.ca_bundle)?;
     let url = format!(
-        "https://{}:{}/v1/cluster/status",
-        config.node.address, config.ports.status
+        "https://{}/v1/cluster/status",
+        conclave_net::host_port(&config.node.address, config.ports.status)
     );
     let request = http::Request::get(&url).body(Full::new(Bytes::new()))?;
     let response = client

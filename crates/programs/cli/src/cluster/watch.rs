@@ -26,8 +26,8 @@ pub(super) async fn watch(node: &NodeArgs) -> Result<()> {
     let config = node.load()?;
     let client = HttpsClient::trusting(&identity(&config)?.ca_bundle)?;
     let url = format!(
-        "https://{}:{}/v1/cluster/events",
-        config.node.address, config.ports.status
+        "https://{}/v1/cluster/events",
+        conclave_net::host_port(&config.node.address, config.ports.status)
     );
     if !node.json {
         status::status(node).await?;

@@ -146,7 +146,7 @@ async fn upgrade_single_node(config: &NodeConfig) -> Result<(u32, String)> {
     let mut database = StoppedDatabase::open(&config.data_dir, config.postgres_bin_dir.as_deref(), account)?;
     let upgraded = database.upgrade(password).await?;
     database.begin_replacing()?;
-    let peer_address = format!("{}:{}", config.node.address, config.ports.peer);
+    let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     stopped
         .recover_with_database(&peer_address, upgraded.system_id, 1)
         .await?;

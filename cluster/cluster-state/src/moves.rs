@@ -1,0 +1,79 @@
+//! Changes of node addresses. A move is stored as a setting, because a node of an earlier release must be able to decode
+//! every command.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ClusterState, Command, NodeId};
+
+const SETTING_PREFIX: &str = "moved.";
+
+/// A node's new address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeMove {
+    pub node: NodeId,
+    pub address: String,
+    /// A move is ignored unless its revision is higher than that of the node's last move.
+    pub revision: u64,
+}
+
+impl NodeMove {
+    /// Returns the command that moves the node.
+    pub fn command(&self) -> Command {
+        let (key, value) = self.setting();
+        Command::PutSetting { key, value }
+    }
+
+    pub(crate) fn setting(&self) -> (String, serde_json::Value) {
+        (format!("{SETTING_PREFIX}{}", self.node), serde_json::json!(self))
+    }
+
+    pub(crate) fn from_setting(key: &str, value: &serde_json::Value) -> Option<Self> {
+        key.starts_with(SETTING_PREFIX).then(|| Self::deserialize(value).ok())?
+    }
+}
+
+impl ClusterState {
+    /// Returns a node's last move, if it has moved since it joined.
+    pub fn last_move(&self, node: NodeId) -> Option<NodeMove> {
+        NodeMove::deserialize(self.settings().get(&format!("{SETTING_PREFIX}{node}"))?).ok()
+    }
+
+    /// Returns whether a move would change this state.
+    pub fn is_new_move(&self, next: &NodeMove) -> bool {
+        self.nodes().contains_key(&next.node)
+            && self
+                .last_move(next.node)
+                .is_none_or(|last| last.revision < next.revision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{NodePorts, Proposal, RequestId};
+
+    #[test]
+    fn only_a_later_revision_moves_a_node() {
+        let (mut state, at) = (ClusterState::default(), jiff::Timestamp::UNIX_EPOCH);
+        let node = state.restore_on_new_node(1, "node1".into(), "first".into(), NodePorts::default(), at);
+        let steps = [
+            (2, "second", 2, "second"),
+            (3, "stale", 1, "second"),
+            (4, "same", 2, "second"),
+            (5, "first", 3, "first"),
+        ];
+        for (index, address, revision, expected) in steps {
+            let command = NodeMove {
+                node,
+                address: address.into(),
+                revision,
+            }
+            .command();
+            state.apply(
+                index,
+                Proposal::new(RequestId(uuid::Uuid::from_u128(index.into())), at, command),
+            );
+            assert_eq!(state.nodes()[&node].address, expected);
+        }
+    }
+}

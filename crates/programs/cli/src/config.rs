@@ -1,0 +1,64 @@
+//! `conclave config`: checks a node's configuration file, and applies it to the running node.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::Subcommand;
+use conclave_config::NodeConfig;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::json;
+
+use crate::cluster::{NodeArgs, fetch_status};
+
+/// Timeout for the manager to hand over, stop and start.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Check the configuration and the files that it names, without changing anything.
+    #[command(after_help = "Example:\n  conclave config check --config /etc/conclave/node.yaml.new")]
+    Check(NodeArgs),
+    /// Check the configuration, and restart this node's manager with it.
+    ///
+    /// An active node hands over first. An invalid configuration leaves the manager running.
+    Reload(NodeArgs),
+}
+
+pub(crate) async fn run(command: ConfigCommand) -> Result<()> {
+    let (ConfigCommand::Check(node) | ConfigCommand::Reload(node)) = &command;
+    let (config, file) = (node.load()?, node.config_file().display());
+    if let Some(identity) = conclave_node::check_config(&config)? {
+        conclave_node::check_known_address(&config, &identity)?;
+    }
+    if let ConfigCommand::Reload(_) = command {
+        reload(&config).await?;
+        node.print_result(
+            &json!({"reloaded": true}),
+            "the manager has restarted with the new configuration",
+        );
+    } else {
+        node.print_result(&json!({"valid": true}), &format!("{file} is valid"));
+    }
+    Ok(())
+}
+
+async fn reload(config: &NodeConfig) -> Result<()> {
+    let manager = || conclave_node::running_manager(&config.data_dir);
+    let (pid, started) = manager()?.context("this node's manager is not running")?;
+    kill(Pid::from_raw(pid), Signal::SIGHUP).context("failed to signal the manager")?;
+    let restarted = async {
+        while manager()?.is_none_or(|(_, time)| time == started) || fetch_status(config).await.is_err() {
+            ensure!(
+                kill(Pid::from_raw(pid), None).is_ok(),
+                "the manager has exited: see its log"
+            );
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    tokio::time::timeout(RELOAD_TIMEOUT, restarted)
+        .await
+        .context("timed out waiting for the manager to restart: see its log")?
+}

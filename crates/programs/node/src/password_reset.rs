@@ -1,0 +1,52 @@
+//! Sets a user's password with a node's own keys, for an operator who has lost it.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use conclave_auth::{Ldap, hash_password};
+use conclave_config::NodeConfig;
+use conclave_net::NodeIdentity;
+use conclave_store::{Store, StoreOptions, UserChange};
+
+use crate::database::DatabaseLogin;
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Sets the password of a local user, ends the user's console sessions, and unlocks and activates the user.
+///
+/// # Errors
+/// Fails if the user does not exist or logs in with LDAP, or if this node cannot write to the database.
+pub async fn reset_password(
+    config: &NodeConfig,
+    identity: &NodeIdentity,
+    username: &str,
+    password: &str,
+) -> Result<()> {
+    let login = DatabaseLogin::new(config, identity)?;
+    let (_never_paused, pause) = tokio::sync::watch::channel(false);
+    let store = Store::open(&StoreOptions {
+        host: config.proxy_address().to_string(),
+        port: config.ports.database_proxy,
+        user: login.user,
+        password: login.password,
+        database: login.database,
+        connections: 1,
+        timeout: TIMEOUT,
+        pause,
+    })?;
+    let user = store
+        .user_find(username)
+        .await
+        .context("failed to reach the database; is this node running?")?;
+    let user = user.with_context(|| format!("there is no user {username}"))?;
+    ensure!(
+        !Ldap::is_ldap_user(&user),
+        "{username} logs in with LDAP: change the password there"
+    );
+    store
+        .user_update(user.id, &UserChange::Password(hash_password(password)))
+        .await?;
+    store.user_unlock(user.id).await?;
+    store.user_activate(user.id, true).await?;
+    Ok(())
+}
