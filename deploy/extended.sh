@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}"
 
-suites=(dependencies advisories properties simulations files api aws killed patroni load agents image upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations files api aws killed patroni load agents image install upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -98,6 +98,13 @@ suite_agents() {
 suite_image() {
     need_packages buildah debootstrap
     long_tests '^packaging::'
+}
+
+suite_install() {
+    local deb suite
+    build_development_programs
+    deb=$(DPKG_DEB_COMPRESSOR_TYPE=none deploy/package --program "$CARGO_TARGET_DIR/debug/conclave")
+    for suite in bookworm trixie; do chaos-tests/install-guide "$suite" "$deb"; done
 }
 
 suite_upgrades() {
