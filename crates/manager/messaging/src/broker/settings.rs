@@ -90,15 +90,17 @@ impl LaunchSettings {
 fn arguments(layout: &Layout, endpoints: Endpoints) -> Vec<String> {
     // The manager's settings must override those that prelaunch derives from the environment, which include a plaintext
     // listener on port 5672. The epmd monitor is removed, because it starts an Erlang VM every minute to keep an unused
-    // epmd running.
-    const BOOT: &str = "{ok, _} = application:ensure_all_started(rabbitmq_prelaunch, transient), \
+    // epmd running. DNS is turned off, because the server looks up its host name for every connection, and clients time
+    // out while a DNS server does not respond.
+    const BOOT: &str = "ok = inet_db:set_lookup([file]), \
+        {ok, _} = application:ensure_all_started(rabbitmq_prelaunch, transient), \
         ok = application:set_env(rabbit, tcp_listeners, [], [{persistent, true}]), \
         rabbit:boot(), \
         supervisor:terminate_child(rabbit_sup, rabbit_epmd_monitor_sup), \
         supervisor:delete_child(rabbit_sup, rabbit_epmd_monitor_sup)";
-    // The plugin starts after the broker is ready, and the broker survives its failure, for example if the port is in use.
-    const MANAGEMENT: &str =
-        ", catch rabbit:start_apps([rabbitmq_web_dispatch, rabbitmq_management_agent, rabbitmq_management])";
+    // The plugin takes half as much CPU time to start as the broker, so it waits until the node is serving. The broker
+    // survives its failure, for example if the port is in use.
+    const MANAGEMENT: &str = ", timer:sleep(20000), catch rabbit:start_apps([rabbitmq_web_dispatch, rabbitmq_management_agent, rabbitmq_management])";
     let boot = format!("{BOOT}{}.", endpoints.management.map_or("", |_| MANAGEMENT));
     let distribution = endpoints.distribution.port().to_string();
     let interface = erlang_address(endpoints.distribution.ip());
@@ -176,7 +178,7 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
 fn management_config(layout: &Layout, address: SocketAddr) -> String {
     format!(
         ",\n{{rabbitmq_management, [{{disable_management_stats, true}}, {{enable_queue_totals, true}},\n\
-         \x20 {{ssl_config, [{{ip, {ip}}}, {{port, {port}}}, {{ssl_opts, [{{certfile, {certificate}}}, {{keyfile, {certificate}}}]}}]}}]}},\n\
+         \x20 {{listener, [{{ssl, true}}, {{ip, {ip}}}, {{port, {port}}}, {{ssl_opts, [{{certfile, {certificate}}}, {{keyfile, {certificate}}}]}}]}}]}},\n\
          {{rabbitmq_management_agent, [{{disable_metrics_collector, true}}]}}",
         ip = erlang_string(&address.ip().to_string()),
         port = address.port(),
