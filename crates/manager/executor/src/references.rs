@@ -50,9 +50,7 @@ impl InputReference {
     /// Returns whether the resource lies outside the deployment that the value belongs to.
     pub(crate) fn is_external(&self) -> bool {
         ["blueprint_id", "deployment_id", "secret_key"].contains(&self.kind.as_str())
-            || ["blueprint_id", "deployment_id"]
-                .iter()
-                .any(|scope| self.constraints.contains_key(*scope))
+            || self.constraints.contains_key("deployment_id")
     }
 
     /// Checks the constraints that need no lookup. `valid_values` also accepts a value through one of its `ancestors`.
@@ -78,7 +76,7 @@ impl InputReference {
     }
 }
 
-/// The names that a deployment or a blueprint defines.
+/// The names that a deployment defines.
 #[derive(Default)]
 pub struct DefinedNames {
     /// Each name with the type of the values that refer to it.

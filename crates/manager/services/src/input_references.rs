@@ -1,13 +1,11 @@
 //! Looks up the resources that inputs and workflow parameters name, such as another deployment. The lookup covers the
 //! resources that the user can see, like `/searches`.
 
-use conclave_blueprint::{BlueprintError, ErrorClass, Plan};
+use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_executor::{DefinedNames, DeploymentData, InputReference, ResourceLookup, Section, StartError};
-use conclave_model::{Blueprint, BlueprintState, DeclaredCapabilities, Node, ScalingGroup};
-use conclave_runtime::compute;
+use conclave_model::{DeclaredCapabilities, Node, ScalingGroup};
 use conclave_secrets::Secrets;
 use conclave_store::{FilterRule, ListQuery, NestedItem, Operator, Resource, Store, TenantUser};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -43,37 +41,6 @@ pub(crate) async fn check(service: &Services, reader: &TenantUser, references: &
     Ok(())
 }
 
-/// Returns the names that a blueprint defines. A blueprint that the user cannot see defines none.
-async fn names_in_blueprint(store: &Store, reader: &TenantUser, id: &str) -> Result<DefinedNames> {
-    #[derive(Deserialize)]
-    struct Outline {
-        nodes: Vec<NodeOutline>,
-        #[serde(default)]
-        scaling_groups: Value,
-    }
-    #[derive(Deserialize)]
-    struct NodeOutline {
-        id: String,
-        type_hierarchy: Vec<String>,
-        operations: Value,
-    }
-    let mut names = DefinedNames::default();
-    let found: Vec<Blueprint> = store.find(&ListQuery::all(reader.into()).with("id", id)).await?;
-    let Some(blueprint) = found.iter().find(|found| found.state == BlueprintState::Uploaded) else {
-        return Ok(names);
-    };
-    let text = store.blueprint_plan_text(&blueprint.owner.tenant_name, id).await?;
-    let unreadable = |error: String| Error::internal(format!("the plan of blueprint {id} cannot be read: {error}"));
-    let plan = compute(move || Plan::from_json_str(&text).map(|plan| plan.to_json())).await?;
-    let plan = plan.map_err(|error| unreadable(error.to_string()))?;
-    let outline = Outline::deserialize(plan).map_err(|error| unreadable(error.to_string()))?;
-    names.add_keys("scaling_group", &outline.scaling_groups);
-    for node in outline.nodes {
-        names.add_node(&node.id, &node.type_hierarchy, &node.operations);
-    }
-    Ok(names)
-}
-
 async fn names_in_deployment(store: &Store, reader: &TenantUser, id: &str) -> Result<DefinedNames> {
     let mut names = DefinedNames::default();
     for node in store
@@ -86,19 +53,11 @@ async fn names_in_deployment(store: &Store, reader: &TenantUser, id: &str) -> Re
 }
 
 async fn resource_exists(service: &StoredResources, reader: &TenantUser, reference: &InputReference) -> Result<bool> {
-    let scope = |name: &str| reference.constraints.get(name).and_then(Value::as_str);
-    match (reference.kind.as_str(), scope("deployment_id"), scope("blueprint_id")) {
-        ("node_type" | "operation_name", Some(id), _) => {
-            return Ok(names_in_deployment(&service.store, reader, id)
-                .await?
-                .contains(reference));
-        }
-        ("node_id" | "node_type" | "operation_name" | "scaling_group", None, Some(id)) => {
-            return Ok(names_in_blueprint(&service.store, reader, id)
-                .await?
-                .contains(reference));
-        }
-        _ => {}
+    let deployment = reference.constraints.get("deployment_id").and_then(Value::as_str);
+    if let ("node_type" | "operation_name", Some(id)) = (reference.kind.as_str(), deployment) {
+        return Ok(names_in_deployment(&service.store, reader, id)
+            .await?
+            .contains(reference));
     }
     let (target, field) = match reference.kind.as_str() {
         "blueprint_id" => (&rules::BLUEPRINTS, "id"),
