@@ -177,10 +177,9 @@ impl RollingRestart<'_> {
     async fn has_lowered(&self, record: &NodeRecord) -> bool {
         let deadline = Instant::now() + REPORT_TIMEOUT;
         while Instant::now() < deadline {
-            if fetch_status(&self.config)
-                .await
-                .is_ok_and(|status| !has_pending_decrease(&status, &record.name))
-            {
+            if fetch_status(&self.config).await.is_ok_and(|status| {
+                has_reported_parameters(&status, &record.name) && !has_pending_decrease(&status, &record.name)
+            }) {
                 return true;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -265,6 +264,12 @@ fn incarnation(status: &Value, name: &str, postgres_only: bool) -> Option<String
         &node_report["started_at"]
     };
     (!value.is_null()).then(|| value.to_string())
+}
+
+/// Returns whether the status includes a node's running parameters. A busy node's report may be missing.
+fn has_reported_parameters(status: &Value, name: &str) -> bool {
+    let running = &node_report(status, name)["parts"]["postgres"]["details"]["parameters"]["running"];
+    running.as_object().is_some_and(|running| !running.is_empty())
 }
 
 /// Returns whether a node has a pending decrease of a parameter that standbys must not set lower than the primary.
