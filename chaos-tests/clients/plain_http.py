@@ -129,7 +129,7 @@ assert 'dry_run' in ask('DELETE', 'deployments/open', 400, json={'dry_run': True
 assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_size=1&_sort=id', version='v1').json()] == ['hidden', 'open']
 assert [item['id'] for item in ask('GET', 'deployments?blueprint_id=talk&_sort=id', version='..').json()] == ['hidden', 'open']
 assert 'set-visibility' in ask('PATCH', 'blueprints/talk/set-global', 405).text
-ask('PUT', 'snapshots/0', 400, json={})
+ask('PUT', 'snapshots/a%20b', 400, json={})
 for values in (['c', 'b'], ['c', 'b', 'a']):
     ask('PATCH', 'deployments/open', json={'labels': [{'soil': value} for value in values]})
 asked = {'deployment_id': 'open', 'context': {}, 'payload': {'soil': {'get_label': 'soil'}}}

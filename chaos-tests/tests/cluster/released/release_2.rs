@@ -26,6 +26,8 @@ fn contains(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(new), Value::Object(old)) => old
             .iter()
+            // The release returned null instead of a blueprint's requirements.
+            .filter(|(key, old)| *key != "requirements" || !old.is_null())
             .all(|(key, old)| new.get(key).is_some_and(|new| contains(new, old))),
         (Value::Array(new), Value::Array(old)) => {
             new.len() == old.len() && new.iter().zip(old).all(|(new, old)| contains(new, old))
