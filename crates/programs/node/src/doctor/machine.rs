@@ -111,12 +111,17 @@ pub(super) fn programs(config: &NodeConfig) -> Vec<Check> {
     managed.into_iter().chain(others).collect()
 }
 
-pub(super) fn disk(config: &NodeConfig) -> [Check; 2] {
-    let dir = config
+/// Returns the data directory, or its nearest ancestor that exists.
+fn nearest_dir(config: &NodeConfig) -> &Path {
+    config
         .data_dir
         .ancestors()
         .find(|dir| dir.is_dir())
-        .unwrap_or(&config.data_dir);
+        .unwrap_or(&config.data_dir)
+}
+
+pub(super) fn disk(config: &NodeConfig) -> [Check; 2] {
+    let dir = nearest_dir(config);
     let space = || {
         crate::check_data_dir_access(config)?;
         let free = conclave_runtime::free_bytes(dir)?;
@@ -164,7 +169,22 @@ pub(super) fn clock() -> Check {
 }
 
 pub(super) fn sandbox(config: &NodeConfig, program: &Path) -> Vec<Check> {
-    match crate::operations::sandboxes(config, program) {
+    let detect = || {
+        if config.data_dir.is_dir() {
+            return crate::operations::sandboxes(config, program);
+        }
+        // The detection needs a data directory, so a temporary one stands in before the installation.
+        let stand_in = tempfile::tempdir_in(nearest_dir(config))?;
+        let data_dir = stand_in.path().to_owned();
+        crate::operations::sandboxes(
+            &NodeConfig {
+                data_dir,
+                ..config.clone()
+            },
+            program,
+        )
+    };
+    match detect() {
         Err(error) => vec![Check::from_result("sandbox", Verdict::Failed, Err(error))],
         Ok(sandboxes) if sandboxes.missing().is_empty() => {
             vec![Check::new("sandbox", Verdict::Ok, "all protections are available")]
