@@ -350,3 +350,27 @@ node_templates:
     assert_eq!(api.column("/blueprints", "id").await, ["d"]);
     assert_eq!(api.column("/secrets", "key").await, ["existing"]);
 }
+
+/// Cloudify's Kubernetes plugin calls these functions.
+#[tokio::test(flavor = "multi_thread")]
+async fn plugins_can_wait_for_another_deployment() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let script = "from cloudify.manager import get_rest_client
+from cloudify_types.component import polling
+from cloudify_types.shared_resource.constants import WORKFLOW_EXECUTION_TIMEOUT
+client = get_rest_client()
+assert not polling.poll_with_timeout(lambda: polling.is_all_executions_finished(client, 'waiter'), timeout=0)
+started = client.executions.start('leaf', 'install')
+assert polling.verify_execution_state(client, started.id, 'leaf', True, 'terminated', WORKFLOW_EXECUTION_TIMEOUT)
+assert polling.is_all_executions_finished(client, 'leaf')
+";
+    let waiter = "node_templates:
+  a: {type: cloudify.nodes.Root, interfaces: {cloudify.interfaces.lifecycle: {start: {implementation: wait.py, max_retries: 0}}}}
+";
+    api.deploy("leaf", "node_templates: {b: {type: cloudify.nodes.Root}}", &[])
+        .await;
+    api.deploy("waiter", waiter, &[("wait.py", script)]).await;
+    api.run("waiter", "install", json!({})).await;
+    assert_eq!(api.instances("leaf", "b").await[0]["state"], "started");
+}

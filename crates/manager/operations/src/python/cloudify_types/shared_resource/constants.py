@@ -1,3 +1,4 @@
-"""Names that Cloudify's utilities plugin imports."""
+"""Names that Cloudify's utilities and Kubernetes plugins import."""
 
 SHARED_RESOURCE_TYPE = "cloudify.nodes.SharedResource"
+WORKFLOW_EXECUTION_TIMEOUT = 1800
