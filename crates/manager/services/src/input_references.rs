@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::rules::SearchCriteria;
-use crate::{Error, Result, Services, rules};
+use crate::{Result, Services, rules};
 
 /// Searches the database for the resources that values name.
 pub struct StoredResources {
