@@ -1,8 +1,8 @@
 //! Moves nodes to new addresses.
 //!
-//! The operator records a move in the address book of the stopped node. When the node starts, it connects with that book
-//! and proposes the move. Every node copies committed moves into its own book. Raft's membership keeps the address with
-//! which a node joined, and the book overrides it.
+//! The operator records a move in the address book of the stopped node. When the node starts, it connects with that address book
+//! and proposes the move. Every node copies committed moves into its own address book. Raft's membership keeps the address with
+//! which a node joined, and the address book overrides it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +19,7 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for proposing through one member, which may be down or have no leader.
 const ATTEMPT_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 
-/// Returns the moves in the book that the state does not have yet.
+/// Returns the moves in the address book that the state does not have yet.
 fn pending_moves(book: &AddressBook, state: &ClusterState) -> Vec<NodeMove> {
     let entries = book.entries();
     let moves = entries.iter().map(|(id, moved)| NodeMove {
@@ -30,7 +30,7 @@ fn pending_moves(book: &AddressBook, state: &ClusterState) -> Vec<NodeMove> {
     moves.filter(|next| state.is_new_move(next)).collect()
 }
 
-/// Returns the state as it will be once the moves in the book are committed.
+/// Returns the state as it will be once the moves in the address book are committed.
 pub(crate) fn with_pending_moves(book: &AddressBook, state: &ClusterState, index: u64) -> ClusterState {
     let mut moved = state.clone();
     for next in pending_moves(book, state) {
@@ -39,7 +39,7 @@ pub(crate) fn with_pending_moves(book: &AddressBook, state: &ClusterState, index
     moved
 }
 
-/// Updates the book to the latest of its own moves and those in the state.
+/// Updates the address book to the latest of its own moves and those in the state.
 fn update_book(book: &AddressBook, state: &ClusterState, dir: &Path) -> Result<(), ConsensusError> {
     let state = with_pending_moves(book, state, 0);
     let mut entries = (*book.entries()).clone();

@@ -1,6 +1,6 @@
 //! The current addresses of the nodes that have moved since they joined.
 //!
-//! Connections to peers consult this book. It is stored outside Raft's data, because nodes that have all moved must
+//! Connections to peers consult this address book. It is stored outside Raft's data, because nodes that have all moved must
 //! find each other before they can commit anything.
 
 use std::collections::BTreeMap;
