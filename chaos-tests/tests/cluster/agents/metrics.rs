@@ -11,10 +11,26 @@ use super::{Testbed, expect_string};
 
 /// Sends a request from a manager's own network namespace, and returns the status and the body.
 fn curl(testbed: &Testbed, node: u8, url: &str, form: &[(&str, &str)]) -> (u16, Value) {
+    let (status, body) = curl_text(testbed, node, url, form, "*/*");
+    (status, serde_json::from_str(&body).unwrap_or_default())
+}
+
+fn curl_text(testbed: &Testbed, node: u8, url: &str, form: &[(&str, &str)], accept: &str) -> (u16, String) {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", testbed.hosts.namespace(node).display()));
     command
-        .args(["curl", "-s", "--noproxy", "*", "-w", "%{http_code}", url, "--cacert"])
+        .args([
+            "curl",
+            "-s",
+            "-H",
+            &format!("Accept: {accept}"),
+            "--noproxy",
+            "*",
+            "-w",
+            "%{http_code}",
+            url,
+            "--cacert",
+        ])
         .arg(testbed.test.cluster.ca_file());
     command.args(
         form.iter()
@@ -22,7 +38,7 @@ fn curl(testbed: &Testbed, node: u8, url: &str, form: &[(&str, &str)]) -> (u16, 
     );
     let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
     let (body, status) = output.split_at(output.len() - 3);
-    (status.parse().unwrap(), serde_json::from_str(body).unwrap_or_default())
+    (status.parse().unwrap(), body.to_owned())
 }
 
 fn dashboard_queries(dashboard: &str, key: &str) -> Vec<String> {
@@ -75,6 +91,15 @@ pub(super) async fn check_available_on_every_node(testbed: &Testbed) {
         series(1, "SHOW RETENTION POLICIES on \"cloudify\"").unwrap()["values"][0][1],
         "720h0m0s"
     );
+    assert!(series(1, "SELECT value FROM \"cloudify\".\"autogen\"./till_takings/").is_some());
+    for (query, first_line, part) in [
+        ("SELECT value FROM /till_takings/", "name,tags,time,value", ",7\n"),
+        ("SHOW DATABASES", "name,tags,name", "databases,,default_tenant\n"),
+    ] {
+        let url = format!("http://127.0.0.1:8086/query?{admin}&precision=ns");
+        let (_, csv) = curl_text(testbed, 1, &url, &[("q", query)], "application/csv");
+        assert!(csv.lines().next() == Some(first_line) && csv.contains(part), "{csv}");
+    }
     for query in dashboard_queries("hosts", "query") {
         let query = query
             .replace("$timeFilter", "time > now() - 5m")
@@ -255,17 +280,37 @@ pub(super) async fn check_manager_metrics(testbed: &Testbed) {
     );
     // Grafana's query editor sends these requests.
     for (path, data) in [
-        ("labels?match[]=up&start=0", json!(["__name__", "instance"])),
+        ("labels?match[]=up&start=0", json!(["__name__", "instance", "job"])),
+        ("series?match[]=up%7Bjob=%22other%22%7D", json!([])),
+        ("rules", json!({"groups": []})),
+        ("query_exemplars?query=up&start=0&end=9", json!([])),
         ("label/instance/values?limit=2", json!(["node1", "node2"])),
         ("label/instance/values?end=9", json!([])),
         (
-            "series?match[]=%7B__name__=%22up%22,instance=%22node2%22,none!=%22a%22%7D",
-            json!([{"__name__": "up", "instance": "node2"}]),
+            "series?match[]=%7B__name__=%22up%22,job=%22conclave%22,instance=%22node2%22,none!=%22a%22%7D",
+            json!([{"__name__": "up", "instance": "node2", "job": "conclave"}]),
         ),
     ] {
         assert_eq!(get(path).await.unwrap()["data"], data, "{path}");
     }
     assert!(get("query?query=up&timeout=60s").await.is_ok());
+    let ready = get("metadata?metric=conclave_ready").await.unwrap()["data"].take();
+    assert_eq!(ready.as_object().unwrap().len(), 1, "{ready}");
+    assert!(
+        ready["conclave_ready"][0]["type"] == "gauge" && ready["conclave_ready"][0]["help"] != "",
+        "{ready}"
+    );
+    assert!(get("status/buildinfo").await.unwrap()["data"]["version"].is_string());
+    let limited = get(&format!(
+        "query_range?query=last_over_time(up%5B5m%5D)&start={now}&end={end}&step=1d&limit=2&stats=all"
+    ))
+    .await;
+    let limited = limited.unwrap()["data"].take();
+    assert_eq!(limited["result"].as_array().unwrap().len(), 2, "{limited}");
+    assert!(
+        limited["stats"]["samples"]["totalQueryableSamples"].as_u64() >= Some(3),
+        "{limited}"
+    );
     // Downsampled data has the same maximum and the same last value as the raw samples.
     let (memory, earlier) = (
         r#"process_resident_memory_bytes{instance=~"node[1-3]|/'"}"#,

@@ -1,5 +1,6 @@
 //! The `Metrics` handle, which holds the state that the metrics tasks share.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,10 +13,12 @@ use conclave_store::Store;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::influx::{Influx, MetricsError};
+use crate::influx::{Influx, MetricsError, ResponseFormat};
 use crate::rollup_cache::RollupCache;
+use crate::scrape::MetricMetadata;
 use crate::watch::Watches;
 use crate::write_buffer::WriteBuffer;
+use crate::writer::WriteFailure;
 
 /// Capacity of the queue of firings that wait to be written to the database. A dropped firing is repeated if its
 /// condition persists.
@@ -72,6 +75,9 @@ pub struct Metrics {
     pub(crate) stored: AtomicU64,
     pub(crate) dropped: AtomicU64,
     pub(crate) is_disk_full: AtomicBool,
+    pub(crate) write_failure: Mutex<Option<WriteFailure>>,
+    /// The descriptions of the managers' own metrics, by name.
+    pub(crate) metadata: Mutex<BTreeMap<String, MetricMetadata>>,
     /// Number of malformed messages and of points for unknown node instances.
     pub(crate) rejected: AtomicU64,
     /// Number of deployments whose policies this manager evaluates.
@@ -97,6 +103,8 @@ impl Metrics {
             stored: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
+            write_failure: Mutex::default(),
+            metadata: Mutex::default(),
             rejected: AtomicU64::new(0),
             watched: AtomicU64::new(0),
         })
@@ -127,7 +135,7 @@ impl Metrics {
     }
 
     /// Runs a query with the parameters of InfluxDB's `/query` endpoint, as a user that can read only the selected
-    /// database. Returns the HTTP status and the JSON body.
+    /// database. Returns the HTTP status and the body.
     ///
     /// # Errors
     /// Fails if InfluxDB is not running or the tenant is unknown.
@@ -135,19 +143,22 @@ impl Metrics {
         &self,
         scope: MetricsScope<'_>,
         parameters: &[(String, String)],
+        format: ResponseFormat,
     ) -> Result<(u16, String), MetricsError> {
         let MetricsScope::Tenant(name) = scope else {
-            return self.influx.query(crate::scrape::MANAGERS_KEY, parameters).await;
+            return self.influx.query(crate::scrape::MANAGERS_KEY, parameters, format).await;
         };
         let tenant_key = self.options.store.tenant_unique_key(name).await?;
-        match self.query_rollups(&tenant_key, parameters).await {
-            Ok(Some(response)) => return Ok((200, response)),
-            Ok(None) => {}
-            // The query falls back to InfluxDB, which gives the best error message for a bad query or for its own
-            // failure.
-            Err(error) => tracing::debug!(%error, "rollups cannot serve this query"),
+        if format == ResponseFormat::Json {
+            match self.query_rollups(&tenant_key, parameters).await {
+                Ok(Some(response)) => return Ok((200, response)),
+                Ok(None) => {}
+                // The query falls back to InfluxDB, which gives the best error message for a bad query or for its own
+                // failure.
+                Err(error) => tracing::debug!(%error, "rollups cannot serve this query"),
+            }
         }
-        self.influx.query(&tenant_key, parameters).await
+        self.influx.query(&tenant_key, parameters, format).await
     }
 
     /// Returns the current problem, if any, and the counters. A node without InfluxDB installed is healthy, because its
@@ -163,7 +174,7 @@ impl Metrics {
         let cause = match state {
             crate::server::ServerState::Failed(reason) => Some(reason),
             _ if self.is_disk_full.load(Ordering::Relaxed) => Some(MetricsError::DiskFull.to_string()),
-            _ => None,
+            _ => lock(&self.write_failure).as_ref().and_then(WriteFailure::current_cause),
         };
         (cause, details)
     }

@@ -31,6 +31,9 @@ pub enum MetricsError {
     /// InfluxDB rejected the request.
     #[error("InfluxDB rejected the request: {0}")]
     Rejected(String),
+    /// InfluxDB stored only some points of a write.
+    #[error("InfluxDB dropped {dropped} points: {reason}")]
+    PartialWrite { dropped: u64, reason: String },
     /// The disk is nearly full, and the remaining space is reserved for other data.
     #[error(
         "metrics are being dropped because the disk has less than {} MiB free: free some space, or lower \
@@ -54,6 +57,24 @@ pub enum MetricsError {
     /// The manager's database returned an error.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+/// The format of the response to a query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponseFormat {
+    Json,
+    Csv,
+}
+
+impl ResponseFormat {
+    /// Returns the media type by which InfluxDB selects this format.
+    #[must_use]
+    pub fn media_type(self) -> &'static str {
+        match self {
+            Self::Json => "application/json",
+            Self::Csv => "text/csv",
+        }
+    }
 }
 
 pub(crate) struct Influx {
@@ -81,7 +102,13 @@ impl Influx {
         self.key.derive(&format!("influxdb/password/{user}"))
     }
 
-    async fn post(&self, path: &str, user: &str, body: Bytes) -> Result<(u16, String), MetricsError> {
+    async fn post(
+        &self,
+        path: &str,
+        user: &str,
+        body: Bytes,
+        format: ResponseFormat,
+    ) -> Result<(u16, String), MetricsError> {
         let exchange = async {
             // A socket path is limited to about 100 bytes, so this connects through the directory's file descriptor.
             let dir = std::fs::File::open(&self.dir)?;
@@ -96,6 +123,7 @@ impl Influx {
             let request = request
                 .header("host", "influxdb")
                 .header("content-type", content_type)
+                .header("accept", format.media_type())
                 .body(Full::new(body))?;
             let send = async move {
                 let (head, body) = sender.send_request(request).await?.into_parts();
@@ -115,7 +143,12 @@ impl Influx {
 
     async fn execute_as_admin(&self, statements: &str) -> Result<(), MetricsError> {
         match self
-            .post("/query?", ADMIN_USER, form_encode([("q", statements)]))
+            .post(
+                "/query?",
+                ADMIN_USER,
+                form_encode([("q", statements)]),
+                ResponseFormat::Json,
+            )
             .await?
         {
             (200, response) if !response.contains("\"error\"") => Ok(()),
@@ -135,9 +168,14 @@ impl Influx {
 
     /// Returns whether InfluxDB sends any response to a request.
     pub(crate) async fn is_responding(&self) -> bool {
-        self.post("/query?", ADMIN_USER, form_encode([("q", "SHOW USERS")]))
-            .await
-            .is_ok()
+        self.post(
+            "/query?",
+            ADMIN_USER,
+            form_encode([("q", "SHOW USERS")]),
+            ResponseFormat::Json,
+        )
+        .await
+        .is_ok()
     }
 
     /// Returns the name of a tenant's database and account. If necessary, this creates both and applies the configured
@@ -168,11 +206,12 @@ impl Influx {
                 &format!("/write?precision=ms&db={}", self.ensure_database(tenant_key).await?),
                 ADMIN_USER,
                 lines,
+                ResponseFormat::Json,
             )
             .await?
         {
             (204, _) => Ok(()),
-            (_, response) => Err(MetricsError::Rejected(response.chars().take(300).collect())),
+            (_, response) => Err(write_error(&response)),
         }
     }
 
@@ -182,6 +221,7 @@ impl Influx {
         &self,
         tenant_key: &str,
         parameters: &[(String, String)],
+        format: ResponseFormat,
     ) -> Result<(u16, String), MetricsError> {
         let database = self.ensure_database(tenant_key).await?;
         let alias = parameters
@@ -200,8 +240,26 @@ impl Influx {
                 alias_pattern.replace_all(value, format!("${{on}}${{from}}{database}${{policy}}")),
             )
         }));
-        let (status, response) = self.post(&format!("/query?db={database}"), &database, body).await?;
+        let (status, response) = self
+            .post(&format!("/query?db={database}"), &database, body, format)
+            .await?;
         Ok((status, response.replace(&database, alias)))
+    }
+}
+
+/// Parses InfluxDB's response to a write that it did not store completely.
+fn write_error(response: &str) -> MetricsError {
+    let partial = response
+        .split_once("partial write: ")
+        .and_then(|(_, rest)| rest.rsplit_once(" dropped="))
+        .and_then(|(reason, count)| Some((reason, count.trim_end_matches(['"', '}', '\n']).parse().ok()?)));
+    let shorten = |text: &str| text.chars().take(300).collect();
+    match partial {
+        Some((reason, dropped)) => MetricsError::PartialWrite {
+            dropped,
+            reason: shorten(reason),
+        },
+        None => MetricsError::Rejected(shorten(response)),
     }
 }
 
@@ -213,4 +271,22 @@ fn form_encode(pairs: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>
         .map(|(name, value)| format!("{}={}&", encoded(name.as_ref()), encoded(value.as_ref())))
         .collect::<String>()
         .into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partial_write_reports_how_many_points_were_dropped() {
+        let response = "{\"error\":\"partial write: max-series-per-database limit exceeded: (2) dropped=3\"}\n";
+        assert_eq!(
+            write_error(response).to_string(),
+            "InfluxDB dropped 3 points: max-series-per-database limit exceeded: (2)"
+        );
+        assert!(matches!(
+            write_error(r#"{"error":"timeout"}"#),
+            MetricsError::Rejected(_)
+        ));
+    }
 }

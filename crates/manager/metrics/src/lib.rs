@@ -24,4 +24,5 @@ mod write_buffer;
 mod writer;
 
 pub use handle::{Metrics, MetricsOptions, MetricsScope};
-pub use influx::MetricsError;
+pub use influx::{MetricsError, ResponseFormat};
+pub use scrape::MetricMetadata;

@@ -6,7 +6,7 @@ use conclave_runtime::compute;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::influx::{Influx, MetricsError};
+use crate::influx::{Influx, MetricsError, ResponseFormat};
 use crate::server::MAX_ROWS;
 
 #[derive(Deserialize)]
@@ -53,7 +53,7 @@ impl Influx {
         Row: DeserializeOwned + Send + 'static,
     {
         let parameters = [("q".into(), query), ("epoch".into(), "ms".into())];
-        let (_, response) = self.query(tenant_key, &parameters).await?;
+        let (_, response) = self.query(tenant_key, &parameters, ResponseFormat::Json).await?;
         compute(move || parse_response(&response)).await?
     }
 }

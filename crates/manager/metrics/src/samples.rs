@@ -7,6 +7,9 @@ use crate::scrape::{MANAGERS_KEY, label_to_tag, tag_to_label};
 use crate::server::MAX_ROWS;
 use crate::{Metrics, MetricsError};
 
+/// The `job` label of every series, as the included Prometheus configuration sets it. It is not stored.
+const JOB: (&str, &str) = ("job", "conclave");
+
 /// Converts a pattern to an InfluxQL regular expression literal. The result contains no inner slash or line break,
 /// whatever the user wrote.
 fn regex_literal(pattern: &str) -> String {
@@ -29,7 +32,7 @@ fn from_where_clauses(selection: &Selection) -> String {
         selection.after.max(0),
         selection.until.max(0)
     );
-    for (label, pattern) in selection.required_labels() {
+    for (label, pattern) in selection.required_labels().filter(|(label, _)| *label != JOB.0) {
         if label == NAME_LABEL {
             source = regex_literal(&pattern);
         } else if label
@@ -66,7 +69,9 @@ fn to_series(rows: SeriesRows<Sample>) -> Series {
     let tags = rows.tags.into_iter().filter(|(_, value)| !value.is_empty());
     let labels = tags.map(|(tag, value)| (tag_to_label(&tag).to_owned(), value));
     Series {
-        labels: labels.chain([(NAME_LABEL.to_owned(), rows.name)]).collect(),
+        labels: labels
+            .chain([(NAME_LABEL.to_owned(), rows.name), (JOB.0.into(), JOB.1.into())])
+            .collect(),
         samples: rows.values,
     }
 }

@@ -1,17 +1,41 @@
 //! Scrapes the Prometheus metrics of all managers and stores them under the same names.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conclave_net::HttpsClient;
 use conclave_operations::ApiAccess;
 use conclave_runtime::clock;
 
+use crate::handle::lock;
 use crate::{Metrics, line_protocol};
 
 /// The key that the managers' own metrics use instead of a tenant key.
 pub(crate) const MANAGERS_KEY: &str = "managers";
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The type and help text of one of the managers' own metrics.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
+pub struct MetricMetadata {
+    #[serde(rename = "type")]
+    kind: String,
+    help: String,
+    /// Always empty, because the text format has no units.
+    unit: &'static str,
+}
+
+/// Records the `# HELP` and `# TYPE` comments of a page.
+fn collect_metadata(page: &str, metadata: &mut BTreeMap<String, MetricMetadata>) {
+    for line in page.lines() {
+        let comment = |prefix| line.strip_prefix(prefix)?.split_once(' ');
+        if let Some((name, help)) = comment("# HELP ") {
+            help.clone_into(&mut metadata.entry(name.to_owned()).or_default().help);
+        } else if let Some((name, kind)) = comment("# TYPE ") {
+            kind.clone_into(&mut metadata.entry(name.to_owned()).or_default().kind);
+        }
+    }
+}
 
 /// Maps a Prometheus label to an InfluxDB tag. The field is named `value`, so a tag cannot have that name.
 pub(crate) fn label_to_tag(label: &str) -> &str {
@@ -35,6 +59,11 @@ fn append_sample(text: &mut String, line: &str, node: &str, milliseconds: i64) -
 }
 
 impl Metrics {
+    /// Returns the descriptions of the managers' own metrics that were scraped since startup, by name.
+    pub fn metadata(&self) -> BTreeMap<String, MetricMetadata> {
+        lock(&self.metadata).clone()
+    }
+
     pub(crate) async fn scrape(&self) {
         let access = ApiAccess::new(
             Vec::new(),
@@ -61,6 +90,7 @@ impl Metrics {
                     }
                     _ => "up 0".to_owned(),
                 };
+                collect_metadata(&page, &mut lock(&self.metadata));
                 let (mut text, now) = (String::new(), clock::now().as_millisecond());
                 let count = page
                     .lines()

@@ -15,6 +15,8 @@ use crate::rollup_cache::RollupCache;
 
 /// Maximum number of rows in one response.
 pub(crate) const MAX_ROWS: usize = 1_000_000;
+/// Maximum number of series of a tenant. InfluxDB keeps their index in memory.
+pub(crate) const MAX_SERIES: usize = 1_000_000;
 const PROGRAM: &str = "influxd";
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for startup. InfluxDB first replays its write-ahead log, which may be long.
@@ -44,12 +46,27 @@ fn config(address: &str) -> String {
          reporting-enabled = false\nreporting-disabled = true\nbind-address = \"{address}:0\"\n\
          [meta]\ndir = \"meta\"\n\
          [data]\ndir = \"data\"\nwal-dir = \"wal\"\nquery-log-enabled = false\ncache-max-memory-size = \"512m\"\n\
+         max-series-per-database = {MAX_SERIES}\n\
          [coordinator]\nquery-timeout = \"30s\"\nmax-concurrent-queries = 32\nmax-select-buckets = 100000\n\
          [monitor]\nstore-enabled = false\n[subscriber]\nenabled = false\n[continuous_queries]\nenabled = false\n\
          [logging]\nlevel = \"warn\"\nsuppress-logo = true\n\
          [http]\nbind-address = \"{address}:0\"\nunix-socket-enabled = true\nbind-socket = \"{SOCKET}\"\nauth-enabled = true\n\
          log-enabled = false\npprof-enabled = false\nmax-row-limit = {MAX_ROWS}\nmax-body-size = 0\n"
     )
+}
+
+/// Checks the output of `influxd version`. Later major versions have another configuration format and API. A build
+/// that does not know its version passes.
+fn check_version(output: &str) -> std::io::Result<()> {
+    let mut versions = output
+        .split_whitespace()
+        .filter_map(|word| word.trim_start_matches('v').split_once('.')?.0.parse::<u32>().ok());
+    match versions.next() {
+        Some(major) if major != 1 => Err(std::io::Error::other(format!(
+            "the {PROGRAM} on the PATH has version {major}: install InfluxDB 1.x, or put it first on the PATH"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 impl Metrics {
@@ -76,6 +93,8 @@ impl Metrics {
     }
 
     async fn spawn(&self) -> std::io::Result<Child> {
+        let version = Command::new(PROGRAM).arg("version").output().await?;
+        check_version(&String::from_utf8_lossy(&version.stdout))?;
         let (dir, account) = (
             &self.options.dir,
             Account::for_children(&self.options.account).map_err(std::io::Error::other)?,
@@ -157,5 +176,19 @@ impl Metrics {
             "InfluxDB exited ({exit_status}) {}",
             log.lines().last().unwrap_or_default()
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_version;
+
+    #[test]
+    fn only_influxdb_1_is_started() {
+        assert!(check_version("InfluxDB v1.6.7~rc0 (git: unknown unknown)").is_ok());
+        assert!(check_version("InfluxDB vunknown (git: unknown unknown)").is_ok());
+        for output in ["InfluxDB v2.7.1 (git: 407fa622e9)", "InfluxDB 2.0.9 (git: d1233b7951)"] {
+            assert!(check_version(output).unwrap_err().to_string().contains("version 2"));
+        }
     }
 }

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_runtime::{RESERVE_BYTES, free_bytes};
+use tokio::time::Instant;
 
+use crate::handle::lock;
 use crate::scrape::MANAGERS_KEY;
-use crate::server::ServerState;
+use crate::server::{MAX_SERIES, ServerState};
 use crate::{Metrics, MetricsError};
 
 /// Interval between the starts of two writes. Each one causes a disk write.
@@ -18,6 +20,38 @@ const MAX_WRITE_ATTEMPTS: u32 = 3;
 /// Minimum free disk space for storing metrics. Metrics fill the disks of all nodes at the same rate, so they stop
 /// first, while there is still space for blueprints.
 pub(crate) const MIN_FREE_BYTES: u64 = 2 * RESERVE_BYTES;
+
+/// How long the status reports a failed write. Writes to existing series succeed in between, and must not hide it.
+const FAILURE_REPORT_TIME: Duration = Duration::from_secs(300);
+
+/// A failed write that an operator has to resolve.
+pub(crate) struct WriteFailure {
+    at: Instant,
+    cause: String,
+}
+
+impl WriteFailure {
+    /// Returns `None` for errors that the status reports in another way, and for points that are merely too old. The
+    /// cause omits InfluxDB's message, which can name a tenant's series.
+    fn from_error(error: &MetricsError) -> Option<Self> {
+        let cause = match error {
+            MetricsError::PartialWrite { reason, .. } if reason.starts_with("max-series-per-database") => format!(
+                "points of new series are being dropped because a tenant has {MAX_SERIES} series: collect fewer \
+                 metrics, or lower retention.metrics_days"
+            ),
+            MetricsError::Rejected(_) => "InfluxDB rejected a write: see the manager's log".to_owned(),
+            _ => return None,
+        };
+        Some(Self {
+            at: Instant::now(),
+            cause,
+        })
+    }
+
+    pub(crate) fn current_cause(&self) -> Option<String> {
+        (self.at.elapsed() < FAILURE_REPORT_TIME).then(|| self.cause.clone())
+    }
+}
 
 impl Metrics {
     /// Queues `count` lines for writing, or counts them as dropped if the buffer is full.
@@ -47,7 +81,7 @@ impl Metrics {
                     tracing::warn!(%error, "dropping metrics");
                 }
                 is_failing = result.is_err();
-                if is_failing { &self.dropped } else { &self.stored }.fetch_add(count, Relaxed);
+                self.count_write(count, &result);
             }
             match self.load_rollups().await {
                 Ok(true) => self.pending.wake(),
@@ -59,6 +93,19 @@ impl Metrics {
             } else if !self.pending.is_full() {
                 pause.await;
             }
+        }
+    }
+
+    fn count_write(&self, count: u64, result: &Result<(), MetricsError>) {
+        let dropped = match result {
+            Ok(()) => 0,
+            Err(MetricsError::PartialWrite { dropped, .. }) => count.min(*dropped),
+            Err(_) => count,
+        };
+        self.dropped.fetch_add(dropped, Relaxed);
+        self.stored.fetch_add(count - dropped, Relaxed);
+        if let Some(failure) = result.as_ref().err().and_then(WriteFailure::from_error) {
+            *lock(&self.write_failure) = Some(failure);
         }
     }
 
@@ -94,5 +141,25 @@ impl Metrics {
             }
             tokio::time::sleep(WRITE_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_series_limit_is_reported_for_a_while_and_old_points_are_not() {
+        let failure = |reason: &str| {
+            WriteFailure::from_error(&MetricsError::PartialWrite {
+                dropped: 1,
+                reason: reason.into(),
+            })
+        };
+        assert!(failure("points beyond retention policy").is_none());
+        let limit = failure("max-series-per-database limit exceeded: (1000000)").unwrap();
+        assert!(limit.current_cause().unwrap().contains("1000000 series"));
+        tokio::time::advance(FAILURE_REPORT_TIME).await;
+        assert_eq!(limit.current_cause(), None);
     }
 }

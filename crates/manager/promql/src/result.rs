@@ -50,6 +50,15 @@ impl Serialize for JsonSample {
 }
 
 impl PromqlResult {
+    /// Keeps at most `limit` series.
+    pub fn truncate(&mut self, limit: usize) {
+        match &mut self.0 {
+            Data::Scalar(_) => {}
+            Data::Vector(series) => series.truncate(limit),
+            Data::Matrix(series) => series.truncate(limit),
+        }
+    }
+
     pub(crate) fn from_vector(vector: Vector, is_scalar: bool, steps: Steps) -> Self {
         let series = vector.into_series().into_iter().map(|line| Series {
             labels: line.labels,

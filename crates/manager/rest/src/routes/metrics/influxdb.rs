@@ -6,16 +6,17 @@ use std::sync::LazyLock;
 
 use axum::Router;
 use axum::extract::{RawQuery, Request};
+use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use base64::Engine;
-use conclave_metrics::MetricsScope;
+use conclave_metrics::{MetricsScope, ResponseFormat};
 use conclave_model::{JsonObject, Tenant};
 use conclave_services::{Error, Result, Session};
 use conclave_store::{ListQuery, TenantScope};
 use serde_json::json;
 
 use super::{Form, Parameters, metrics_error, with_error_field};
-use crate::input::query_pairs;
+use crate::input::{header_str, query_pairs};
 use crate::reply::Rendered;
 use crate::route_table::{Access, Route, into_router};
 use crate::state::RestState;
@@ -31,10 +32,10 @@ pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Confirms that the InfluxDB API is available.
         GET "/metrics/ping", Access::Open => ping().or_status(&[204]);
-        /// Runs a query in InfluxQL.
-        GET "/metrics/query", DATABASE_ACCESS => query(state: Raw, form: Raw);
+        /// Runs a query in InfluxQL. With `Accept: application/csv`, the response is CSV.
+        GET "/metrics/query", DATABASE_ACCESS => query(state: Raw, request: Raw, form: Raw);
         /// Runs a query in InfluxQL, given as a form.
-        POST "/metrics/query", DATABASE_ACCESS => query(state: Raw, form: Raw);
+        POST "/metrics/query", DATABASE_ACCESS => query(state: Raw, request: Raw, form: Raw);
     }
 }
 
@@ -85,20 +86,55 @@ pub fn influxdb_router(state: RestState) -> Router {
     crate::traced(routes)
 }
 
-const HEADERS: [(&str, &str); 2] = [("content-type", "application/json"), ("x-influxdb-version", "1.6")];
+fn headers(format: ResponseFormat) -> [(&'static str, &'static str); 2] {
+    [("content-type", format.media_type()), ("x-influxdb-version", "1.6")]
+}
 
 async fn ping(_: &RestState) -> Result<Rendered<JsonObject>> {
-    Ok(Rendered::from_response((StatusCode::NO_CONTENT, HEADERS)))
+    Ok(Rendered::from_response((
+        StatusCode::NO_CONTENT,
+        headers(ResponseFormat::Json),
+    )))
 }
 
-async fn query(caller: &Session, state: RestState, mut form: Form<InfluxQuery>) -> Result<Rendered<JsonObject>> {
+async fn query(
+    caller: &Session,
+    state: RestState,
+    request: Parts,
+    mut form: Form<InfluxQuery>,
+) -> Result<Rendered<JsonObject>> {
     form.0.retain(|(name, _)| name != "u" && name != "p");
-    let (status, body) = run_query(&state, caller, &form).await.map_err(with_error_field)?;
+    let format = match header_str(&request.headers, "accept") {
+        "application/csv" | "text/csv" => ResponseFormat::Csv,
+        _ => ResponseFormat::Json,
+    };
+    let (status, body) = run_query(&state, caller, &form, format)
+        .await
+        .map_err(with_error_field)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-    Ok(Rendered::from_response((status, HEADERS, body)))
+    Ok(Rendered::from_response((status, headers(format), body)))
 }
 
-async fn run_query(state: &RestState, caller: &Session, form: &Form<InfluxQuery>) -> Result<(u16, String)> {
+/// Renders the response to `SHOW DATABASES`. Tenant names contain no characters that CSV would have to quote.
+fn render_databases(names: &BTreeSet<String>, format: ResponseFormat) -> String {
+    match format {
+        ResponseFormat::Csv => names.iter().fold("name,tags,name\n".to_owned(), |text, name| {
+            text + "databases,," + name + "\n"
+        }),
+        ResponseFormat::Json => {
+            let rows: Vec<_> = names.iter().map(|name| [name]).collect();
+            let series = json!({"name": "databases", "columns": ["name"], "values": rows});
+            json!({"results": [{"statement_id": 0, "series": [series]}]}).to_string()
+        }
+    }
+}
+
+async fn run_query(
+    state: &RestState,
+    caller: &Session,
+    form: &Form<InfluxQuery>,
+    format: ResponseFormat,
+) -> Result<(u16, String)> {
     let query = form.get("q").unwrap_or_default();
     let words = query.trim_end().trim_end_matches(';').split_whitespace();
     let lists_databases = words.map(str::to_lowercase).eq(["show", "databases"]);
@@ -115,18 +151,13 @@ async fn run_query(state: &RestState, caller: &Session, form: &Form<InfluxQuery>
         return Err(Error::bad_request("q: a query in InfluxQL is expected"));
     }
     if lists_databases {
-        let rows: Vec<_> = databases(state, caller).await?.into_iter().map(|name| [name]).collect();
-        let series = json!({"name": "databases", "columns": ["name"], "values": rows});
-        return Ok((
-            200,
-            json!({"results": [{"statement_id": 0, "series": [series]}]}).to_string(),
-        ));
+        return Ok((200, render_databases(&databases(state, caller).await?, format)));
     }
     // Every `q` is checked, because InfluxDB reads only one of several parameters with the same name.
     for (_, query) in form.0.iter().filter(|(name, _)| name == "q") {
         super::statements::check(query)?;
     }
-    state.metrics.query(owner, &form.0).await.map_err(metrics_error)
+    state.metrics.query(owner, &form.0, format).await.map_err(metrics_error)
 }
 
 fn request_tenant(caller: &Session) -> &str {

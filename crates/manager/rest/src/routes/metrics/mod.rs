@@ -1,5 +1,6 @@
 //! Metrics query routes that are compatible with InfluxDB and Prometheus (docs/metrics.md#queries).
 
+mod discovery;
 mod influxdb;
 mod prometheus;
 mod statements;
@@ -17,7 +18,10 @@ use crate::route_table::Route;
 pub use influxdb::influxdb_router;
 
 pub(super) fn routes() -> Vec<Route> {
-    influxdb::routes().into_iter().chain(prometheus::routes()).collect()
+    [influxdb::routes(), prometheus::routes(), discovery::routes()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn metrics_error(error: MetricsError) -> Error {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use conclave_metrics::MetricsError;
-use conclave_promql::{Labels, PromqlError, Query, Selection, Steps};
+use conclave_promql::{Labels, PromqlError, PromqlResult, Query, Selection, Steps};
 use conclave_runtime::{clock, compute};
 use conclave_services::{Error, Result};
 use schemars::JsonSchema;
@@ -27,6 +27,7 @@ impl Parameters for Instant {
         ("time", "The time of the evaluation. The default is now."),
         TIMEOUT,
         LIMIT,
+        STATS,
     ];
 }
 
@@ -38,6 +39,7 @@ impl Parameters for Range {
         ("step", "The interval between evaluations."),
         TIMEOUT,
         LIMIT,
+        STATS,
     ];
 }
 
@@ -53,6 +55,7 @@ impl Parameters for Match {
 const QUERY: (&str, &str) = ("query", "The expression in PromQL.");
 const TIMEOUT: (&str, &str) = ("timeout", "The timeout of the evaluation.");
 const LIMIT: (&str, &str) = ("limit", "The maximum number of series, or 0 for all.");
+const STATS: (&str, &str) = ("stats", "Any value adds the timings and the number of samples read.");
 const START: (&str, &str) = ("start", "The start, in RFC 3339 or Unix time.");
 const END: (&str, &str) = ("end", "The end, in RFC 3339 or Unix time.");
 /// Maximum number of `match[]` selectors. Each one runs a separate query.
@@ -81,16 +84,24 @@ pub(super) fn routes() -> Vec<Route> {
     }
 }
 
-type PrometheusResult = Result<PrometheusResponse>;
+pub(super) type PrometheusResult = Result<PrometheusResponse>;
 
 #[derive(Serialize, JsonSchema)]
-struct PrometheusResponse {
+pub(super) struct PrometheusResponse {
     status: &'static str,
     /// The result, serialized in advance on the blocking pool because it can have millions of values.
     #[schemars(with = "Value", description = "The result, in the format of Prometheus.")]
     data: Box<RawValue>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     infos: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct QueryData {
+    #[serde(flatten)]
+    result: PromqlResult,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stats: Option<Value>,
 }
 
 /// Adds the error fields that Prometheus clients read.
@@ -120,7 +131,7 @@ fn read_error(error: MetricsError) -> Error {
     }
 }
 
-fn success(data: impl Serialize, infos: Vec<String>) -> PrometheusResult {
+pub(super) fn success(data: impl Serialize, infos: Vec<String>) -> PrometheusResult {
     let data = to_raw_value(&data)?;
     Ok(PrometheusResponse {
         status: "success",
@@ -134,6 +145,15 @@ fn now() -> i64 {
 }
 
 impl<P: Parameters> Form<P> {
+    /// Returns the maximum number of items. A `limit` of 0 means no limit.
+    pub(super) fn limit(&self) -> Result<usize> {
+        match self.get("limit").map(str::parse) {
+            None | Some(Ok(0)) => Ok(usize::MAX),
+            Some(Ok(limit)) => Ok(limit),
+            Some(Err(error)) => Err(bad_data(format!("limit: {error}"))),
+        }
+    }
+
     /// Parses a parameter into milliseconds. The value may be a number of seconds, a timestamp or a duration.
     fn milliseconds(&self, name: &str) -> Result<Option<i64>> {
         let Some(text) = self.get(name) else { return Ok(None) };
@@ -158,8 +178,7 @@ async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps)
         .get("query")
         .ok_or_else(|| bad_data("query is missing"))?
         .to_owned();
-    let limit = form.get("limit").map_or(Ok(0), str::parse::<usize>);
-    let limit = limit.map_err(|error| bad_data(format!("limit: {error}")))?;
+    let (limit, has_stats, started_at) = (form.limit()?, form.get("stats").is_some(), std::time::Instant::now());
     let evaluating = async {
         let query = compute(move || Query::parse(&text, steps))
             .await?
@@ -176,19 +195,19 @@ async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps)
                 interval / 1000
             )
         });
+        let preparation = started_at.elapsed();
         compute(move || {
-            let (result, infos) = (query.evaluate(&samples).map_err(promql_error)?, Vec::from_iter(infos));
-            if limit == 0 {
-                return success(result, infos);
-            }
-            let mut data = serde_json::to_value(result)?;
-            // A scalar is also an array, of its time and value.
-            if let Some(Value::Array(series)) = data.get_mut("result")
-                && series.iter().all(Value::is_object)
-            {
-                series.truncate(limit);
-            }
-            success(data, infos)
+            let mut result = query.evaluate(&samples).map_err(promql_error)?;
+            result.truncate(limit);
+            let stats = has_stats.then(|| {
+                let (read, total) = (preparation.as_secs_f64(), started_at.elapsed().as_secs_f64());
+                let count: usize = samples.iter().flatten().map(|series| series.samples.len()).sum();
+                json!({
+                    "timings": {"queryPreparationTime": read, "innerEvalTime": total - read, "evalTotalTime": total, "execTotalTime": total},
+                    "samples": {"totalQueryableSamples": count},
+                })
+            });
+            success(QueryData { result, stats }, Vec::from_iter(infos))
         })
         .await?
     };
@@ -246,13 +265,9 @@ async fn matching_series(state: &RestState, form: &Form<Match>) -> Result<Vec<La
     Ok(found)
 }
 
-/// Responds with the items sorted, deduplicated and truncated to `limit`. A limit of 0 means no limit.
+/// Responds with the items sorted, deduplicated and truncated to `limit`.
 fn list_response(form: &Form<Match>, items: impl Iterator<Item = impl Ord + Serialize>) -> PrometheusResult {
-    let limit = match form.get("limit").map(str::parse) {
-        None | Some(Ok(0)) => usize::MAX,
-        Some(Ok(limit)) => limit,
-        Some(Err(_)) => return Err(bad_data("limit: a number is expected")),
-    };
+    let limit = form.limit()?;
     success(
         Vec::from_iter(BTreeSet::from_iter(items).into_iter().take(limit)),
         Vec::new(),
