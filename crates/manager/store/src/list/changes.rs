@@ -65,17 +65,21 @@ impl Store {
         Ok(feed.get(0)..=feed.get(1))
     }
 
-    /// Returns the current position of the feed. It first waits for running transactions, because they may not have
-    /// recorded their changes.
+    /// Returns the current position of the feed. It first waits for the writing transactions of this database, because
+    /// they may not have recorded their changes.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn changes_begin(&self) -> Result<i64, StoreError> {
         self.changes_follow().await?;
-        let transaction =
-            async |sql: &str| Ok::<i64, StoreError>(self.client().await?.read_one(sql, &[]).await?.get(0));
-        let next = transaction("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint").await?;
-        while transaction("SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint").await? < next {
+        let sql = "SELECT array_agg(backend_xid::text) AS running FROM pg_stat_activity
+            WHERE datname = current_database() AND backend_xid IS NOT NULL AND ($1::text[] IS NULL OR backend_xid::text = ANY ($1))";
+        let mut running: Option<Vec<String>> = None;
+        loop {
+            running = self.client().await?.read_one(sql, &[&running]).await?.get("running");
+            if running.is_none() {
+                break;
+            }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(*self.changes_follow().await?.end())
