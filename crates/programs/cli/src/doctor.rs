@@ -1,8 +1,7 @@
 //! `conclave doctor` and `conclave support-bundle`: diagnose a node, also without quorum.
 
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -78,19 +77,21 @@ pub(crate) async fn support_bundle(BundleCommand { node, file }: BundleCommand) 
         ),
     ];
     let archive = conclave_node::support_bundle(&config.node.name, &config.data_dir, files)?;
-    let created = std::fs::File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&file);
-    created
-        .and_then(|mut created| created.write_all(&archive))
-        .with_context(|| format!("create {}", file.display()))?;
+    write_new_file(&file, &archive).with_context(|| format!("create {}", file.display()))?;
     let text = format!(
         "wrote {}; it has no keys, but read its logs before you share it",
         file.display()
     );
     node.print_result(&json!({"file": file}), &text);
+    Ok(())
+}
+
+/// Creates a file that only its owner can read. A failure leaves no partial file, and an existing file is kept.
+fn write_new_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let absolute = std::path::absolute(path)?;
+    let mut file = tempfile::NamedTempFile::new_in(absolute.parent().unwrap_or(&absolute))?;
+    file.write_all(content)?;
+    file.persist_noclobber(path)?;
     Ok(())
 }
 
