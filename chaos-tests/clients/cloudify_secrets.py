@@ -20,7 +20,13 @@ class Vault(http.server.BaseHTTPRequestHandler):
     """What a HashiCorp Vault answers for one path."""
 
     def do_GET(self):
-        known = self.headers["X-Vault-Token"] == "vault-token" and self.path == "/v1/secret/data/apps/web"
+        if self.path.startswith("/v1/"):
+            self.send_response(307)
+            self.send_header("Location", f"http://127.0.0.1:{self.server.server_port}/active{self.path}")
+            self.end_headers()
+            return
+        known = self.headers["X-Vault-Token"] == "vault-token" and self.path == "/active/v1/secret/data/apps/web"
+        known = known and self.headers["X-Vault-Namespace"] == "team"
         body = json.dumps({"data": {"data": {"kept-outside": VALUE}}} if known else {"errors": [VALUE]}).encode()
         self.send_response(200 if known else 403)
         self.send_header("Content-Length", str(len(body)))
@@ -136,7 +142,7 @@ def check_providers(admin, cluster):
     threading.Thread(target=vault.serve_forever, daemon=True).start()
     url = f"http://127.0.0.1:{vault.server_port}"
     providers = admin.next.secrets_providers
-    providers.create("vault", "vault", {"url": url, "token": "vault-token", "path": "apps"})
+    providers.create("vault", "vault", {"url": url, "token": "vault-token", "path": "apps", "namespace": "team"})
     admin.next.secrets.create("kept-outside", None, provider_name="vault", provider_options={"path": "web"})
     shown = admin.next.secrets.get("kept-outside")
     assert (shown.value, shown.provider_name, shown.provider_options) == (VALUE, "vault", {"path": "web"})

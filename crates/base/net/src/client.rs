@@ -294,12 +294,23 @@ impl HttpsClient {
                 source,
             })
         };
-        let bundle = ca_file.map(read).transpose()?;
+        Self::external(egress_filter, ca_file.map(read).transpose()?.as_deref(), allow_http)
+    }
+
+    /// Like [`Self::for_external`], with the CA certificates themselves instead of their file.
+    ///
+    /// # Errors
+    /// Fails if the bundle contains no certificate.
+    pub fn for_external_pem(bundle: Option<&[u8]>, allow_http: bool) -> Result<Self, NetError> {
+        Self::external(EgressFilter::default(), bundle, allow_http)
+    }
+
+    fn external(egress_filter: EgressFilter, bundle: Option<&[u8]>, allow_http: bool) -> Result<Self, NetError> {
         let mut http = HttpConnector::new_with_resolver(egress_filter.clone());
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(EXTERNAL_CONNECT_TIMEOUT));
-        let builder = HttpsConnectorBuilder::new().with_tls_config(external_client(bundle.as_deref())?);
+        let builder = HttpsConnectorBuilder::new().with_tls_config(external_client(bundle)?);
         let builder = if allow_http {
             builder.https_or_http()
         } else {

@@ -10,8 +10,11 @@ mod key_ring;
 mod key_rotation;
 mod passphrase;
 mod provider;
+mod provider_http;
 mod secrets;
 mod settings_store;
+mod token_renewal;
+mod vault;
 
 pub use error::SecretError;
 pub use key_rotation::{ROTATION_SETTING, Rotation};
@@ -19,3 +22,4 @@ pub use passphrase::Passphrase;
 pub use provider::Provider;
 pub use secrets::Secrets;
 pub use settings_store::SettingsStore;
+pub use token_renewal::RenewalSchedule;

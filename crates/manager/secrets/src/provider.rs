@@ -1,20 +1,13 @@
-//! Fetches secrets from external providers: HashiCorp Vault (key-value engine, version 2) and other Cloudify managers.
-
-use std::time::Duration;
+//! The types of secrets providers, and their connection parameters.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use conclave_net::{CaBundle, HttpsClient};
 use http::{Request, header};
-use http_body_util::Full;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value};
 
-/// Timeout for a request, including the time to connect.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The characters that are percent-encoded in a path segment.
-const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+use crate::provider_http::{encode_path, parse_response, send};
+use crate::vault::Vault;
 
 /// The type and connection settings of a secrets provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,25 +15,22 @@ pub enum Provider {
     /// The cluster itself.
     Local,
     /// HashiCorp Vault.
-    Vault {
-        /// `https://host:port`.
-        url: String,
-        /// The Vault access token.
-        token: String,
-        /// The secret's path, or a prefix for the paths of the secrets.
-        path: Option<String>,
-    },
+    Vault(Vault),
     /// Another manager.
-    Manager {
-        /// `https://host:port`.
-        url: String,
-        /// The name and value of the authentication header, which contains a user and password or a token.
-        credentials: (header::HeaderName, String),
-        /// The tenant whose secrets are read.
-        tenant: String,
-        /// The CA certificate (PEM), if the system does not trust the manager's CA.
-        certificate: Option<String>,
-    },
+    Manager(Manager),
+}
+
+/// The connection settings of another manager.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Manager {
+    /// `https://host:port`.
+    url: String,
+    /// The name and value of the authentication header, which contains a user and password or a token.
+    credentials: (header::HeaderName, String),
+    /// The tenant whose secrets are read.
+    tenant: String,
+    /// The CA certificate (PEM), if the system does not trust the manager's CA.
+    certificate: Option<String>,
 }
 
 /// A reader for connection parameters. It rejects any parameter that was never read.
@@ -91,11 +81,13 @@ impl Provider {
         };
         let provider = match kind {
             "local" => Self::Local,
-            "vault" => Self::Vault {
+            "vault" => Self::Vault(Vault {
                 url: normalize_url(&parameters.required("url")?)?,
                 token: parameters.required("token")?,
                 path: parameters.optional("path")?,
-            },
+                namespace: parameters.optional("namespace")?,
+                certificate: parameters.optional("cert")?,
+            }),
             "cloudify" => parse_manager(&mut parameters)?,
             _ => {
                 return Err(format!(
@@ -120,19 +112,10 @@ impl Provider {
         };
         let found = match self {
             Self::Local => return Err("a local provider has no external values".into()),
-            Self::Vault { path, .. } => {
-                let parts: Vec<&str> = path.as_deref().into_iter().chain(option("path")).collect();
-                if parts.is_empty() {
-                    return Err("neither the provider nor the secret names a path".into());
-                }
-                let response = self
-                    .get(&format!("v1/secret/data/{}", encode_path(&parts.join("/"))?))
-                    .await?;
-                response["data"]["data"].get(key).cloned()
-            }
-            Self::Manager { .. } => {
+            Self::Vault(vault) => vault.read(option("path"), key).await?,
+            Self::Manager(manager) => {
                 let name = option("name").unwrap_or(key);
-                let response = self.get(&format!("api/v3.1/secrets/{}", encode_path(name)?)).await?;
+                let response = manager.get(&format!("api/v3.1/secrets/{}", encode_path(name)?)).await?;
                 response.get("value").cloned()
             }
         };
@@ -150,77 +133,24 @@ impl Provider {
     pub async fn check(&self) -> Result<(), String> {
         match self {
             Self::Local => Ok(()),
-            Self::Vault { path, .. } => {
-                if let Some(path) = path {
-                    // Vault responds with 404 to a token that may read a path that is only a prefix of secrets.
-                    let (url, response) = self.send(&format!("v1/secret/data/{}", encode_path(path)?)).await?;
-                    if response.status != 404 {
-                        return parse_response(url, &response).map(drop);
-                    }
-                }
-                self.get("v1/auth/token/lookup-self").await.map(drop)
-            }
-            Self::Manager { .. } => self.get("api/v3.1/status").await.map(drop),
+            Self::Vault(vault) => vault.check().await,
+            Self::Manager(manager) => manager.get("api/v3.1/status").await.map(drop),
         }
-    }
-
-    async fn get(&self, path: &str) -> Result<Value, String> {
-        let (url, response) = self.send(path).await?;
-        parse_response(url, &response)
-    }
-
-    /// Returns the provider's URL and its response.
-    async fn send(&self, path: &str) -> Result<(&str, conclave_net::BufferedResponse), String> {
-        let to_message = |error: &dyn std::fmt::Display| error.to_string();
-        let (url, client, headers) = match self {
-            Self::Local => return Err("it is not a remote provider".into()),
-            Self::Vault { url, token, .. } => {
-                let client = HttpsClient::for_external(None, true);
-                let name = header::HeaderName::from_static("x-vault-token");
-                (url, client, vec![(name, token.as_str())])
-            }
-            Self::Manager {
-                url,
-                credentials: (name, value),
-                tenant,
-                certificate,
-            } => {
-                let client = match certificate {
-                    Some(pem) => CaBundle::new(pem).and_then(|authorities| HttpsClient::trusting(&authorities)),
-                    None => HttpsClient::for_external(None, true),
-                };
-                let tenant = (header::HeaderName::from_static("tenant"), tenant.as_str());
-                (url, client, vec![(name.clone(), value.as_str()), tenant])
-            }
-        };
-        let mut request = Request::get(format!("{url}/{path}"));
-        for (name, value) in headers {
-            request = request.header(name, value);
-        }
-        let request = request
-            .body(Full::<Bytes>::default())
-            .map_err(|error| to_message(&error))?;
-        let client = client.map_err(|error| to_message(&error))?;
-        let response = client
-            .send(request, REQUEST_TIMEOUT)
-            .await
-            .map_err(|error| to_message(&error))?;
-        Ok((url, response))
     }
 }
 
-fn parse_response(url: &str, response: &conclave_net::BufferedResponse) -> Result<Value, String> {
-    if response.status != 200 {
-        return Err(format!("{url} responded with status {}", response.status));
+impl Manager {
+    async fn get(&self, path: &str) -> Result<Value, String> {
+        let client = match &self.certificate {
+            Some(pem) => CaBundle::new(pem).and_then(|authorities| HttpsClient::trusting(&authorities)),
+            None => HttpsClient::for_external(None, true),
+        };
+        let request = Request::get(format!("{}/{path}", self.url))
+            .header(&self.credentials.0, &self.credentials.1)
+            .header("tenant", &self.tenant);
+        let response = send(&client.map_err(|error| error.to_string())?, request).await?;
+        parse_response(&self.url, &response)
     }
-    // The response is secret, so no part of it may appear in an error.
-    serde_json::from_slice(&response.body).map_err(|error| {
-        format!(
-            "{url} did not respond with JSON: line {}, column {} is invalid",
-            error.line(),
-            error.column()
-        )
-    })
 }
 
 fn parse_manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
@@ -237,14 +167,14 @@ fn parse_manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
         }
         _ => return Err("connection parameters token, or username and password, are missing".into()),
     };
-    Ok(Provider::Manager {
+    Ok(Provider::Manager(Manager {
         url: normalize_url(&format!("{protocol}://{host}{port}"))?,
         credentials,
         tenant: parameters
             .optional("tenant")?
             .unwrap_or_else(|| "default_tenant".into()),
         certificate: parameters.optional("cert")?,
-    })
+    }))
 }
 
 /// Validates an `http://host:port` or `https://host:port` URL and removes trailing slashes.
@@ -258,17 +188,6 @@ fn normalize_url(url: &str) -> Result<String, String> {
     } else {
         Err("the address is not of the form https://host:port".into())
     }
-}
-
-fn encode_path(path: &str) -> Result<String, String> {
-    if path.split('/').any(|part| part == "..") {
-        return Err("a path must not contain `..`".into());
-    }
-    let parts = path.split('/').filter(|part| !part.is_empty());
-    let parts: Vec<String> = parts
-        .map(|part| utf8_percent_encode(part, PATH_SEGMENT).to_string())
-        .collect();
-    Ok(parts.join("/"))
 }
 
 #[cfg(test)]
@@ -298,13 +217,13 @@ mod tests {
             json!({"url": "http://localhost:8200/", "token": "t", "path": "a/b"}),
         )
         .unwrap();
-        assert!(matches!(vault, Provider::Vault { url, .. } if url == "http://localhost:8200"));
+        assert!(matches!(vault, Provider::Vault(vault) if vault.url == "http://localhost:8200"));
         let manager = read(
             "cloudify",
             json!({"host": "m", "port": 443, "username": "u", "password": "p"}),
         )
         .unwrap();
-        assert!(matches!(manager, Provider::Manager { url, .. } if url == "https://m:443"));
+        assert!(matches!(manager, Provider::Manager(manager) if manager.url == "https://m:443"));
         for (kind, connection, expected) in [
             ("other", json!({}), "other"),
             ("local", json!({"url": "x"}), "url"),

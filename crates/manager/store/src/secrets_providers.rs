@@ -90,6 +90,17 @@ impl Store {
         Ok(provider_from_row(&row))
     }
 
+    /// Returns the providers of one type, in all tenants.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn providers_of_type(&self, kind: &str) -> Result<Vec<ProviderRow>, StoreError> {
+        let sql = "SELECT row_id, tenant_name, name, type, connection, visibility AS provider_visibility FROM secrets_providers
+            WHERE type = $1";
+        let rows = self.client().await?.read(sql, &[&kind]).await?;
+        Ok(rows.iter().map(provider_from_row).collect())
+    }
+
     /// Updates the given fields of a provider.
     ///
     /// # Errors

@@ -1,17 +1,20 @@
-//! Connects the secrets service to Raft, which stores the encryption keys and decides which node rotates them.
+//! Connects the secrets service to Raft, which stores the encryption keys and decides which node rotates
+//! them and renews the providers' tokens.
 
 use std::time::Duration;
 
 use conclave_cluster_state::Command;
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_runtime::{Backoff, Shutdown};
-use conclave_secrets::{SecretError, Secrets, SettingsStore};
+use conclave_secrets::{RenewalSchedule, SecretError, Secrets, SettingsStore};
 use imbl::OrdMap;
 use serde_json::Value;
 
 /// Interval for checking again whether secrets need re-encryption. A node that has not seen the new key yet may encrypt
 /// a value with the old one after a rotation has finished.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval for checking whether a Vault token is due for renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The cluster settings in the Raft state.
 pub(crate) struct RaftSettings(pub(crate) Consensus);
@@ -79,4 +82,19 @@ pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, 
             () = tokio::time::sleep(pause) => reconciled = None,
         }
     }
+}
+
+/// Renews the tokens of Vault providers while this node is the leader, until shutdown.
+pub(crate) async fn renew_tokens_while_leader(secrets: Secrets, consensus: Consensus, shutdown: Shutdown) {
+    let (leadership, mut schedule) = (consensus.leadership(), RenewalSchedule::default());
+    let renewing = async {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            let is_leader = leadership.borrow().is_leader;
+            if is_leader && let Err(error) = secrets.renew_tokens(&mut schedule).await {
+                tracing::debug!(%error, "failed to list the Vault providers; retrying");
+            }
+        }
+    };
+    shutdown.run_until(Box::pin(renewing)).await;
 }

@@ -176,6 +176,10 @@ pub(crate) async fn start_node(
         "secrets",
         secrets::rotate_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
     );
+    services.spawn_critical(
+        "vault tokens",
+        secrets::renew_tokens_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
+    );
     let failover_state = primary_changes::track(consensus.clone(), store.clone(), schema.clone(), services);
     let messages = Messaging::start(config, &identity, &store, &secrets, &schema, stores, services);
     let live = live_managers(&consensus, services);
