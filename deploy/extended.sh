@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}"
 
-suites=(dependencies advisories properties simulations files api aws killed patroni load agents image install upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations files api aws integrations killed patroni load agents image install upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -74,6 +74,18 @@ suite_aws() {
     fi
     need_aws_plugin
     long_tests '^aws::'
+}
+
+suite_integrations() {
+    local vault filter='test(/^integrations::active_directory/)'
+    need_packages samba samba-ad-provision samba-dsdb-modules samba-vfs-modules
+    command -v vault >/dev/null 2>&1 || { vault=$(find_newer vault 2 bin) && PATH="$PATH${vault:+:$vault}"; }
+    if command -v vault >/dev/null 2>&1; then
+        filter+=' + test(/^integrations::vault/)'
+    else
+        not_tested "HashiCorp Vault: neither vault nor micromamba is installed"
+    fi
+    nextest --profile extended --run-ignored only -E "$filter"
 }
 
 suite_killed() { long_tests '^killed_managers::'; }

@@ -27,6 +27,7 @@ mod files;
 mod files_large;
 mod files_limits;
 mod groups;
+mod integrations;
 mod killed_managers;
 mod lifecycle;
 mod list_cache;

@@ -1,5 +1,6 @@
 //! Authentication of users whose passwords and groups are stored in an LDAP server (docs/ldap.md).
 
+mod active_directory;
 mod session;
 mod settings;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ldap3::{LdapConnAsync, LdapConnSettings, Scope, SearchEntry};
 
+use super::active_directory::{PRIMARY_GROUP, SID, next_range, primary_group_sid};
 use super::{LdapError, LdapSettings};
 
 /// The result codes that reject a login (RFC 4511, appendix A): `invalidCredentials`, and the `constraintViolation` and
@@ -80,7 +81,10 @@ impl<'s> Session<'s> {
         if !self.bind_search_account().await? && !self.bind(&settings.bind_name(username), password).await? {
             return Ok(None);
         }
-        let attributes = [settings.uid(), settings.membership()];
+        let mut attributes = vec![settings.uid(), settings.membership()];
+        if settings.is_active_directory {
+            attributes.extend([SID, PRIMARY_GROUP]);
+        }
         let found = self
             .search(
                 &settings.user_base(),
@@ -102,9 +106,15 @@ impl<'s> Session<'s> {
     }
 
     async fn groups(&mut self, user: &SearchEntry, username: &str) -> Result<Vec<String>, LdapError> {
-        let mut level: Vec<String> = values(user, self.settings.membership()).cloned().collect();
+        let mut level = self.listed_groups(user).await?;
         if level.is_empty() {
             level = self.groups_of(&user.dn, username).await?;
+        }
+        if let Some(sid) = primary_group_sid(user) {
+            let found = self
+                .search(&self.settings.group_base(), &format!("({SID}={sid})"), &[NO_ATTRIBUTES])
+                .await?;
+            level.extend(found.into_iter().map(|group| group.dn));
         }
         let mut all: BTreeSet<String> = level.iter().cloned().collect();
         for _ in 1..self.settings.nested_levels {
@@ -114,6 +124,24 @@ impl<'s> Session<'s> {
             }
         }
         Ok(all.into_iter().collect())
+    }
+
+    /// Returns the groups in the user's membership attribute, which the server may send in several parts.
+    async fn listed_groups(&mut self, user: &SearchEntry) -> Result<Vec<String>, LdapError> {
+        let membership = self.settings.membership();
+        let mut groups: Vec<String> = values(user, membership).cloned().collect();
+        let mut next = next_range(user);
+        while let Some(attribute) = next.take() {
+            let response = self
+                .ldap
+                .search(&user.dn, Scope::Base, "(objectClass=*)", [attribute])
+                .await?;
+            if let Some(part) = response.success()?.0.pop().map(SearchEntry::construct) {
+                groups.extend(values(&part, membership).cloned());
+                next = next_range(&part);
+            }
+        }
+        Ok(groups)
     }
 
     async fn groups_of(&mut self, member: &str, username: &str) -> Result<Vec<String>, LdapError> {
@@ -173,10 +201,13 @@ async fn drive_connection<T>(
     }
 }
 
+/// Returns the values of an attribute, whatever options such as `;range=` follow its name.
 fn values<'e>(entry: &'e SearchEntry, attribute: &str) -> impl Iterator<Item = &'e String> {
+    let without_options = |name: &str| name.split(';').next().map(str::to_ascii_lowercase);
+    let attribute = without_options(attribute);
     let found = entry
         .attrs
         .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(attribute));
-    found.into_iter().flat_map(|(_, values)| values)
+        .filter(move |(name, _)| without_options(name) == attribute);
+    found.flat_map(|(_, values)| values)
 }
