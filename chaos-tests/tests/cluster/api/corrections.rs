@@ -164,6 +164,28 @@ async fn a_dependency_whose_target_is_a_function_protects_that_target() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_execution_that_closes_a_dependency_cycle_fails() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    for (id, other) in [("hen", "egg"), ("egg", "hen")] {
+        api.send(&format!("PUT /secrets/{id}"), json!({"value": other})).await;
+        let body = format!(
+            "node_templates: {{}}\ncapabilities: {{port: {{value: 80}}}}\noutputs: {{port: {{value: {{get_capability: [{{get_secret: {id}}}, port]}}}}}}"
+        );
+        api.deploy(id, &body, &[]).await;
+    }
+    api.run("hen", "install", json!({})).await;
+    api.run_failing(
+        "egg",
+        "install",
+        json!({}),
+        "cyclic dependency between deployments egg and hen",
+    )
+    .await;
+    api.run("hen", "uninstall", json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn wait_after_fail_ends_a_hung_sibling() {
     let test = TestCluster::in_process(1).await;
     let api = test.api(1);

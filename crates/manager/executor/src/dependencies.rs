@@ -9,13 +9,15 @@ use crate::run::Run;
 
 impl Run {
     /// Evaluates the targets with what the execution has left behind. A target that cannot be evaluated yet keeps its value.
-    pub(crate) async fn resolve_dependency_targets(&self) -> Result<(), StoreError> {
+    /// Returns the reason if a target would form a cycle. That dependency is not stored.
+    pub(crate) async fn resolve_dependency_targets(&self) -> Result<Option<String>, StoreError> {
         let (store, claim) = (self.store(), &self.claim);
         let computed = store.computed_dependencies(claim).await?;
         if computed.is_empty() || claim.is_dry_run {
-            return Ok(());
+            return Ok(None);
         }
         let data = DeploymentData::of_execution(store, &self.executor.inner.options.secrets, claim).await?;
+        let mut cycle = None;
         for dependency in computed {
             let context = EvaluationContext {
                 self_id: dependency.self_id,
@@ -24,14 +26,16 @@ impl Run {
                 ..EvaluationContext::default()
             };
             match data.evaluate(&dependency.function, &context).await {
-                Ok(Value::String(target)) => match store.dependency_set_target(claim, dependency.id, &target).await {
-                    Err(StoreError::Conflict(reason)) => tracing::warn!(reason, "a dependency was not recorded"),
-                    stored => stored?,
-                },
+                Ok(Value::String(target)) if target != claim.deployment => {
+                    match store.dependency_set_target(claim, dependency.id, &target).await {
+                        Err(StoreError::Conflict(reason)) => cycle = Some(reason),
+                        stored => stored?,
+                    }
+                }
                 Ok(_) | Err(DataError::Value(_)) => {}
                 Err(DataError::Store(error)) => return Err(error),
             }
         }
-        Ok(())
+        Ok(cycle)
     }
 }

@@ -528,10 +528,20 @@ impl Run {
     }
 
     pub(crate) async fn finish(&self, status: ExecutionStatus, error: Option<String>) -> Result<(), StopReason> {
-        match self.retry(|| Box::pin(self.resolve_dependency_targets())).await {
-            Err(StopReason::Fatal(reason)) => tracing::warn!(reason, "failed to resolve the targets of dependencies"),
+        let cycle = match self.retry(|| Box::pin(self.resolve_dependency_targets())).await {
+            Err(StopReason::Fatal(reason)) => {
+                tracing::warn!(reason, "failed to resolve the targets of dependencies");
+                None
+            }
             resolved => resolved?,
-        }
+        };
+        // An uninstall succeeds despite a cycle, because it is a way out of one.
+        let (status, error) = match cycle {
+            Some(_) if status == ExecutionStatus::Terminated && self.claim.workflow != "uninstall" => {
+                (ExecutionStatus::Failed, cycle)
+            }
+            _ => (status, error),
+        };
         let (workflow, secrets) = (&self.claim.workflow, &self.executor.inner.options.secrets);
         let error = self
             .retry(|| masked(self.store(), secrets, self.claim.id, error.as_deref()))
