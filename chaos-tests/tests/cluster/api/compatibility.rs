@@ -174,3 +174,63 @@ async fn responses_have_the_codes_and_shapes_that_clients_expect() {
     assert_eq!(response.status, 201, "{}", response.body);
     assert!(api.log(&execution).await.contains("posted by a client"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn uploads_and_groups_leave_the_records_that_cloudify_leaves() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    assert_eq!(api.get("/tenants/default_tenant").await["users"], 1);
+
+    let uploaded = api
+        .upload("shop", "node_templates: {a: {type: cloudify.nodes.Root}}", &[])
+        .await;
+    assert_eq!(uploaded["plan"]["nodes"][0]["id"], "a");
+    assert_eq!(api.column("/executions", "workflow_id").await, ["upload_blueprint"]);
+    api.send("PATCH /blueprints/shop", json!({"description": "a shop"}))
+        .await;
+    let audit = api.list("/audit?ref_table=blueprints").await;
+    assert!(
+        audit[0]["ref_id"].is_u64() && audit[0]["ref_id"] == audit[1]["ref_id"],
+        "{audit:?}"
+    );
+    assert!(
+        audit
+            .iter()
+            .any(|entry| entry["execution_id"] == uploaded["upload_execution"]["id"]),
+        "{audit:?}"
+    );
+
+    api.send(
+        "PUT /deployment-groups/shops",
+        json!({"blueprint_id": "shop", "new_deployments": [{}, {}]}),
+    )
+    .await;
+    let created = api
+        .list("/execution-groups?deployment_group_id=shops&workflow_id=create_deployment_environment")
+        .await;
+    let group = api
+        .get(&format!("/execution-groups/{}", created[0]["id"].as_str().unwrap()))
+        .await;
+    assert!(
+        group["status"] == "terminated" && group["execution_ids"].as_array().unwrap().len() == 2,
+        "{group}"
+    );
+
+    api.send(
+        "POST /user-groups",
+        json!({"group_name": "Staff", "ldap_group_dn": "cn=staff"}),
+    )
+    .await;
+    for taken in [
+        json!({"group_name": "STAFF"}),
+        json!({"group_name": "other", "ldap_group_dn": "CN=Staff"}),
+    ] {
+        api.assert_rejected("POST /user-groups", taken, &["conflict_error", "Staff"])
+            .await;
+    }
+    assert_eq!(api.column("/user-groups?name=sTAFF", "name").await, ["Staff"]);
+    assert_eq!(
+        api.send("DELETE /user-groups/staff", Value::Null).await["name"],
+        "Staff"
+    );
+}

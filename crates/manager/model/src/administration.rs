@@ -100,7 +100,7 @@ pub struct AuditEntry {
     pub operation: String,
     /// The kind of resource.
     pub ref_table: String,
-    /// Always null.
+    /// A number that is equal for entries with the same `ref_table` and `ref_identifier`. Null if the ID is unknown.
     pub ref_id: Option<i64>,
     pub ref_identifier: AuditSubject,
     /// The method and the path.

@@ -7,7 +7,7 @@ use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
-use conclave_model::AuditSubject;
+use conclave_model::{AuditSubject, ExecutionId};
 use conclave_services::Session;
 use conclave_store::{AuditRecord, Store};
 use percent_encoding::percent_decode_str;
@@ -23,6 +23,10 @@ const ID_FIELDS: [&str; 4] = ["id", "name", "username", "key"];
 /// Timeout for writing a record. A node that was just removed from the cluster has no database any more, but must still
 /// send its response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A response extension that names the execution in which the manager processed an upload.
+#[derive(Clone, Copy)]
+pub(crate) struct UploadedIn(pub(crate) ExecutionId);
 
 /// An audit record that is waiting for the response status.
 pub(crate) struct PendingAuditRecord(AuditRecord);
@@ -68,6 +72,8 @@ impl PendingAuditRecord {
     pub(crate) async fn write(mut self, store: &Store, response: Response) -> Response {
         self.0.status = response.status().as_u16();
         let (parts, mut body) = response.into_parts();
+        let upload = parts.extensions.get::<UploadedIn>().map(|upload| upload.0);
+        self.0.execution = self.0.execution.or(upload);
         // Only the response identifies a newly created resource. A body with a known size is already in memory.
         if self.0.identifier.id.is_none() && parts.status.is_success() && body.size_hint().exact().is_some() {
             match to_bytes(body, usize::MAX).await {

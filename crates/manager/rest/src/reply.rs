@@ -113,7 +113,7 @@ impl Include {
     }
 }
 
-fn json_response(text: String) -> Response {
+pub(crate) fn json_response(text: String) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 

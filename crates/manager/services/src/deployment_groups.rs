@@ -129,7 +129,7 @@ impl Session {
         let store = self.store.clone();
         // The time grows with the number of deployments, so this work must not run on a shared worker thread.
         let task = spawn_blocking_future(async move {
-            let mut numbers = group.creation_counter..;
+            let (mut numbers, execution_group) = (group.creation_counter.., Uuid::new_v4());
             for batch in new.chunks(BATCH_SIZE) {
                 let mut deployments = Vec::with_capacity(batch.len());
                 for (member, number) in batch.iter().zip(&mut numbers) {
@@ -140,7 +140,9 @@ impl Session {
                             .await?,
                     );
                 }
-                store.deployment_group_extend(&reader, &group.id, &deployments).await?;
+                store
+                    .deployment_group_extend(&reader, &group.id, &deployments, execution_group)
+                    .await?;
             }
             Ok(())
         });

@@ -106,6 +106,7 @@ impl Session {
     }
 
     pub async fn user_group_get(&self, name: GroupName, options: GetData) -> Result<UserGroup> {
+        let name = self.store.user_group_name(&name).await?;
         let resource = Resource::USER_GROUPS.with_data(options._get_data);
         Ok(self.store.resource_get(resource, &TenantScope::All, &name).await?)
     }
@@ -119,13 +120,14 @@ impl Session {
     }
 
     pub async fn user_group_update(&self, name: GroupName, request: UpdateUserGroup) -> Result<UserGroup> {
-        self.store
-            .user_group_update(&name, check_role(&request.role, "system_role")?)
-            .await?;
-        self.get(name).await
+        let role = check_role(&request.role, "system_role")?;
+        let name = self.store.user_group_name(&name).await?;
+        self.store.user_group_update(&name, role).await?;
+        self.read(&name).await
     }
 
     pub async fn user_group_delete(&self, name: GroupName) -> Result<UserGroup> {
+        let name = self.store.user_group_name(&name).await?;
         let group = self.read(&name).await?;
         self.store.user_group_delete(&name).await?;
         Ok(group)
@@ -135,14 +137,14 @@ impl Session {
         self.store
             .user_group_add(&request.group_name, &request.username)
             .await?;
-        self.get(request.group_name).await
+        self.user_group_get(request.group_name, GetData::default()).await
     }
 
     pub async fn user_group_remove(&self, request: GroupMembership) -> Result<UserGroup> {
         self.store
             .user_group_remove(&request.group_name, &request.username)
             .await?;
-        self.get(request.group_name).await
+        self.user_group_get(request.group_name, GetData::default()).await
     }
 }
 

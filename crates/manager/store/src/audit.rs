@@ -15,7 +15,7 @@ use crate::{Store, StoreError};
 pub struct AuditRecord {
     /// Name of the user who made the request.
     pub creator: String,
-    /// The execution that sent the request on the user's behalf.
+    /// The execution that sent the request on the user's behalf, or else that of the upload which the request made.
     pub execution: Option<ExecutionId>,
     /// `create`, `update` or `delete`.
     pub operation: &'static str,

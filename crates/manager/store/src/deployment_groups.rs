@@ -2,6 +2,7 @@
 
 use conclave_model::Label;
 use serde_json::Value;
+use uuid::Uuid;
 
 use crate::access::{reserve_id, row_visible_condition};
 use crate::children::reject_parent_cycle;
@@ -134,6 +135,7 @@ impl Store {
     }
 
     /// Atomically creates deployments and adds them to a group.
+    /// Their `create_deployment_environment` executions join `execution_group`, which is created if necessary.
     ///
     /// # Errors
     /// Fails like [`Store::deployment_create`], and with [`StoreError::NotFound`] if the group does not exist.
@@ -142,6 +144,7 @@ impl Store {
         reader: &TenantUser,
         id: &str,
         new: &[NewDeployment],
+        execution_group: Uuid,
     ) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
@@ -153,6 +156,17 @@ impl Store {
         insert_members(&transaction, group, &row_ids).await?;
         let count = "UPDATE deployment_groups SET creation_counter = creation_counter + cardinality($2::bigint[]) WHERE row_id = $1";
         transaction.write(count, &[&group, &row_ids]).await?;
+        if let Some(first) = new.first() {
+            let sql = "WITH created AS (
+                    INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id, deployment_group_row_id, concurrency)
+                    SELECT $1, tenant_name, visibility, $3, 'create_deployment_environment', row_id, 1 FROM deployment_groups WHERE row_id = $2
+                    ON CONFLICT DO NOTHING)
+                UPDATE executions SET execution_group_id = $1 WHERE id = ANY ($4)";
+            let executions: Vec<Uuid> = new.iter().map(|deployment| deployment.create_execution.0).collect();
+            transaction
+                .write(sql, &[&execution_group, &group, &first.creator, &executions])
+                .await?;
+        }
         transaction.commit().await
     }
 

@@ -164,6 +164,9 @@ impl Conditions {
     }
 
     fn equal(&mut self, resource: Resource, column: &str, values: &[String]) {
+        if [Resource::USER_GROUPS, Resource::USER_GROUPS_WITH_DATA].contains(&resource) && column == "name" {
+            return self.any_of("lower(name)", values.iter().map(|name| name.to_lowercase()).collect());
+        }
         if !resource.is_uuid(column) {
             return self.any_of(&format!("{column}::text"), values.to_vec());
         }

@@ -6,11 +6,26 @@ impl Store {
     /// Creates a group.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if the name or the LDAP group is taken.
+    /// [`StoreError::Conflict`] if the name or the LDAP group is taken, in any case of its letters.
     pub async fn user_group_create(&self, name: &str, role: &str, ldap_dn: Option<&str>) -> Result<(), StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT name FROM user_groups WHERE lower(name) = lower($1) OR lower(ldap_dn) = lower($2) LIMIT 1";
+        if let Some(row) = client.read_opt(sql, &[&name, &ldap_dn]).await? {
+            let existing: &str = row.get("name");
+            return Err(StoreError::Conflict(format!(
+                "a group with this name or LDAP group already exists: `{existing}`"
+            )));
+        }
         let sql = "INSERT INTO user_groups (name, role, ldap_dn) VALUES ($1, $2, $3)";
-        self.client().await?.write(sql, &[&name, &role, &ldap_dn]).await?;
-        Ok(())
+        client.write(sql, &[&name, &role, &ldap_dn]).await.map(drop)
+    }
+
+    /// Returns a group's name as it is stored.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the group does not exist.
+    pub async fn user_group_name(&self, name: &str) -> Result<String, StoreError> {
+        Ok(self.user_group_row(name).await?.get("name"))
     }
 
     /// Changes the system role of a group, and therefore of its members.
@@ -75,8 +90,14 @@ impl Store {
     }
 
     pub(crate) async fn user_group_id(&self, name: &str) -> Result<i32, StoreError> {
-        let sql = "SELECT id FROM user_groups WHERE name = $1";
+        Ok(self.user_group_row(name).await?.get("id"))
+    }
+
+    /// Finds a group regardless of case. An exact match comes first, because earlier releases allowed names that
+    /// differ only in case.
+    async fn user_group_row(&self, name: &str) -> Result<tokio_postgres::Row, StoreError> {
+        let sql = "SELECT id, name FROM user_groups WHERE lower(name) = lower($1) ORDER BY name <> $1, id LIMIT 1";
         let row = self.client().await?.read_opt(sql, &[&name]).await?;
-        Ok(row.ok_or_else(|| StoreError::not_found("Group", name))?.get(0))
+        row.ok_or_else(|| StoreError::not_found("Group", name))
     }
 }

@@ -73,8 +73,9 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn admin_bootstrap(&self, password_hash: &str) -> Result<(), StoreError> {
         let client = self.client().await?;
-        let sql = "INSERT INTO users (id, username, password_hash, role) VALUES (0, 'admin', $1, 'sys_admin')
-            ON CONFLICT DO NOTHING";
+        let sql = "WITH created AS (
+                INSERT INTO users (id, username, password_hash, role) VALUES (0, 'admin', $1, 'sys_admin') ON CONFLICT DO NOTHING RETURNING id)
+            INSERT INTO tenant_users (tenant_name, user_id, role) SELECT 'default_tenant', id, 'user' FROM created";
         client.write(sql, &[&password_hash]).await?;
         Ok(())
     }

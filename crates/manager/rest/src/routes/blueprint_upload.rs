@@ -1,18 +1,21 @@
 //! Routes for uploading and validating blueprints (docs/reference/rest-api.md#uploading-a-blueprint).
 
+use axum::Extension;
 use axum::body::HttpBody as _;
 use axum::extract::multipart::MultipartError;
 use axum::extract::{FromRequest, Multipart, Request};
 use axum::http::StatusCode;
-use conclave_model::{Blueprint, BlueprintId, ErrorCode, New, Strictness, UploadBlueprint, non_empty};
+use conclave_model::{Blueprint, BlueprintId, ErrorCode, New, Strictness, UploadBlueprint, UploadExecution, non_empty};
 use conclave_net::ReadAhead;
 use conclave_runtime::TempWorkDir;
 use conclave_services::{Error, Result, Session};
 use futures::StreamExt;
 
+use super::blueprints::render_with_plan;
+use crate::audit::UploadedIn;
 use crate::input::{Incoming, Input, Parsed, header_str};
 use crate::openapi::OperationDescription;
-use crate::reply::Rendered;
+use crate::reply::{Include, Rendered, json_response};
 use crate::route_table::Route;
 use crate::state::RestState;
 use crate::upload::{UPLOAD_BYTES_MAX, UPLOAD_LIMITS, create_upload_dir, fetch, receive};
@@ -70,10 +73,22 @@ async fn upload(
     options: QueryOptions,
     state: RestState,
     request: Request,
-) -> Result<Blueprint> {
+) -> Result<Rendered<Blueprint>> {
     session.blueprint_check_id(&id).await?;
     let (dir, options) = receive_upload(&state, request, options.0).await?;
-    session.blueprint_upload(&id, options, &dir.path().join(ARCHIVE)).await
+    let blueprint = session
+        .blueprint_upload(&id, options, &dir.path().join(ARCHIVE))
+        .await?;
+    let execution = match &blueprint.upload_execution {
+        UploadExecution::Exists(execution) => Some(Extension(UploadedIn(execution.id))),
+        UploadExecution::Deleted {} => None,
+    };
+    let text = render_with_plan(session, blueprint, Include::of::<Blueprint>(None)?).await?;
+    Ok(Rendered::from_response((
+        StatusCode::CREATED,
+        execution,
+        json_response(text),
+    )))
 }
 
 async fn validate(

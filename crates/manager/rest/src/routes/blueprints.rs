@@ -60,6 +60,17 @@ struct GetOptions {
 }
 
 async fn get(session: &Session, id: BlueprintId, options: GetOptions) -> Result<Rendered<Blueprint>> {
+    let include = Include::of::<Blueprint>(options._include.as_deref())?;
+    let blueprint = session.get(id).await?;
+    if include.names("plan") == Some(false) {
+        return include.render(&blueprint).map(Rendered::from_json);
+    }
+    render_with_plan(session, blueprint, include)
+        .await
+        .map(Rendered::from_json)
+}
+
+pub(super) async fn render_with_plan(session: &Session, blueprint: Blueprint, include: Include) -> Result<String> {
     /// The plan is serialized directly, without building a JSON tree.
     #[derive(Serialize)]
     struct WithPlan {
@@ -67,15 +78,8 @@ async fn get(session: &Session, id: BlueprintId, options: GetOptions) -> Result<
         blueprint: Blueprint,
         plan: Option<Plan>,
     }
-    let include = Include::of::<Blueprint>(options._include.as_deref())?;
-    let blueprint = session.get(id).await?;
-    if include.names("plan") == Some(false) {
-        return include.render(&blueprint).map(Rendered::from_json);
-    }
     let plan = session.blueprint_plan(&blueprint).await?;
-    compute(move || include.render(&WithPlan { blueprint, plan }))
-        .await?
-        .map(Rendered::from_json)
+    compute(move || include.render(&WithPlan { blueprint, plan })).await?
 }
 
 async fn archive(session: &Session, id: BlueprintId) -> Result<Download> {
