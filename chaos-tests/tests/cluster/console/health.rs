@@ -132,6 +132,31 @@ async fn pages_show_the_true_health_of_deployments() {
         estate.assert_no_findings();
     }
 
+    estate
+        .open("/events")
+        .wait_for_text(".picture g:has(.bad) >> nth=0", "error");
+    estate
+        .open(&execution("shop-eu").await)
+        .click("a:text('Show critical path')");
+    browser.wait_for_text(".time li:has(.path) >> nth=0", "orders_db");
+    assert_eq!(
+        browser.evaluate("return document.querySelectorAll('.time .path').length;", ""),
+        2
+    );
+    browser.screenshot_into("CONCLAVE_ALL_PICTURES", "critical-path");
+    estate.open("/deployments").click("summary:text('Columns')");
+    browser.click("a:text('Hide site')");
+    browser.wait_for_text("main:not(:has(td:text-is('frankfurt'))) tbody", "Shop EU");
+    estate
+        .open("/api")
+        .click("li:has(code:text-is('GET /deployments')) summary");
+    browser.fill_and_submit(
+        "details[open] [name=path]",
+        "/deployments?id=outlet&_include=display_name",
+    );
+    browser.wait_for_text("pre[role=status]", r#""display_name": "Outlet""#);
+    browser.screenshot_into("CONCLAVE_ALL_PICTURES", "api-trial");
+
     // The topology uses the width of the page, zooms, and opens any instance.
     estate.open("/deployments/shop-eu");
     let measure = |selector: &str, field: &str| {

@@ -279,6 +279,17 @@ async fn secrets_tokens_users_and_groups_are_managed() {
         ],
     );
     submit("Set password", &[("username", "carol"), ("password", "second-one")]);
+    let role = ".matrix tr:has(th:text-is('carol')) a.role";
+    browser.wait_for_text(role, "viewer");
+    api.send(
+        "PUT /user-groups/users",
+        json!({"group_name": "ops", "username": "carol"}),
+    )
+    .await;
+    browser.wait_for_text(&format!("{role}:has(small:text-is('ops'))"), "operations");
+    browser.click(role);
+    browser.wait_for_text("aside h2", "Change role");
+    browser.screenshot_into("CONCLAVE_ALL_PICTURES", "roles");
 
     browser.log_in(&estate.url("/password"), "carol", "second-one");
     browser.wait_for_text("h1", "Change password");

@@ -24,7 +24,8 @@ const FETCH_LINKS: &str = "
         .map((link) => new URL(link.getAttribute('href'), request.responseURL))
         .filter((url) => url.pathname.startsWith(tenant));
     for (const url of links) {
-        for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span', 'sort', 'key', 'username', 'deployment_id']) url.searchParams.delete(name);
+        for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span', 'sort', 'key', 'username', 'deployment_id',
+            'hide', 'path', 'tenant_name', 'role']) url.searchParams.delete(name);
     }
     return [request.status, links.map((url) => url.pathname + url.search)];";
 

@@ -160,3 +160,18 @@ pub struct FollowChanges {
     pub kind: Vec<String>,
     pub _all_tenants: bool,
 }
+
+/// The events and logs of one minute. Each count stops at 5,000.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct EventRate {
+    /// The start of the minute.
+    pub minute: Time,
+    pub events: usize,
+    /// The events whose severity is `error`.
+    pub errors: usize,
+}
+
+impl EventRate {
+    /// The limit keeps the query fast after a burst of log lines.
+    pub const MAX_COUNT: usize = 5000;
+}

@@ -1,7 +1,7 @@
-//! Accepts posted logs and events, and deletes stored ones.
+//! Accepts posted logs and events, and counts and deletes stored ones.
 
 use conclave_events::{EventOrigin, parse_posted};
-use conclave_model::{EventClass, ExecutionGroup, ExecutionId, PostEvents};
+use conclave_model::{EventClass, EventRate, ExecutionGroup, ExecutionId, List, PostEvents};
 use conclave_runtime::clock;
 use conclave_store::{ListQuery, Resource};
 
@@ -75,5 +75,11 @@ impl Session {
             ));
         }
         Ok(self.store.events_delete(query).await?)
+    }
+
+    pub async fn event_rates(&self) -> Result<List<EventRate>> {
+        let reader = self.reader()?;
+        let query = ListQuery::all((&reader).into()).with("tenant_name", &reader.tenant);
+        Ok(List::complete(self.store.event_rates(&query).await?))
     }
 }

@@ -1,6 +1,7 @@
 //! List queries for the REST API (docs/reference/rest-api.md#lists). One implementation serves all resources.
 
 mod changes;
+mod event_rates;
 mod health;
 mod nested;
 

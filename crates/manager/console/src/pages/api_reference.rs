@@ -2,20 +2,83 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
+use axum::response::Response;
+use http::StatusCode;
 use maud::{Markup, html};
 use serde_json::Value;
 
+use super::actions::response_or_error;
 use super::commands::curl;
 use crate::api::{ApiError, request_json, text};
 use crate::components::copy_button;
+use crate::form_data::FormData;
 use crate::layout::Page;
+use crate::live::page_response;
 use crate::visitor::Visitor;
 
 const DOCUMENT: &str = "/api/openapi.json";
+/// Limits for a request that a user tries out. A stream would never end.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
+const TRIAL_BYTES_MAX: usize = 1 << 20;
+
+/// The outcome of a request that a user has tried out.
+struct Trial<'t> {
+    operation: &'t str,
+    path: &'t str,
+    response: String,
+}
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
+    render(&visitor, None).await
+}
+
+/// Sends a GET request as the user, and shows the response below its route.
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let (operation, path) = (fields.get("operation"), fields.get("path"));
+    let response = match tokio::time::timeout(TRIAL_TIMEOUT, try_request(&visitor, path)).await {
+        Ok(Ok(text)) => text,
+        Ok(Err(error)) => format!("{}\n{error}", error.status),
+        Err(_elapsed) => format!("The response did not end within {} s.", TRIAL_TIMEOUT.as_secs()),
+    };
+    let response = match render(
+        &visitor,
+        Some(Trial {
+            operation,
+            path,
+            response,
+        }),
+    )
+    .await
+    {
+        Ok(page) => Ok(page_response(&visitor, StatusCode::OK, page).await),
+        Err(error) => Err(error),
+    };
+    response_or_error(&visitor, response).await
+}
+
+async fn try_request(visitor: &Visitor, path: &str) -> Result<String, ApiError> {
+    let response = visitor
+        .api
+        .download(&format!("/api/v3.1/{}", path.trim_start_matches('/')))
+        .await?;
+    let status = response.status();
+    let text = match axum::body::to_bytes(response.into_body(), TRIAL_BYTES_MAX).await {
+        Ok(bytes) => serde_json::from_slice::<Value>(&bytes).map_or_else(
+            |_| String::from_utf8_lossy(&bytes).into_owned(),
+            |json| format!("{json:#}"),
+        ),
+        Err(error) => format!(
+            "Failed to read a response of at most {} MB: {error}.",
+            TRIAL_BYTES_MAX >> 20
+        ),
+    };
+    Ok(format!("{status}\n{text}"))
+}
+
+async fn render(visitor: &Visitor, trial: Option<Trial<'_>>) -> Result<Page, ApiError> {
     let document: Value = request_json(
         &visitor.console.rest,
         http::Request::get(DOCUMENT).body(Body::empty()).unwrap_or_default(),
@@ -53,7 +116,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         }
         div.split {
             @if shown.is_empty() { p.dim { "No matching routes." } }
-            @else { ul.todo { @for operation in shown { li { (render_operation(&visitor, &document, operation)) } } } }
+            @else { ul.todo { @for operation in shown { li { (render_operation(visitor, &document, operation, trial.as_ref())) } } } }
             aside.area aria-label="Resources" { ul.many { @for name in groups.keys() { li { a href=(visitor.with_param("search", name)) { (name) } } } } }
         }
     };
@@ -65,7 +128,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     })
 }
 
-fn render_operation(visitor: &Visitor, document: &Value, operation: &Value) -> Markup {
+fn render_operation(visitor: &Visitor, document: &Value, operation: &Value, trial: Option<&Trial<'_>>) -> Markup {
+    let trial = trial.filter(|trial| trial.operation == text(operation, "operationId"));
     let (method, path) = text(operation, "operationId").split_once(' ').unwrap_or_default();
     let parameters = |place: &'static str| {
         operation["parameters"]
@@ -82,7 +146,7 @@ fn render_operation(visitor: &Visitor, document: &Value, operation: &Value) -> M
         &visitor.tenant,
         &(
             method.parse().unwrap_or_default(),
-            example_path,
+            example_path.clone(),
             body["example"].clone(),
         ),
     );
@@ -96,9 +160,17 @@ fn render_operation(visitor: &Visitor, document: &Value, operation: &Value) -> M
         .map(|item| resolve(document, item));
     html! {
         div.title { h2 { code { (method) " " (path) } } span.dim { (text(operation, "description")) } }
-        details.fold {
+        details.fold open[trial.is_some()] {
             summary { "Details" }
             div.cmd.area { code { (command) } (copy_button()) }
+            @if method == "GET" && !response.is_null() {
+                form.find.foot method="post" {
+                    input type="hidden" name="operation" value=(text(operation, "operationId"));
+                    input name="path" value=(trial.map_or(example_path.as_str(), |trial| trial.path)) aria-label="Path and query" required;
+                    button { "Send request" }
+                }
+                @if let Some(trial) = trial { pre.area role="status" { (trial.response) } }
+            }
             (render_fields("Request body", &body["schema"]))
             @if parameters("query").next().is_some() {
                 h3 { "Query parameters" }

@@ -31,6 +31,29 @@ const COLUMNS: [(&str, &str); 6] = [
     ("blueprint_id", "Blueprint"),
 ];
 
+const LABELS_COLUMN: (&str, &str) = ("labels", "Labels");
+
+/// Returns the columns that the URL hides.
+fn hidden_columns(visitor: &Visitor) -> impl Iterator<Item = &str> {
+    visitor.param("hide").split(',').filter(|field| !field.is_empty())
+}
+
+fn is_shown(visitor: &Visitor, field: &str) -> bool {
+    field == COLUMNS[0].0 || hidden_columns(visitor).all(|hidden| hidden != field)
+}
+
+/// Renders a menu whose links show or hide each column, except the name.
+fn render_column_menu(visitor: &Visitor) -> Markup {
+    html! { details.drop.end.wideonly name="menu" {
+        summary.dim { "Columns" }
+        div.menu.end { @for (field, caption) in COLUMNS[1..].iter().chain([&LABELS_COLUMN]) {
+            @let is_checked = is_shown(visitor, field);
+            @let toggled = Vec::from_iter(hidden_columns(visitor).filter(|hidden| hidden != field).chain(is_checked.then_some(*field)));
+            a href=(visitor.with_param("hide", &toggled.join(","))) { @if is_checked { "Hide " } @else { "Show " } (caption.to_lowercase()) }
+        } }
+    } }
+}
+
 /// Returns the API parameters for the filters in the URL. A search term matches IDs and names.
 pub(super) fn list_query(visitor: &Visitor) -> Vec<(&str, &str)> {
     let filters = FILTERS.iter().map(|(name, _)| (*name, visitor.param(name)));
@@ -72,13 +95,13 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 div.scroll { table {
                     thead { tr {
                         @if may_run { th.tickcol { span.sr { "Selection" } } }
-                        @for (field, caption) in COLUMNS {
+                        @for (field, caption) in COLUMNS.into_iter().filter(|(field, _)| is_shown(&visitor, field)) {
                             @let order = (sort.trim_start_matches('-') == field).then_some(if sort == field { ("ascending", " ↑") } else { ("descending", " ↓") });
                             th.wideonly[!["display_name", "status"].contains(&field)] aria-sort=[order.map(|order| order.0)] {
                                 a href=(visitor.with_param("sort", &format!("{}{field}", if sort == field { "-" } else { "" }))) { (caption) (order.unwrap_or_default().1) }
                             }
                         }
-                        th.wideonly { "Labels" }
+                        @if is_shown(&visitor, LABELS_COLUMN.0) { th.wideonly { (LABELS_COLUMN.1) } }
                     } }
                     tbody { @for health in &list.items { (render_row(&visitor, health, may_run)) } }
                 } }
@@ -111,7 +134,7 @@ fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_
     html! {
         form.find method="get" {
             input type="search" name="search" value=(visitor.param("search")) placeholder="Search by name or ID" aria-label="Search by name or ID" aria-keyshortcuts="/";
-            input type="hidden" name="sort" value=(visitor.param("sort"));
+            @for name in ["sort", "hide"] { input type="hidden" name=(name) value=(visitor.param(name)); }
             details.drop name="menu" {
                 summary.button { "Filter" }
                 div.menu.form.filters {
@@ -131,6 +154,7 @@ fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_
                 }
             }
             @if is_filtered { a href=(visitor.page_url("/deployments")) { "Clear filters" } }
+            (render_column_menu(visitor))
         }
     }
 }
@@ -140,14 +164,14 @@ fn render_row(visitor: &Visitor, health: &DeploymentHealth, is_selectable: bool)
     html! { tr {
         @if is_selectable { td.tickcol { input type="checkbox" name={(SELECTION_PREFIX) (deployment.id)} aria-label={"Select " (deployment.display_name)}; } }
         td.name { a href=(visitor.resource_url("deployments", &deployment.id)) { (deployment.display_name) } }
-        td.why { span.state { (icon.decorative()) span { (caption) @if !health.reason.is_empty() { span.dim.wideonly { ": " (truncate(&health.reason, 90)) } } } } }
-        td.wideonly { (render_instances(deployment.instances, health.status)) }
-        td.wideonly { @if let Some(execution) = &deployment.execution {
+        @if is_shown(visitor, "status") { td.why { span.state { (icon.decorative()) span { (caption) @if !health.reason.is_empty() { span.dim.wideonly { ": " (truncate(&health.reason, 90)) } } } } } }
+        @if is_shown(visitor, "instances") { td.wideonly { (render_instances(deployment.instances, health.status)) } }
+        @if is_shown(visitor, "execution") { td.wideonly { @if let Some(execution) = &deployment.execution {
             a.plain href=(visitor.resource_url("executions", &execution.id.to_string())) { (truncate(&execution.workflow_id.replace("_deployment_environment", ""), 18)) } " " span.dim { (render_time(execution.created_at.0)) }
-        } }
-        td.wideonly { (deployment.site_name.as_deref().unwrap_or_default()) }
-        td.wideonly.dim.nowrap { (deployment.blueprint_id) }
-        td.wideonly { (render_labels(visitor, &deployment.labels)) }
+        } } }
+        @if is_shown(visitor, "site_name") { td.wideonly { (deployment.site_name.as_deref().unwrap_or_default()) } }
+        @if is_shown(visitor, "blueprint_id") { td.wideonly.dim.nowrap { (deployment.blueprint_id) } }
+        @if is_shown(visitor, "labels") { td.wideonly { (render_labels(visitor, &deployment.labels)) } }
     } }
 }
 

@@ -11,7 +11,7 @@ use maud::{Markup, html};
 use super::commands::render_commands;
 use super::executions::{progress, render_progress_bar, target_name};
 use super::log;
-use super::timeline::{MAX_ROWS, attempts, render_timeline};
+use super::timeline::{MAX_ROWS, attempts, load_critical_path, render_timeline};
 use crate::api::{ApiError, resource_path};
 use crate::components::{copy_button, render_pairs, status_line};
 use crate::formatting::{ago, format_duration, format_number, render_time};
@@ -55,6 +55,12 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             .as_i64();
         retry.max_attempts = limit.filter(|limit| *limit >= 0).map(|limit| limit + 1);
     }
+    let is_path_shown = visitor.param("path") == "critical";
+    let critical = if is_path_shown {
+        load_critical_path(&visitor).await?
+    } else {
+        None
+    };
     let (execution, now) = (&details.execution, clock::now());
     let offered = if permissions.allows("execution_cancel") {
         actions(execution)
@@ -101,7 +107,15 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         @if execution.started_at.is_some() { span.dim { (format_duration(started, ended)) } }
                     }
                     @if execution.ended_at.is_none() { (render_progress_bar(execution)) }
-                    @if !attempts.is_empty() { (render_timeline(&attempts, started, ended)) }
+                    @if !attempts.is_empty() {
+                        (render_timeline(&attempts, critical.as_ref().unwrap_or(&Default::default()), started, ended))
+                        p.legend.foot {
+                            @if critical.is_some() { span { svg.m aria-hidden="true" { line.path x1="0" x2="12" y1="6" y2="6" {} } "Critical path" } }
+                            @else if is_path_shown { span { "This execution has too many tasks to show its critical path." } }
+                            @if is_path_shown { a href=(visitor.with_param("path", "")) { "Hide critical path" } }
+                            @else { a href=(visitor.with_param("path", "critical")) { "Show critical path" } }
+                        }
+                    }
                     @if total_attempts > MAX_ROWS { p.dim { "Showing up to " (MAX_ROWS) " operations, failures first (" (format_number(total_attempts)) " attempts in total)." } }
                 }
                 section #details aria-label="Details" { dl.pairs {

@@ -11,6 +11,7 @@ mod charts;
 mod cluster;
 mod cluster_actions;
 mod commands;
+mod critical_path;
 mod deploy;
 mod deployment;
 mod deployment_edit;
@@ -99,7 +100,10 @@ pub(crate) fn routes() -> Router<Console> {
             "/executions/{id}",
             view(|visitor| execution::page(visitor).boxed()).post(actions::execution_action),
         )
-        .route("/api", view(|visitor| api_reference::page(visitor).boxed()))
+        .route(
+            "/api",
+            view(|visitor| api_reference::page(visitor).boxed()).post(api_reference::submit),
+        )
         .route("/find", view(|visitor| search::page(visitor).boxed()))
         .route("/go", get(search::go))
         .route(

@@ -3,6 +3,7 @@
 
 mod access;
 mod admin;
+mod role_matrix;
 mod tenant_resources;
 
 use std::sync::Arc;
@@ -63,7 +64,11 @@ struct ResourceType<T: 'static> {
     actions: &'static [RowAction<T>],
     /// Description that the empty state shows.
     description: &'static str,
+    /// Renders a summary of the listed resources above their table.
+    summary: Option<Summary<T>>,
 }
+
+type Summary<T> = fn(&[T], &Visitor, &Permissions) -> Markup;
 
 type Cell<T> = fn(&T, &Visitor) -> Markup;
 
@@ -372,6 +377,7 @@ impl<T: DeserializeOwned> ResourceType<T> {
                     @if list.items.is_empty() {
                         (list.empty_state(visitor, &html! { h2 { "No " (self.singular) "s yet" } p.dim { (self.description) } }))
                     } @else {
+                        @if let Some(summary) = self.summary { (summary(&list.items, visitor, permissions)) }
                         div.scroll tabindex="0" role="region" aria-label=(title) { table {
                             thead { tr { @for (name, _) in self.columns { th { (name) } } @if may_act { th { span.sr { "Actions" } } } } }
                             tbody { @for item in &list.items {

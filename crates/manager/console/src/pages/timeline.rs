@@ -1,9 +1,12 @@
 //! The timeline of an execution's operations.
 
-use conclave_model::{Operation, Time};
+use std::collections::HashSet;
+
+use conclave_model::{Operation, OperationId, Time};
 use jiff::Timestamp;
 use maud::{Markup, html};
 
+use super::critical_path::{OPERATION_TYPE, critical_path};
 use crate::api::{ApiError, encode, text, total};
 use crate::formatting::format_duration;
 use crate::status_icons::{StatusIcon, operation_status};
@@ -11,6 +14,8 @@ use crate::visitor::Visitor;
 
 /// Maximum number of timeline rows, and the page size for loading attempts. Failed operations come first.
 pub(super) const MAX_ROWS: usize = 200;
+/// Maximum number of tasks of all types that are loaded to find the critical path.
+const MAX_GRAPH_TASKS: &str = "5000";
 /// Percentage of the timeline's width that the bars use. The rest is for labels.
 const BAR_AREA_PERCENT: f64 = 62.0;
 
@@ -21,7 +26,7 @@ pub(super) async fn attempts(visitor: &Visitor) -> Result<(Vec<Operation>, usize
     let query = |last| {
         [
             ("execution_id", visitor.id.as_str()),
-            ("type", "RemoteWorkflowTask"),
+            ("type", OPERATION_TYPE),
             ("_size", &size),
             last,
         ]
@@ -36,11 +41,18 @@ pub(super) async fn attempts(visitor: &Visitor) -> Result<(Vec<Operation>, usize
         for more in [("state", "failed"), ("state", "started"), ("_offset", &rest)] {
             attempts.extend(visitor.api.list("/operations", &query(more)).await?.items);
         }
-        let mut seen = std::collections::HashSet::new();
+        let mut seen = HashSet::new();
         attempts.retain(|attempt| seen.insert(attempt.id));
         attempts.sort_by_key(|attempt| attempt.attempt);
     }
     Ok((attempts, count))
+}
+
+/// Returns the attempts on the critical path, or `None` if the execution is too large.
+pub(super) async fn load_critical_path(visitor: &Visitor) -> Result<Option<HashSet<OperationId>>, ApiError> {
+    let query = [("execution_id", visitor.id.as_str()), ("_size", MAX_GRAPH_TASKS)];
+    let tasks = visitor.api.list::<Operation>("/operations", &query).await?;
+    Ok((total(&tasks) == tasks.items.len()).then(|| critical_path(&tasks.items)))
 }
 
 /// A timeline row: all attempts of one operation.
@@ -59,7 +71,12 @@ impl TimelineRow<'_> {
 }
 
 /// Renders one row per operation and one bar per attempt. Failed, retrying and running operations come first.
-pub(super) fn render_timeline(attempts: &[Operation], started: Timestamp, ended: Timestamp) -> Markup {
+pub(super) fn render_timeline(
+    attempts: &[Operation],
+    critical: &HashSet<OperationId>,
+    started: Timestamp,
+    ended: Timestamp,
+) -> Markup {
     let mut lines: Vec<TimelineRow<'_>> = Vec::new();
     let mut row_indexes = std::collections::HashMap::new();
     for attempt in attempts {
@@ -105,7 +122,7 @@ pub(super) fn render_timeline(attempts: &[Operation], started: Timestamp, ended:
                                 span { (line.instance) " " span.dim { (line.operation.rsplit('.').next().unwrap_or_default()) @if line.attempts.len() > 1 { " ×" (line.attempts.len()) } } }
                             }
                         }
-                        (render_bars(line, started, ended))
+                        (render_bars(line, line.attempts.iter().any(|attempt| critical.contains(&attempt.id)), started, ended))
                     }
                 }
             }
@@ -113,7 +130,7 @@ pub(super) fn render_timeline(attempts: &[Operation], started: Timestamp, ended:
     }
 }
 
-fn render_bars(line: &TimelineRow<'_>, started: Timestamp, ended: Timestamp) -> Markup {
+fn render_bars(line: &TimelineRow<'_>, is_critical: bool, started: Timestamp, ended: Timestamp) -> Markup {
     let total_seconds = ended.duration_since(started).as_secs_f64().max(0.001);
     let at = |time: Timestamp| {
         (time.duration_since(started).as_secs_f64() / total_seconds).clamp(0.0, 1.0) * BAR_AREA_PERCENT
@@ -121,12 +138,13 @@ fn render_bars(line: &TimelineRow<'_>, started: Timestamp, ended: Timestamp) -> 
     let last = line.attempts.last();
     let error = last.and_then(|last| last.error.as_deref()).unwrap_or_default();
     html! {
-        svg role="img" aria-label={"Attempts: " (line.attempts.len())} {
+        svg role="img" aria-label={"Attempts: " (line.attempts.len()) @if is_critical { ", on the critical path" }} {
             @for attempt in &line.attempts {
                 @if let Some(Time(from)) = attempt.started_at {
                     @let to = attempt.ended_at.map_or(ended, |at| at.0);
                     @let class = match operation_status(attempt).0 { StatusIcon::Succeeded => "good", StatusIcon::InProgress => "busy", _ => "bad" };
                     rect class=(class) x={(format!("{:.2}", at(from))) "%"} y="7" width={(format!("{:.2}", (at(to) - at(from)).max(0.3))) "%"} height="10" rx="2" {}
+                    @if is_critical { line.path x1={(format!("{:.2}", at(from))) "%"} x2={(format!("{:.2}", at(to).max(at(from) + 0.3))) "%"} y1="20" y2="20" {} }
                 }
             }
             text.t x={(BAR_AREA_PERCENT + 1.0) "%"} y="16" {

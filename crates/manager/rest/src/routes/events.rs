@@ -16,6 +16,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists events and logs. `message` and `operation` take SQL patterns. `level` selects only logs, and
         /// `event_type` only events.
         GET "/events", "event_list" => events(selection: Raw);
+        /// Counts the tenant's events and errors in each minute of the last hour.
+        GET "/event-rates", "event_list" => Session::event_rates();
         /// Stores events and logs of an execution.
         POST "/events", "event_create" =>
             post(request: LenientBody).created().or_status(&[204]).body_limit(POST_BYTES_MAX);

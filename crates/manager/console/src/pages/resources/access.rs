@@ -28,7 +28,6 @@ static USERS: ResourceType<User> = ResourceType {
             (_, false) => StatusIcon::Stopped.with_label("Inactive"),
             _ => StatusIcon::Active.with_label("Active"),
         }),
-        ("Roles", |user, _| roles(user)),
         ("Groups", |user, _| html! { (join(data(&user.groups))) }),
         ("Last login", |user, _| render_optional_time(user.last_login_at)),
     ],
@@ -85,6 +84,7 @@ static USERS: ResourceType<User> = ResourceType {
         .offered_if(|user| *user.username != *"admin"),
     ],
     description: "",
+    summary: Some(super::role_matrix::render),
 };
 
 static GROUPS: ResourceType<UserGroup> = ResourceType {
@@ -97,7 +97,7 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
         ("Members", |group, _| html! { (join(data(&group.users))) }),
         (
             "Roles",
-            |group, _| html! { @for (tenant, role) in data(&group.tenants) { (render_role(tenant, role, "")) } },
+            |group, _| html! { @for (tenant, role) in data(&group.tenants) { (render_role(tenant, role)) } },
         ),
     ],
     forms: &[
@@ -133,6 +133,7 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
         |group| delete("user-groups", &group.name),
     )],
     description: "Use groups to assign roles to several users.",
+    summary: None,
 };
 
 static TENANTS: ResourceType<Tenant> = ResourceType {
@@ -147,11 +148,11 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
         ),
         (
             "Users",
-            |tenant, _| html! { @for (user, granted) in data(&tenant.users) { (render_role(user, &granted.roles.join(", "), "")) } },
+            |tenant, _| html! { @for (user, granted) in data(&tenant.users) { (render_role(user, &granted.roles.join(", "))) } },
         ),
         (
             "Groups",
-            |tenant, _| html! { @for (group, role) in data(&tenant.groups) { (render_role(group, role, "")) } },
+            |tenant, _| html! { @for (group, role) in data(&tenant.groups) { (render_role(group, role)) } },
         ),
     ],
     forms: &[form(
@@ -174,6 +175,7 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
     )
     .offered_if(|tenant| *tenant.name != *"default_tenant")],
     description: "",
+    summary: None,
 };
 
 static TOKENS: ResourceType<Token> = ResourceType {
@@ -204,6 +206,7 @@ static TOKENS: ResourceType<Token> = ResourceType {
         |token| delete("tokens", &token.id),
     )],
     description: "",
+    summary: None,
 };
 
 fn one(method: Method, path: &str, body: &Value) -> Vec<ApiRequest> {
@@ -286,19 +289,6 @@ fn join(names: impl Iterator<Item = impl ToString>) -> String {
     names.map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Renders a user's roles by tenant, including the groups that grant them.
-fn roles(user: &User) -> Markup {
-    html! {
-        @if user.role == "sys_admin" { (render_role("all tenants", "sys_admin", "")) }
-        @if let Some(sources) = &user.tenant_roles {
-            @for (tenant, role) in &sources.direct { (render_role(tenant, role, "")) }
-            @for (tenant, roles) in &sources.groups { @for (role, groups) in roles.as_object().into_iter().flatten() {
-                (render_role(tenant, role, &join(groups.as_array().into_iter().flatten().filter_map(Value::as_str))))
-            } }
-        }
-    }
-}
-
-fn render_role(scope: &str, role: &str, via_groups: &str) -> Markup {
-    html! { span.role { span { (scope) } strong { (role) } @if !via_groups.is_empty() { small { "via " (via_groups) } } } }
+fn render_role(scope: &str, role: &str) -> Markup {
+    html! { span.role { span { (scope) } strong { (role) } } }
 }

@@ -48,6 +48,7 @@ static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
     forms: &[],
     actions: &[],
     description: "An update applies a new blueprint or new inputs to a running deployment. Start one from the deployment's page.",
+    summary: None,
 };
 
 static AGENTS: ResourceType<Agent> = ResourceType {
@@ -72,6 +73,7 @@ static AGENTS: ResourceType<Agent> = ResourceType {
     forms: &[],
     actions: &[],
     description: "An agent is installed with each host and runs operations on it.",
+    summary: None,
 };
 
 static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
@@ -125,6 +127,7 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
         ),
     ],
     description: "A snapshot is a restorable export of all manager data. Only the admin user can restore one.",
+    summary: None,
 };
 
 static BACKUPS: ResourceType<Backup> = ResourceType {
@@ -148,6 +151,7 @@ static BACKUPS: ResourceType<Backup> = ResourceType {
     forms: &[],
     actions: &[],
     description: "To back up the database, set backup.target on each node and run conclave backup create.",
+    summary: None,
 };
 
 static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
@@ -180,6 +184,7 @@ static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
         |bundle| delete("log-bundles", &bundle.id),
     )],
     description: "A log bundle is an archive of the logs of all nodes.",
+    summary: None,
 };
 
 fn is_complete(status: &ArchiveStatus) -> bool {

@@ -42,6 +42,7 @@ static PLUGINS: ResourceType<Plugin> = ResourceType {
         |plugin| delete("plugins", &plugin.id.to_string()),
     )],
     description: "A plugin provides node types and operations. It is installed on each manager when it is first used.",
+    summary: None,
 };
 
 static SECRETS: ResourceType<Secret> = ResourceType {
@@ -94,6 +95,7 @@ static SECRETS: ResourceType<Secret> = ResourceType {
         ),
     ],
     description: "Use secrets to keep credentials out of blueprints.",
+    summary: None,
 };
 
 static SITES: ResourceType<Site> = ResourceType {
@@ -127,6 +129,7 @@ static SITES: ResourceType<Site> = ResourceType {
         |site| delete("sites", &site.name),
     )],
     description: "Use sites to group deployments by location.",
+    summary: None,
 };
 
 static SCHEDULES: ResourceType<Schedule> = ResourceType {
@@ -194,6 +197,7 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
         ),
     ],
     description: "A schedule starts a workflow automatically, once or at regular intervals.",
+    summary: None,
 };
 
 static GROUPS: ResourceType<DeploymentGroup> = ResourceType {
@@ -226,6 +230,7 @@ static GROUPS: ResourceType<DeploymentGroup> = ResourceType {
         |group| delete("deployment-groups", &group.id),
     )],
     description: "Use a group to run a workflow on several deployments. Create one with cfy deployments groups create.",
+    summary: None,
 };
 
 fn secret_fields() -> Value {
