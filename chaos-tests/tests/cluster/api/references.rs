@@ -56,12 +56,31 @@ async fn inputs_and_parameters_of_object_types_are_looked_up() {
         api.upload(kind, &body, &[]).await;
         let create = format!("PUT /deployments/{kind}");
         let inputs = |value| json!({"blueprint_id": kind, "inputs": {"x": value}});
-        api.assert_rejected(&create, inputs(invalid), &["400", invalid]).await;
+        api.assert_rejected(&create, inputs(invalid), &["400", invalid, "'x'"])
+            .await;
         api.send(&create, inputs(valid)).await;
         let start = json!({"deployment_id": kind, "workflow_id": "w", "parameters": {"x": invalid}});
-        api.assert_rejected("POST /executions", start, &["400", invalid]).await;
+        api.assert_rejected("POST /executions", start, &["400", invalid, "'x'"])
+            .await;
         api.run(kind, "w", json!({"x": valid})).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inputs_are_looked_up_in_their_own_blueprint() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let inputs = "inputs:
+  kind: {type: node_type, constraints: [{valid_values: [base, unused]}]}
+  operation: {type: operation_name, constraints: [{name_pattern: {starts_with: cloudify}}]}";
+    api.upload("own", &format!("{inputs}{OTHER}"), &[]).await;
+    let body = |kind, operation| json!({"blueprint_id": "own", "inputs": {"kind": kind, "operation": operation}});
+    let create = "cloudify.interfaces.lifecycle.create";
+    api.assert_rejected("PUT /deployments/d", body("unused", create), &["'kind'"])
+        .await;
+    api.assert_rejected("PUT /deployments/d", body("base", "cloudify.nothing"), &["'operation'"])
+        .await;
+    api.send("PUT /deployments/d", body("special", create)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

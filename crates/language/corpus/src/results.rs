@@ -148,6 +148,7 @@ impl EntitySearch for MockManager<'_> {
 
     fn entity_exists(
         &self,
+        _input: &str,
         type_name: &str,
         value: &Value,
         constraints: &[(&str, &Value)],

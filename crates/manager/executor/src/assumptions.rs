@@ -1,28 +1,38 @@
 //! Deployment planning cannot query the database. It assumes that the resources named by inputs exist, and collects
 //! these references so that the caller can verify them.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashSet;
 
 use conclave_blueprint::deployment::{EntitySearch, ManagerLookup};
-use conclave_blueprint::{BlueprintError, Value as PlanValue};
+use conclave_blueprint::{BlueprintError, Plan, Value as PlanValue};
 
-use crate::references::InputReference;
+use crate::references::{DefinedNames, InputReference};
 
-/// Environment for planning a deployment. By default every secret is assumed to exist, which suits a deployment that
-/// has already been created.
-#[derive(Default)]
-pub struct Assumptions {
-    secrets: Option<HashSet<String>>,
+/// Environment for planning a deployment.
+pub struct Assumptions<'p> {
+    /// The blueprint and the visible secrets, unless the deployment's inputs have already been accepted.
+    known: Option<(&'p Plan, &'p HashSet<String>)>,
+    /// Most blueprints have no input that refers to their own nodes, so the names are collected on demand.
+    names: OnceCell<DefinedNames>,
     references: RefCell<Vec<InputReference>>,
 }
 
-impl Assumptions {
-    /// Uses the secrets that are visible to a user. A deployment that needs any other secret is rejected.
-    pub fn with_secrets(names: HashSet<String>) -> Self {
+impl<'p> Assumptions<'p> {
+    /// Accepts the names that `plan` defines, and the secrets that are visible to a user.
+    pub fn new(plan: &'p Plan, secrets: &'p HashSet<String>) -> Self {
         Self {
-            secrets: Some(names),
-            ..Self::default()
+            known: Some((plan, secrets)),
+            ..Self::accepting_all()
+        }
+    }
+
+    /// Assumes that everything exists, which suits a deployment that has already been created.
+    pub(crate) fn accepting_all() -> Self {
+        Self {
+            known: None,
+            names: OnceCell::new(),
+            references: RefCell::default(),
         }
     }
 
@@ -32,9 +42,9 @@ impl Assumptions {
     }
 }
 
-impl ManagerLookup for Assumptions {
+impl ManagerLookup for Assumptions<'_> {
     fn has_secret(&self, key: &str) -> Result<Option<bool>, BlueprintError> {
-        Ok(Some(self.secrets.as_ref().is_none_or(|names| names.contains(key))))
+        Ok(Some(self.known.is_none_or(|(_, secrets)| secrets.contains(key))))
     }
 
     fn search(&self) -> Option<&dyn EntitySearch> {
@@ -42,7 +52,7 @@ impl ManagerLookup for Assumptions {
     }
 }
 
-impl EntitySearch for Assumptions {
+impl EntitySearch for Assumptions<'_> {
     fn has_deployment(&self) -> bool {
         false
     }
@@ -53,13 +63,17 @@ impl EntitySearch for Assumptions {
 
     fn entity_exists(
         &self,
+        input: &str,
         kind: &str,
         value: &PlanValue,
         constraints: &[(&str, &PlanValue)],
     ) -> Result<bool, BlueprintError> {
-        let reference = InputReference::new(kind, value, constraints);
+        let reference = InputReference::new(input, kind, value, constraints);
         if !reference.is_external() {
-            return Ok(reference.meets_name_constraints(&[]));
+            let names = self
+                .known
+                .map(|(plan, _)| self.names.get_or_init(|| DefinedNames::of_plan(plan)));
+            return Ok(names.is_none_or(|names| names.contains(&reference)));
         }
         self.references.borrow_mut().push(reference);
         Ok(true)

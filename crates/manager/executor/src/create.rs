@@ -104,7 +104,11 @@ impl Executor {
         };
         for reference in external {
             if !self.inner.options.lookup.exists(&reader, &reference).await? {
-                let message = format!("A parameter {}", reference.describe_missing());
+                let message = format!(
+                    "Parameter {} does not meet its constraints: {}",
+                    reference.name,
+                    reference.describe_missing()
+                );
                 return Err(StartError::Parameters(redact_secrets(&message, &secrets)));
             }
         }

@@ -132,7 +132,7 @@ fn current_plan(rows: &DeploymentRows, stored: &Value) -> Result<Plan, UpdateErr
         taken_ids: Vec::new(),
     };
     let plan = Plan::from_json(stored).map_err(internal_error)?;
-    let created = deployment_plan(&plan, &request, &Assumptions::default(), &mut RandomSuffix)?;
+    let created = deployment_plan(&plan, &request, &Assumptions::accepting_all(), &mut RandomSuffix)?;
     let mut plan = created.plan;
     let by_id: HashMap<_, _> = rows
         .nodes

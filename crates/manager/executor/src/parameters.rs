@@ -301,11 +301,12 @@ impl EntitySearch for DeploymentSearch {
 
     fn entity_exists(
         &self,
+        parameter: &str,
         type_name: &str,
         value: &PlanValue,
         constraints: &[(&str, &PlanValue)],
     ) -> Result<bool, BlueprintError> {
-        let mut reference = InputReference::new(type_name, value, constraints);
+        let mut reference = InputReference::new(parameter, type_name, value, constraints);
         if type_name == "capability_value" {
             let own = self.deployment.as_str().into();
             reference.constraints.entry("deployment_id").or_insert(own);

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use conclave_blueprint::Value as PlanValue;
+use conclave_blueprint::{Plan, Value as PlanValue};
 use conclave_store::TenantUser;
 use serde_json::{Map, Value};
 
@@ -11,6 +11,8 @@ use crate::error::StartError;
 /// A value that must name an existing resource.
 #[derive(Debug, Clone, PartialEq)]
 pub struct InputReference {
+    /// The name of the input or parameter.
+    pub name: String,
     /// The declared type, such as `deployment_id`.
     pub kind: String,
     pub value: Value,
@@ -26,23 +28,27 @@ pub trait ResourceLookup: Send + Sync {
 }
 
 impl InputReference {
-    pub(crate) fn new(kind: &str, value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> Self {
+    pub(crate) fn new(name: &str, kind: &str, value: &PlanValue, constraints: &[(&str, &PlanValue)]) -> Self {
         let to_json = |(operator, argument): &(&str, &PlanValue)| ((*operator).to_owned(), argument.to_json());
         Self {
+            name: name.to_owned(),
             kind: kind.to_owned(),
             value: value.to_json(),
             constraints: constraints.iter().map(to_json).collect(),
         }
     }
 
-    /// Completes the sentence "An input …" for a value that names no suitable resource.
+    /// Describes a value that names no suitable resource.
     pub fn describe_missing(&self) -> String {
-        let mut text = format!(
-            "of type '{}' has the value {}, but no such resource exists",
-            self.kind, self.value
-        );
-        if !self.constraints.is_empty() {
-            text += &format!(" that meets its constraints {}", Value::from(self.constraints.clone()));
+        let Self {
+            name,
+            kind,
+            value,
+            constraints,
+        } = self;
+        let mut text = format!("The value {value} of '{name}' does not match any {kind}: no such resource exists");
+        if !constraints.is_empty() {
+            text += &format!(" with the constraints {}", Value::from(constraints.clone()));
         }
         text
     }
@@ -54,7 +60,7 @@ impl InputReference {
     }
 
     /// Checks the constraints that need no lookup. `valid_values` also accepts a value through one of its `ancestors`.
-    pub(crate) fn meets_name_constraints(&self, ancestors: &[String]) -> bool {
+    fn meets_name_constraints(&self, ancestors: &[String]) -> bool {
         let Some(name) = self.value.as_str() else { return false };
         let is_own_name = |valid: &Value| valid == name || ancestors.iter().any(|ancestor| valid == ancestor);
         let matches = |(operator, part): (&String, &Value)| {
@@ -86,6 +92,22 @@ pub struct DefinedNames {
 }
 
 impl DefinedNames {
+    /// Returns the names that a blueprint defines.
+    pub(crate) fn of_plan(plan: &Plan) -> Self {
+        let mut names = Self::default();
+        for node in &plan.nodes {
+            let hierarchy: Vec<String> = node.type_hierarchy.iter().map(ToString::to_string).collect();
+            names.add_node(&node.name, &hierarchy, &Value::Null);
+            node.operations
+                .iter()
+                .for_each(|(name, _)| names.add("operation_name", name));
+        }
+        plan.scaling_groups
+            .keys()
+            .for_each(|name| names.add("scaling_group", name));
+        names
+    }
+
     /// Adds a node. Its `hierarchy` starts with the root type and ends with its own.
     pub fn add_node(&mut self, id: &str, hierarchy: &[String], operations: &Value) {
         self.add("node_id", id);

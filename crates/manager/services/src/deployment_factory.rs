@@ -72,12 +72,13 @@ impl DeploymentFactory {
         let secrets = service.store.secret_keys(&reader.tenant, &reader.user).await?;
         let mut suffixes = ReplayableSuffix::default();
         loop {
-            let assumptions = Assumptions::with_secrets(secrets.clone());
+            let assumptions = Assumptions::new(&self.plan, &secrets);
             let planned = deployment_plan(&self.plan, &request, &assumptions, suffixes.rewind())?;
+            let references = assumptions.into_references();
             let ids: Vec<&str> = planned.instances.iter().map(|instance| &*instance.id).collect();
             let taken = service.store.instance_ids_taken(&reader.tenant, &ids).await?;
             if taken.is_empty() {
-                input_references::check(service, reader, &assumptions.into_references()).await?;
+                input_references::check(service, reader, &references).await?;
                 return Ok(planned);
             }
             request.taken_ids.extend(taken.into_iter().map(Into::into));

@@ -34,8 +34,14 @@ pub(crate) async fn check(service: &Services, reader: &TenantUser, references: &
     };
     for reference in references {
         if !resource_exists(&resources, reader, reference).await? {
-            let message = format!("An input {}", reference.describe_missing());
-            return Err(BlueprintError::new(ErrorClass::Constraint, message, "inputs").into());
+            let message = format!(
+                "Input {} does not meet its constraints: {}",
+                reference.name,
+                reference.describe_missing()
+            );
+            return Err(
+                BlueprintError::new(ErrorClass::Constraint, message, format!("inputs.{}", reference.name)).into(),
+            );
         }
     }
     Ok(())

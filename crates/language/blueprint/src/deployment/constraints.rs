@@ -19,12 +19,13 @@ pub trait EntitySearch {
     fn has_blueprint(&self) -> bool;
 
     /// Returns whether `value` identifies an entity of type `type_name` that satisfies `constraints`, which are pairs
-    /// of operator and argument.
+    /// of operator and argument. `input` is the name of the input or parameter that has the value.
     ///
     /// # Errors
     /// If the store fails.
     fn entity_exists(
         &self,
+        input: &str,
         type_name: &str,
         value: &Value,
         constraints: &[(&str, &Value)],
@@ -176,7 +177,7 @@ impl InputChecker<'_> {
         }
         let uses_own_deployment = !self.has_constraint("deployment_id") && search.has_deployment();
         if (!(is_blueprint_scoped || is_deployment_scoped) || uses_own_deployment)
-            && !search.entity_exists(type_name, value, &[])?
+            && !search.entity_exists(name, type_name, value, &[])?
         {
             return Err(self.violation(format!(
                 "Value '{}' of '{name}' is not a valid value for data type '{type_name}'.",
@@ -210,6 +211,6 @@ impl InputChecker<'_> {
             .iter()
             .map(|constraint| (constraint.name(), constraint.argument()))
             .collect();
-        search.entity_exists(type_label, value, &constraints)
+        search.entity_exists(self.name, type_label, value, &constraints)
     }
 }

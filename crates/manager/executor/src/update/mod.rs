@@ -16,7 +16,6 @@ use uuid::Uuid;
 
 pub use plan::UpdatePlan;
 
-use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
 use crate::handle::Executor;
 use crate::run::{Run, StopReason, UPDATE};
@@ -65,10 +64,10 @@ impl Executor {
             Some(id) => store.plugins_update_plan_get(id).await?,
             None => store.blueprint_plan_get(&reader.tenant, blueprint).await?,
         };
-        let assumed = Assumptions::with_secrets(store.secret_keys(&reader.tenant, &reader.user).await?);
+        let secrets = store.secret_keys(&reader.tenant, &reader.user).await?;
         let parameters = request.parameters.clone();
         // Planning time grows with the deployment's size, so planning must not block an async worker thread.
-        let work = move || plan::build_update_plan(&rows, &declared, &parameters, assumed);
+        let work = move || plan::build_update_plan(&rows, &declared, &parameters, &secrets);
         conclave_runtime::compute(work).await.map_err(internal_error)?
     }
 

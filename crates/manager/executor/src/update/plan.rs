@@ -46,11 +46,13 @@ pub(super) fn build_update_plan(
     rows: &DeploymentRows,
     declared: &Value,
     parameters: &StartUpdate,
-    assumed: Assumptions,
+    secrets: &HashSet<String>,
 ) -> Result<UpdatePlan, UpdateError> {
     let deployment = &rows.deployment;
     let before = stored_nodes(rows)?;
-    let plan = new_plan(rows, &before, declared, parameters, &assumed)?;
+    let declared = Plan::from_json(declared).map_err(internal_error)?;
+    let assumed = Assumptions::new(&declared, secrets);
+    let plan = new_plan(rows, &before, &declared, parameters, &assumed)?;
     let description = PlanValue::from(&json!(deployment.description));
     let [outputs, workflows, groups, scaling_groups] = [
         &deployment.outputs,
@@ -150,12 +152,10 @@ fn stored_nodes(rows: &DeploymentRows) -> Result<Vec<Node>, UpdateError> {
 fn new_plan(
     rows: &DeploymentRows,
     before: &[Node],
-    declared: &Value,
+    declared: &Plan,
     parameters: &StartUpdate,
     surroundings: &dyn ManagerLookup,
 ) -> Result<Plan, UpdateError> {
-    let declared = Plan::from_json(declared).map_err(internal_error)?;
-
     // Existing inputs that the new blueprint no longer declares are dropped. Inputs that the request supplies must be
     // declared.
     let mut inputs: Map = plan_map(&rows.deployment.inputs)
@@ -174,7 +174,7 @@ fn new_plan(
         auto_correct: true,
         taken_ids: Vec::new(),
     };
-    let created = deployment_plan(&declared, &request, surroundings, &mut RandomSuffix)?;
+    let created = deployment_plan(declared, &request, surroundings, &mut RandomSuffix)?;
     // The JSON round trip gives the plan the form that the database returns, so that the two plans can be compared.
     let mut plan = Plan::from_json(&created.plan.to_json()).map_err(internal_error)?;
     let before: HashMap<&str, &Node> = before.iter().map(|node| (&*node.name, node)).collect();
