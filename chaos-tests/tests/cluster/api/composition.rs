@@ -277,7 +277,9 @@ node_templates:
           cloudify.interfaces.relationship_lifecycle:
             establish: {inputs: {workflow_id: check_status}}
             unlink: {inputs: {workflow_id: check_drift}}
-outputs: {port: {value: {get_attribute: [db, capabilities, port]}}}
+outputs:
+  port: {value: {get_attribute: [db, capabilities, port]}}
+  computed: {value: {get_capability: [{get_attribute: [db, deployment, id]}, port]}}
 ";
     api.deploy("a", consumer, &[]).await;
     api.deploy("b", consumer, &[]).await;

@@ -155,12 +155,15 @@ async fn a_dependency_whose_target_is_a_function_protects_that_target() {
             .await,
         ["db"]
     );
+    assert_eq!(api.get("/deployments/db").await["labels"][0]["value"], "shop");
     api.assert_rejected(
         "DELETE /deployments/db",
         Value::Null,
         &["dependent_exists_error", "shop"],
     )
     .await;
+    api.send("DELETE /deployments/shop?force=true", Value::Null).await;
+    assert_eq!(api.get("/deployments/db").await["labels"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -68,7 +68,7 @@ impl Store {
         }
         let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
         for shared in new.iter().filter(|new| new.creator.starts_with("sharedresource.")) {
-            update_consumer_label(&transaction, tenant, source, shared.target.as_deref()).await?;
+            update_consumer_label(&transaction, tenant, source, shared.target.as_deref(), true).await?;
         }
         transaction.commit().await?;
         Ok(ids)
@@ -115,8 +115,20 @@ impl Store {
         };
         reject_dependency_cycle(&transaction, &claim.tenant, &claim.deployment, &[new]).await?;
         let sql = "UPDATE inter_deployment_dependencies i SET target_id = d.id FROM deployments d
-            WHERE i.id = $1 AND d.id = $2 AND (d.tenant_name = i.tenant_name OR d.visibility = 'global')";
-        transaction.write(sql, &[&id, &target]).await?;
+            WHERE i.id = $1 AND d.id = $2 AND (d.tenant_name = i.tenant_name OR d.visibility = 'global') AND i.target_id IS DISTINCT FROM d.id
+            RETURNING i.source_row_id, EXISTS (SELECT FROM inter_deployment_dependencies c
+                WHERE c.source_row_id = i.source_row_id AND c.target_id = d.id AND c.dependency_creator LIKE 'component.%') AS is_component";
+        if let Some(changed) = transaction.write_rows(sql, &[&id, &target]).await?.pop() {
+            // This replaces the row that `dependency_record` stored while the target was unknown.
+            let sql = "DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $2 AND target_deployment_func IS NULL
+                AND dependency_creator LIKE 'nodes.%.operations.%.get_capability' AND dependency_creator NOT LIKE '%.inputs.%'";
+            transaction
+                .write(sql, &[&changed.get::<_, i64>("source_row_id"), &target])
+                .await?;
+            if !changed.get::<_, bool>("is_component") {
+                update_consumer_label(&transaction, &claim.tenant, Some(&claim.deployment), Some(target), true).await?;
+            }
+        }
         transaction.commit().await
     }
 
@@ -170,25 +182,41 @@ impl Store {
         if deleted == 0 {
             return Err(StoreError::NotFound(format!("Requested dependency of `{creator}`")));
         }
-        update_consumer_label(&transaction, tenant, source, target).await?;
+        update_consumer_label(&transaction, tenant, source, target, false).await?;
         transaction.commit().await
     }
 }
 
-/// Lists `source` in the label `csys-consumer-id` of `target` for as long as it has a dependency on it.
+/// Adds `source` to the label `csys-consumer-id` of `target`, or removes it unless it still has a shared resource there.
+/// A function that names the target does not keep the label, because it outlives an uninstall.
 async fn update_consumer_label(
     transaction: &Transaction<'_>,
     tenant: &str,
     source: Option<&str>,
     target: Option<&str>,
+    is_added: bool,
 ) -> Result<(), StoreError> {
     let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
                 '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
-            || CASE WHEN EXISTS (SELECT FROM inter_deployment_dependencies WHERE source_row_id = s.row_id AND target_id = t.id)
+            || CASE WHEN $4 OR EXISTS (SELECT FROM inter_deployment_dependencies
+                    WHERE source_row_id = s.row_id AND target_id = t.id AND dependency_creator LIKE 'sharedresource.%')
                 THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id, 'created_at', api_time(now())))
                 ELSE '[]' END
         FROM deployments s WHERE s.tenant_name = $1 AND s.id = $2 AND t.tenant_name = $1 AND t.id = $3";
-    transaction.write(sql, &[&tenant, &source, &target]).await.map(drop)
+    transaction
+        .write(sql, &[&tenant, &source, &target, &is_added])
+        .await
+        .map(drop)
+}
+
+/// Removes a deployment that is about to be deleted from the label `csys-consumer-id` of the deployments that it uses.
+pub(crate) async fn remove_consumer_labels(transaction: &Transaction<'_>, source_row: i64) -> Result<(), StoreError> {
+    let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
+            '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
+        FROM deployments s WHERE s.row_id = $1 AND t.tenant_name = s.tenant_name
+            AND t.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id))
+            AND t.id IN (SELECT target_id FROM inter_deployment_dependencies WHERE source_row_id = $1)";
+    transaction.write(sql, &[&source_row]).await.map(drop)
 }
 
 /// Rejects new dependencies that lead back to `source`, directly or indirectly.

@@ -222,6 +222,7 @@ impl Store {
                 "deployment {id} has live nodes: {alive}; uninstall it first, or use force"
             )));
         }
+        crate::dependencies::remove_consumer_labels(&transaction, row_id).await?;
         transaction
             .write("DELETE FROM deployments WHERE row_id = $1", &[&row_id])
             .await?;

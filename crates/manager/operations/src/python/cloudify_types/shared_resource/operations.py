@@ -4,6 +4,7 @@ from typing import Any, Optional, Set
 
 from cloudify import ctx
 from cloudify.exceptions import NonRecoverableError
+from cloudify_rest_client.exceptions import CloudifyClientError
 
 from cloudify_types import _executions
 from cloudify_types._manager import Json, Manager, composition_operation, if_exists, setting
@@ -52,9 +53,16 @@ def disconnect_deployment(**inputs: Any) -> None:
     deployment = if_exists(manager.client.deployments.get, name)
     if not deployment or _object_types(deployment) & {ON_DEMAND, "on-demand-uninstall-off"} != {ON_DEMAND}:
         return
-    is_used = bool(manager.client.inter_deployment_dependencies.list(target_deployment_id=name).items)
+    # A consumer's `get_capability` calls remain as dependencies after its uninstall, so they do not count here.
+    dependencies = manager.client.inter_deployment_dependencies.list(target_deployment_id=name)
+    is_used = any(not dependency["dependency_creator"].endswith(".get_capability") for dependency in dependencies)
     if _executions.is_following() or (deployment["installation_status"] == "active" and not is_used):
-        _run(manager, name, "uninstall")
+        try:
+            _run(manager, name, "uninstall")
+        except CloudifyClientError as error:
+            if error.error_code != "dependent_exists_error":
+                raise
+            ctx.logger.warning("Deployment %s stays installed: %s", name, error)
 
 
 @composition_operation
