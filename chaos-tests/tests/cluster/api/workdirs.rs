@@ -60,6 +60,8 @@ async fn operations_and_the_file_server_share_the_resource_directory() {
     );
     let script = "[ \"$(cat \"$(ctx download-resource state)\")\" = written ]; [ -s private ]";
     stack.run(&client, script).await;
+    let script = "[ \"$(cat \"$(ctx local_deployment_workdir)/state\")\" = written ]";
+    stack.run(&client, script).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

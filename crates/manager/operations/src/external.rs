@@ -20,6 +20,8 @@ pub(crate) struct ExternalAccess {
     pub(crate) sandbox: Sandbox,
     /// The deployment's working directory.
     pub(crate) work_dir: PathBuf,
+    /// The root of the resource directories, as the operation sees it.
+    pub(crate) resources_dir: PathBuf,
 }
 
 impl ExternalAccess {
@@ -145,6 +147,12 @@ impl ExternalAccess {
                 created
                     .map_err(|reason| ServiceError::Failed(format!("failed to create {}: {reason}", dir.display())))?;
                 Ok(json!(dir))
+            }
+            ManagerQuery::DeploymentWorkdir => {
+                let names = call.context.tenant.as_ref().zip(call.context.deployment_id.as_ref());
+                Ok(json!(names.map(|(tenant, id)| {
+                    self.resources_dir.join("deployments").join(tenant).join(id)
+                })))
             }
             ManagerQuery::Tenant => {
                 let name = call.context.tenant.as_deref().unwrap_or_default();

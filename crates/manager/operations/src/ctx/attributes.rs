@@ -180,6 +180,7 @@ fn root(call: &OperationCall, name: &str) -> Result<Option<CtxAttribute>, CtxErr
         "tenant_name" => CtxAttribute::Value(json!(call.context.tenant)),
         "local" => CtxAttribute::Value(json!(false)),
         "resume" => CtxAttribute::Value(json!(call.context.fields.get("resume") == Some(&json!(true)))),
+        "local_deployment_workdir" => CtxAttribute::Query(ManagerQuery::DeploymentWorkdir),
         "tenant" => CtxAttribute::Query(ManagerQuery::Tenant),
         "provider_context" => CtxAttribute::Query(ManagerQuery::ProviderContext),
         "bootstrap_context" => CtxAttribute::Query(ManagerQuery::BootstrapContext),

@@ -12,6 +12,8 @@ pub enum ManagerQuery {
     /// The directory that the plugin's operations share within a deployment.
     #[serde(rename = "PluginFolder")]
     PluginWorkdir,
+    /// The deployment's resource directory.
+    DeploymentWorkdir,
     /// The tenant, as the REST API returns it.
     Tenant,
     /// The provider context that the cluster was set up with.

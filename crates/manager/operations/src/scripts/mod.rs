@@ -147,6 +147,7 @@ impl Inner {
             api: Arc::clone(&self.api),
             sandbox: sandbox.clone(),
             work_dir: directory.clone(),
+            resources_dir: self.execution_environment.resources_directory(),
         };
         let content = shutdown
             .run_until(self.load_script(&inputs.source, &call, &external))
