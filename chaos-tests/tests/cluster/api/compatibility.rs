@@ -185,6 +185,7 @@ async fn uploads_and_groups_leave_the_records_that_cloudify_leaves() {
         .upload("shop", "node_templates: {a: {type: cloudify.nodes.Root}}", &[])
         .await;
     assert_eq!(uploaded["plan"]["nodes"][0]["id"], "a");
+    assert_eq!(uploaded["upload_execution"]["parameters"]["blueprint_id"], "shop");
     assert_eq!(api.column("/executions", "workflow_id").await, ["upload_blueprint"]);
     api.send("PATCH /blueprints/shop", json!({"description": "a shop"}))
         .await;

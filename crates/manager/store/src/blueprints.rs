@@ -58,10 +58,11 @@ pub struct BlueprintChange {
 async fn insert_upload_execution(transaction: &Transaction<'_>, new: &NewBlueprint) -> Result<(), StoreError> {
     let (id, workflow) = (new.upload_execution, "upload_blueprint");
     insert_system_execution(transaction, id, &new.tenant, None, Some(&new.id), workflow, new.creator).await?;
-    if new.visibility == Visibility::PRIVATE {
-        let sql = "UPDATE executions SET visibility = 'private' WHERE id = $1";
-        transaction.write(sql, &[&id.0]).await?;
-    }
+    let sql = "UPDATE executions SET parameters = jsonb_build_object('blueprint_id', blueprint_id),
+        visibility = CASE WHEN $2 THEN 'private' ELSE visibility END WHERE id = $1";
+    transaction
+        .write(sql, &[&id.0, &(new.visibility == Visibility::PRIVATE)])
+        .await?;
     let (event_type, outcome) = match &new.plan {
         Ok(_) => ("workflow_succeeded".into(), "succeeded".to_owned()),
         Err(error) => {
