@@ -1,5 +1,8 @@
 //! What users do after a failure, and the slips that they make in scripts and parameters.
 
+use std::time::Duration;
+
+use bytes::Bytes;
 use conclave_chaos_tests::{Api, TestCluster};
 use serde_json::{Value, json};
 
@@ -269,4 +272,26 @@ async fn a_user_can_be_deleted_once_the_named_resources_are_gone() {
         .await;
     api.send("DELETE /blueprints/garden", Value::Null).await;
     api.send("DELETE /users/ada", Value::Null).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_of_several_concurrent_uploads_of_a_snapshot_keeps_its_archive() {
+    let test = TestCluster::in_process(1).await;
+    let (api, client) = (test.api(1), test.client(1));
+    api.succeed(&api.send("PUT /snapshots/first", json!({})).await["id"])
+        .await;
+    let request = async |method, id: &str, body| {
+        let path = format!("/api/v3.1/snapshots/{id}/archive");
+        client
+            .call(method, &path, body, Duration::from_secs(120))
+            .await
+            .unwrap()
+    };
+    let archive = request("GET", "first", Bytes::new()).await.body;
+    let upload = || request("PUT", "second", archive.clone());
+    let responses = tokio::join!(upload(), upload(), upload());
+    let mut statuses = [responses.0.status, responses.1.status, responses.2.status];
+    statuses.sort_unstable();
+    assert_eq!(statuses, [201, 409, 409]);
+    assert_eq!(request("GET", "second", Bytes::new()).await.body, archive);
 }

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_filesync::{Expected, FileReader, FileSync, FileSyncError};
+use conclave_filesync::{FileReader, FileSync, FileSyncError};
 use conclave_runtime::{Tasks, compute};
 use conclave_secrets::Secrets;
-use conclave_store::{NewSnapshot, NewSnapshotJob, Store, StoreError, WritableResource};
+use conclave_store::{NewSnapshot, NewSnapshotJob, Store, WritableResource};
 use conclave_types::ExecutionId;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -121,21 +121,13 @@ impl Snapshots {
         let (to_check, archive) = (open()?, open()?);
         let is_snapshot = compute(move || archive::open(to_check).map(drop)).await;
         is_snapshot.map_err(|task_error| SnapshotError::Archive(task_error.to_string()))??;
-        if self.inner.store.snapshot_exists(&new.id).await? {
-            return Err(StoreError::Conflict(format!("Snapshot with id={} already exists", new.id)).into());
-        }
+        // The row reserves the ID, so that a concurrent upload cannot replace the archive.
+        self.inner.store.snapshot_create(new, None).await?;
         let path = paths::archive_path(&new.id);
         let expected = paths::expect_current_version(&self.inner.files, &path);
-        let version = self.inner.files.put_file(&path, archive, 0o600, None, expected).await?;
-        let stored = self.inner.store.snapshot_create(new, None).await;
-        if let Err(StoreError::Conflict(_)) = &stored {
-            // A concurrent upload won and may have replaced the archive, so only this upload's version is removed.
-            let ours = Expected::Version(version);
-            if let Err(error) = self.inner.files.remove_if(&path, ours).await {
-                tracing::debug!(snapshot = new.id, %error, "failed to remove an unused snapshot archive");
-            }
-        }
-        Ok(stored?)
+        let stored = self.inner.files.put_file(&path, archive, 0o600, None, expected).await;
+        self.inner.store.snapshot_upload_finish(&new.id, stored.is_ok()).await?;
+        Ok(stored.map(drop)?)
     }
 
     /// Opens the archive of a snapshot.

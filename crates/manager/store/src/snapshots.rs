@@ -91,7 +91,7 @@ impl SnapshotTask {
 }
 
 impl Store {
-    /// Registers a snapshot that `job` will create or, without a job, one whose archive has been uploaded.
+    /// Registers a snapshot that `job` will create or, without a job, one whose archive is being uploaded.
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the ID is taken.
@@ -100,7 +100,7 @@ impl Store {
         let transaction = client.transaction().await?;
         let execution = job.map(|job| job.execution.0);
         let sql = "INSERT INTO snapshots (id, tenant_name, visibility, created_by, status, execution_id)
-            VALUES ($1, $2, $3, $4, CASE WHEN $5::uuid IS NULL THEN 'uploaded' ELSE 'creating' END, $5) ON CONFLICT DO NOTHING";
+            VALUES ($1, $2, $3, $4, 'creating', $5) ON CONFLICT DO NOTHING";
         let visibility = new.visibility.as_str();
         let inserted = transaction
             .write(sql, &[&new.id, &new.tenant, &visibility, &new.creator, &execution])
@@ -117,15 +117,18 @@ impl Store {
         transaction.commit().await
     }
 
-    /// Returns whether a snapshot with this ID exists in any tenant.
+    /// Marks a snapshot as uploaded or, if its archive could not be stored, deletes its row.
     ///
     /// # Errors
-    /// Fails if the database cannot be read.
-    pub async fn snapshot_exists(&self, id: &str) -> Result<bool, StoreError> {
-        let client = self.client().await?;
-        let sql = "SELECT EXISTS (SELECT FROM snapshots WHERE id = $1)";
-        let row = client.read_one(sql, &[&id]).await?;
-        Ok(row.get(0))
+    /// Fails if the database cannot be written.
+    pub async fn snapshot_upload_finish(&self, id: &str, is_stored: bool) -> Result<(), StoreError> {
+        let action = if is_stored {
+            "UPDATE snapshots SET status = 'uploaded'"
+        } else {
+            "DELETE FROM snapshots"
+        };
+        let sql = format!("{action} WHERE id = $1 AND status = 'creating' AND execution_id IS NULL");
+        self.client().await?.write(&sql, &[&id]).await.map(drop)
     }
 
     /// Sets the status and error message of a snapshot.
