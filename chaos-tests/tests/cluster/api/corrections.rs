@@ -283,7 +283,7 @@ async fn one_of_several_concurrent_uploads_of_a_snapshot_keeps_its_archive() {
     let request = async |method, id: &str, body| {
         let path = format!("/api/v3.1/snapshots/{id}/archive");
         client
-            .call(method, &path, body, Duration::from_secs(120))
+            .call_raw(method, &path, body, Duration::from_secs(120))
             .await
             .unwrap()
     };

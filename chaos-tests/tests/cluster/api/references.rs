@@ -108,3 +108,17 @@ async fn a_deployment_needs_a_parent_with_the_capabilities_that_it_reads() {
         .await;
     api.send("PUT /deployments/d", child_of("cidr")).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn self_in_the_properties_of_a_node_is_its_only_instance() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let body = "
+node_types: {t: {derived_from: cloudify.nodes.Root, properties: {port: {}, copy: {}}}}
+node_templates: {a: {type: t, properties: {port: 80, copy: {get_attribute: [SELF, port]}}}}";
+    api.deploy("d", body, &[]).await;
+    assert_eq!(
+        api.list("/nodes?_evaluate_functions=true").await[0]["properties"]["copy"],
+        80
+    );
+}

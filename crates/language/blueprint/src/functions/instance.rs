@@ -44,7 +44,9 @@ impl RuntimeEvaluator<'_> {
             RuntimeContext::Request { keywords, .. } => match node {
                 "SELF" | "SOURCE" | "TARGET" => match instance_id_for_keyword(keywords, node) {
                     Some(id) => self.storage.instance(id),
-                    None if node == "SELF" => self.select_instance(node, node, site),
+                    None if node == "SELF" => {
+                        self.select_instance(keywords.self_node.as_deref().unwrap_or(node), node, site)
+                    }
                     None => Err(missing_keyword_error(node, path, site.location)),
                 },
                 _ => self.select_instance(node, node, site),
