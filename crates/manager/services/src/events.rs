@@ -79,7 +79,7 @@ impl Session {
 
     pub async fn event_rates(&self) -> Result<List<EventRate>> {
         let reader = self.reader()?;
-        let query = ListQuery::all((&reader).into()).with("tenant_name", &reader.tenant);
+        let query = ListQuery::all((&reader).into());
         Ok(List::complete(self.store.event_rates(&query).await?))
     }
 }
