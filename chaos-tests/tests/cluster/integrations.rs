@@ -80,7 +80,7 @@ async fn vault_with_its_own_ca_keeps_its_token_alive() {
     api.send("PUT /secrets-providers", provider).await;
     api.send(
         "PUT /secrets/password",
-        json!({"provider": "vault", "provider_options": {"path": "web"}}),
+        json!({"provider_name": "vault", "provider_options": {"path": "web"}}),
     )
     .await;
 
