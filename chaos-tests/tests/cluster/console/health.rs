@@ -94,7 +94,12 @@ async fn pages_show_the_true_health_of_deployments() {
         ),
         ("shop", "/deployments/shop-eu", ".legend", "11 started"),
         ("deployment", "/deployments/staging", ".head .main", "Resume install"),
-        ("sick", "/deployments/outlet", "aside .say", "Its status check failed"),
+        (
+            "sick",
+            "/deployments/outlet",
+            "aside .say",
+            "Its status check failed: port 8443 does not respond (exit code 1)",
+        ),
         ("execution", &failed, ".head", "FATAL: password authentication failed"),
         ("retry", &retrying, ".head", "(attempt 2 of 10)"),
         (

@@ -162,8 +162,8 @@ fn split_task(text: &str) -> Option<(&str, &str, &str)> {
         .then_some((instance, operation, message))
 }
 
-fn describe(instance: &str, operation: &str, message: &str) -> String {
-    let operation = operation.rsplit('.').next().unwrap_or_default();
+/// Returns the line of an operation's error that explains it.
+pub fn error_cause(message: &str) -> String {
     let last_line = |text: &str| {
         text.lines()
             .map(str::trim)
@@ -189,7 +189,11 @@ fn describe(instance: &str, operation: &str, message: &str) -> String {
                 .to_owned()
         }
     };
-    let cause: String = cause.chars().take(300).collect();
+    cause.chars().take(300).collect()
+}
+
+fn describe(instance: &str, operation: &str, message: &str) -> String {
+    let (operation, cause) = (operation.rsplit('.').next().unwrap_or_default(), error_cause(message));
     if instance.is_empty() {
         format!("{operation} failed: {cause}")
     } else {

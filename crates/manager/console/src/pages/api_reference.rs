@@ -159,7 +159,7 @@ fn render_operation(visitor: &Visitor, document: &Value, operation: &Value, tria
         .pointer("/properties/items/items")
         .map(|item| resolve(document, item));
     html! {
-        div.title { h2 { code { (method) " " (path) } } span.dim { (text(operation, "description")) } }
+        div.title { h2 { code { (method) " " (path) } } span.dim { (render_description(operation)) } }
         details.fold open[trial.is_some()] {
             summary { "Details" }
             div.cmd.area { code { (command) } (copy_button()) }
@@ -174,13 +174,20 @@ fn render_operation(visitor: &Visitor, document: &Value, operation: &Value, tria
             (render_fields("Request body", &body["schema"]))
             @if parameters("query").next().is_some() {
                 h3 { "Query parameters" }
-                dl.pairs { @for parameter in parameters("query") { dt { code { (text(parameter, "name")) } } dd { (text(parameter, "description")) } } }
+                dl.pairs { @for parameter in parameters("query") { dt { code { (text(parameter, "name")) } } dd { (render_description(parameter)) } } }
             }
             (render_fields(if item.is_some() { "Response items" } else { "Response" }, item.unwrap_or(response)))
             h3 { "Statuses" }
-            dl.pairs { @for (status, response) in responses() { dt { (status) } dd { (text(response, "description")) } } }
+            dl.pairs { @for (status, response) in responses() { dt { (status) } dd { (render_description(response)) } } }
         }
     }
+}
+
+/// Renders a description, in which backticks enclose code.
+fn render_description(described: &Value) -> Markup {
+    html! { @for (at, part) in text(described, "description").split('`').enumerate() {
+        @if at % 2 == 1 { code { (part) } } @else { (part) }
+    } }
 }
 
 fn resolve<'d>(document: &'d Value, schema: &'d Value) -> &'d Value {
@@ -201,7 +208,7 @@ fn render_fields(title: &str, schema: &Value) -> Markup {
             h3 { (title) }
             dl.pairs { @for (name, field) in fields {
                 dt { code { (name) } }
-                dd { (conclave_model::json_type(field).unwrap_or("any")) @if !is_required(name) { ", optional" } ". " (text(field, "description")) }
+                dd { (conclave_model::json_type(field).unwrap_or("any")) @if !is_required(name) { ", optional" } ". " (render_description(field)) }
             } }
         }
     }

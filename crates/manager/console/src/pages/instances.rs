@@ -1,6 +1,6 @@
 //! A deployment's topology tab, with a side panel for the selected node or instance.
 
-use conclave_model::{Deployment, DeploymentHealth, HealthStatus, Node, NodeInstance};
+use conclave_model::{Deployment, DeploymentHealth, HealthStatus, Node, NodeInstance, error_cause};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -279,7 +279,11 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
         .map_or("", |(_, caption)| caption);
     let checks = &state.system_properties;
     let details = html! { @match icon {
-        StatusIcon::Failed if is_started => { "Its status check failed. " @if !checks["status"]["result"].is_null() { code { (checks["status"]["result"]) } } },
+        StatusIcon::Failed if is_started => { @match &checks["status"]["result"] {
+            serde_json::Value::Null => "Its status check failed.",
+            serde_json::Value::String(error) => { "Its status check failed: " (error_cause(error)) },
+            other => { "Its status check failed: " code { (other) } },
+        } },
         StatusIcon::Warning => { "Its configuration differs from the blueprint. " @if !checks["configuration_drift"]["result"].is_null() { code { (checks["configuration_drift"]["result"]) } } },
         _ if health.reason.contains(id) => (capitalize(&health.reason)),
         _ => {},

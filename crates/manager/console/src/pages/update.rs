@@ -326,7 +326,16 @@ fn render_changes(preview: &Preview) -> Markup {
         });
         (text(step, "action"), name, old, new)
     });
-    let changes: Vec<_> = inputs.chain(steps).collect();
+    let mut changes: Vec<_> = inputs.chain(steps).collect();
+    // An operation has a step under its short name and another under its full name.
+    let aliases: std::collections::BTreeSet<String> = changes
+        .iter()
+        .filter_map(|(_, name, ..)| {
+            let (owner, operation) = name.split_once("operations.")?;
+            Some(format!("{owner}operations.{}", operation.rsplit_once('.')?.1))
+        })
+        .collect();
+    changes.retain(|(_, name, ..)| !aliases.contains(name));
     html! { section #changes aria-labelledby="changes-title" {
         div.title { h2 #changes-title { "Changes (" (changes.len()) ")" } span.dim { (update.old_blueprint_id) " → " (update.new_blueprint_id) } }
         div.scroll tabindex="0" role="group" aria-label="Changes" { table {
