@@ -65,7 +65,7 @@ class Manager:
                 about = tarfile.TarInfo(f'{blueprint}/{file}')
                 about.size = len(text)
                 tar.addfile(about, io.BytesIO(text.encode()))
-        self.call('PUT', f'/blueprints/{blueprint}?application_file_name=blueprint.yaml', archive.getvalue())
+        self.call('PUT', f'/blueprints/{blueprint}?application_file_name=blueprint.yaml&async_upload=true', archive.getvalue())
 
     def create(self, blueprint, deployment):
         self.call('PUT', f'/deployments/{deployment}', {'blueprint_id': blueprint, 'inputs': {}})

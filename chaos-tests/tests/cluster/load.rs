@@ -75,7 +75,7 @@ async fn upload(client: &RestClient, id: &str, templates: usize, mebibytes: u64)
             .stdout
     };
     let archive = conclave_runtime::compute(pack).await.unwrap();
-    send_request(client, "PUT", &format!("blueprints/{id}"), archive.into()).await
+    send_request(client, "PUT", &format!("blueprints/{id}?_include=id"), archive.into()).await
 }
 
 /// Runs rounds of uploads, installs and list requests.

@@ -163,7 +163,7 @@ macro_rules! tuples {
     )*};
 }
 
-tuples! { () (A) (A, B) (A, B, C) (A, B, C, D) }
+tuples! { () (A) (A, B) (A, B, C) (A, B, C, D) (A, B, C, D, E) }
 
 impl Input for Session {
     async fn extract(request: &mut Incoming) -> Result<Self> {

@@ -269,7 +269,11 @@ impl UploadFields {
         };
         (
             id.to_owned(),
-            format!("/blueprints/{}?application_file_name={}", encode(id), encode(main)),
+            format!(
+                "/blueprints/{}?_include=id&application_file_name={}",
+                encode(id),
+                encode(main)
+            ),
         )
     }
 }

@@ -11,7 +11,7 @@ use conclave_runtime::TempWorkDir;
 use conclave_services::{Error, Result, Session};
 use futures::StreamExt;
 
-use super::blueprints::render_with_plan;
+use super::blueprints::{GetOptions, render_with_plan};
 use crate::audit::UploadedIn;
 use crate::input::{Incoming, Input, Parsed, header_str};
 use crate::openapi::OperationDescription;
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Uploads a blueprint. The body is a zip or tar archive, or a multipart form with the archive in
         /// `blueprint_archive` and the parameters as JSON in `params`.
         PUT "/blueprints/{id}", "blueprint_upload" =>
-            upload(id: Path, options: Raw, state: Raw, request: Raw)
+            upload(id: Path, fields: Query, options: Raw, state: Raw, request: Raw)
                 .created().expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
                     ErrorCode::InvalidBlueprint, ErrorCode::UploadMissingFile, ErrorCode::UrlNotFound,
                 ]);
@@ -70,12 +70,15 @@ fn parse_json<T: Parsed>(name: &str, text: &str) -> Result<T> {
 async fn upload(
     session: &Session,
     id: New<BlueprintId>,
+    fields: GetOptions,
     options: QueryOptions,
     state: RestState,
     request: Request,
 ) -> Result<Rendered<Blueprint>> {
+    let include = Include::of::<Blueprint>(fields._include.as_deref())?;
     session.blueprint_check_id(&id).await?;
     let (dir, options) = receive_upload(&state, request, options.0).await?;
+    let is_async = options.async_upload;
     let blueprint = session
         .blueprint_upload(&id, options, &dir.path().join(ARCHIVE))
         .await?;
@@ -83,7 +86,12 @@ async fn upload(
         UploadExecution::Exists(execution) => Some(Extension(UploadedIn(execution.id))),
         UploadExecution::Deleted {} => None,
     };
-    let text = render_with_plan(session, blueprint, Include::of::<Blueprint>(None)?).await?;
+    // A plan can be far larger than its blueprint. Clients of an asynchronous upload do not expect it yet.
+    let text = if is_async {
+        include.render(&blueprint)?
+    } else {
+        render_with_plan(session, blueprint, include).await?
+    };
     Ok(Rendered::from_response((
         StatusCode::CREATED,
         execution,

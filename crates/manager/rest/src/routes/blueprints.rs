@@ -54,22 +54,20 @@ async fn blueprints(session: &Session, selection: Selection<Blueprint>) -> Liste
 }
 
 #[derive(serde::Deserialize, JsonSchema)]
-struct GetOptions {
+pub(super) struct GetOptions {
     /// The fields to return, separated by commas.
-    _include: Option<String>,
+    pub(super) _include: Option<String>,
 }
 
 async fn get(session: &Session, id: BlueprintId, options: GetOptions) -> Result<Rendered<Blueprint>> {
     let include = Include::of::<Blueprint>(options._include.as_deref())?;
     let blueprint = session.get(id).await?;
-    if include.names("plan") == Some(false) {
-        return include.render(&blueprint).map(Rendered::from_json);
-    }
     render_with_plan(session, blueprint, include)
         .await
         .map(Rendered::from_json)
 }
 
+/// Renders a blueprint with its plan, unless `include` omits the plan.
 pub(super) async fn render_with_plan(session: &Session, blueprint: Blueprint, include: Include) -> Result<String> {
     /// The plan is serialized directly, without building a JSON tree.
     #[derive(Serialize)]
@@ -77,6 +75,9 @@ pub(super) async fn render_with_plan(session: &Session, blueprint: Blueprint, in
         #[serde(flatten)]
         blueprint: Blueprint,
         plan: Option<Plan>,
+    }
+    if include.names("plan") == Some(false) {
+        return include.render(&blueprint);
     }
     let plan = session.blueprint_plan(&blueprint).await?;
     compute(move || include.render(&WithPlan { blueprint, plan })).await?
