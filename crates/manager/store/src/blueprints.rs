@@ -58,7 +58,8 @@ pub struct BlueprintChange {
 async fn insert_upload_execution(transaction: &Transaction<'_>, new: &NewBlueprint) -> Result<(), StoreError> {
     let (id, workflow) = (new.upload_execution, "upload_blueprint");
     insert_system_execution(transaction, id, &new.tenant, None, Some(&new.id), workflow, new.creator).await?;
-    let sql = "UPDATE executions SET parameters = jsonb_build_object('blueprint_id', blueprint_id),
+    // Cloudify lists an upload like any other execution, although it has no deployment.
+    let sql = "UPDATE executions SET is_system_workflow = false, parameters = jsonb_build_object('blueprint_id', blueprint_id),
         visibility = CASE WHEN $2 THEN 'private' ELSE visibility END WHERE id = $1";
     transaction
         .write(sql, &[&id.0, &(new.visibility == Visibility::PRIVATE)])

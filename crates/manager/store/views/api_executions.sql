@@ -1,7 +1,6 @@
 CREATE OR REPLACE VIEW api_executions AS
 SELECT e.id::text AS id, e.tenant_name, e.workflow_id, e.status, e.created_at, e.started_at, e.ended_at, e.scheduled_for,
-    -- An upload is stored as a system workflow because it has no deployment, but Cloudify lists it like any other execution.
-    e.is_system_workflow AND e.workflow_id <> 'upload_blueprint' AS is_system_workflow, e.visibility, d.id AS deployment_id, coalesce(b.id, e.blueprint_id) AS blueprint_id,
+    e.is_system_workflow, e.visibility, d.id AS deployment_id, coalesce(b.id, e.blueprint_id) AS blueprint_id,
     u.username AS created_by, e.error, e.is_dry_run,
     CASE e.status WHEN 'terminated' THEN 'completed' ELSE e.status END AS status_display,
     jsonb_build_object(
@@ -10,8 +9,7 @@ SELECT e.id::text AS id, e.tenant_name, e.workflow_id, e.status, e.created_at, e
         'workflow_id', e.workflow_id, 'deployment_id', d.id, 'deployment_display_name', d.display_name,
         'blueprint_id', coalesce(b.id, e.blueprint_id), 'status', e.status,
         'status_display', CASE e.status WHEN 'terminated' THEN 'completed' ELSE e.status END,
-        'error', coalesce(e.error, ''), 'parameters', e.parameters,
-        'is_system_workflow', e.is_system_workflow AND e.workflow_id <> 'upload_blueprint',
+        'error', coalesce(e.error, ''), 'parameters', e.parameters, 'is_system_workflow', e.is_system_workflow,
         'started_at', api_time(e.started_at), 'ended_at', api_time(e.ended_at), 'scheduled_for', api_time(e.scheduled_for),
         'is_dry_run', e.is_dry_run, 'resume', e.resume, 'total_operations', e.total_operations,
         'finished_operations', e.finished_operations, 'allow_custom_parameters', e.allow_custom_parameters,
