@@ -7,6 +7,9 @@
 //! This crate does not depend on HTTP, Raft or file replication. It gets the live managers, the files and the log sink
 //! from the options passed to [`Executor::start`].
 
+// Proving that the deeply nested future of an execution is `Send` can exceed the default limit.
+#![recursion_limit = "256"]
+
 mod admission;
 mod assumptions;
 mod availability;
