@@ -143,7 +143,8 @@ impl Store {
             "UPDATE executions SET status = CASE WHEN execution_group_id IS NULL THEN 'pending' ELSE 'queued' END,
                 ended_at = NULL, error = NULL, resume = true, token_hash = $2,
                 owner = NULL, owner_epoch = owner_epoch + 1
-            WHERE id = $1 AND status IN ('failed', 'cancelled') AND NOT (is_system_workflow AND workflow_id = 'create_log_bundle')";
+            WHERE id = $1 AND status IN ('failed', 'cancelled')
+                AND NOT (deployment_row_id IS NULL AND workflow_id IN ('create_log_bundle', 'upload_blueprint'))";
         let changed = transaction.write(sql, &[&id.0, &token_hash]).await?;
         if changed == 0 {
             return Ok(false);
