@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_chaos_tests::{Api, TestCluster};
+use conclave_chaos_tests::{Api, TestCluster, wait_for};
 use serde_json::{Value, json};
 
 /// A node whose `create` succeeds only with the right input, and whose `delete` leaves a line in the log.
@@ -294,4 +294,35 @@ async fn one_of_several_concurrent_uploads_of_a_snapshot_keeps_its_archive() {
     statuses.sort_unstable();
     assert_eq!(statuses, [201, 409, 409]);
     assert_eq!(request("GET", "second", Bytes::new()).await.body, archive);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_upload_finishes_after_its_client_disconnects() {
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    let test = TestCluster::in_process(1).await;
+    let (api, client, database) = (test.api(1), test.client(1), test.database(1));
+    api.succeed(&api.send("PUT /snapshots/first", json!({})).await["id"])
+        .await;
+    let download = client.call_raw("GET", "/api/v3.1/snapshots/first/archive", Bytes::new(), TIMEOUT);
+    let archive = download.await.unwrap().body;
+    // The commit that reserves the ID waits until the table `gate` has a row.
+    let delay_commit = "CREATE TABLE gate (); CREATE FUNCTION wait_for_gate() RETURNS trigger LANGUAGE plpgsql AS
+        'BEGIN WHILE NOT EXISTS (SELECT FROM gate) LOOP PERFORM pg_sleep(0.05); END LOOP; RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER delay AFTER INSERT ON snapshots INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION wait_for_gate()";
+    database.run(delay_commit).await.unwrap();
+    let has_row = async |query| database.run(query).await.unwrap().pop();
+    let waiting = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    tokio::select! {
+        response = client.call_raw("PUT", "/api/v3.1/snapshots/second/archive", archive, TIMEOUT) => {
+            panic!("the upload ended before its commit: {:?}", response.map(|response| response.status));
+        }
+        _ = wait_for("the commit to start", TIMEOUT, || has_row(waiting)) => {}
+    }
+    database.run("INSERT INTO gate DEFAULT VALUES").await.unwrap();
+    let uploaded = "SELECT id FROM snapshots WHERE status = 'uploaded'";
+    assert_eq!(
+        wait_for("the upload to finish", TIMEOUT, || has_row(uploaded)).await,
+        "second"
+    );
 }

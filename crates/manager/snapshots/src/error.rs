@@ -27,6 +27,9 @@ pub enum SnapshotError {
     /// An error from the replicated resource files.
     #[error(transparent)]
     Files(#[from] FileSyncError),
+    /// A task panicked, which is a bug.
+    #[error(transparent)]
+    Task(#[from] conclave_runtime::TaskFailed),
     /// An I/O error on this node's disk.
     #[error("{action}: {source}")]
     System {
@@ -51,7 +54,7 @@ impl SnapshotError {
                 error,
                 FileSyncError::Rejected(..) | FileSyncError::Path { .. } | FileSyncError::DiskFull { .. }
             ),
-            Self::Archive(_) | Self::Secret(_) | Self::Cancelled | Self::System { .. } => false,
+            Self::Archive(_) | Self::Secret(_) | Self::Cancelled | Self::Task(_) | Self::System { .. } => false,
         }
     }
 

@@ -74,6 +74,7 @@ pub(crate) struct Inner {
     pub(crate) live: watch::Receiver<Vec<String>>,
     /// Wakes the worker when a job has been created.
     pub(crate) job_created: Notify,
+    tasks: Tasks,
 }
 
 impl Snapshots {
@@ -88,6 +89,7 @@ impl Snapshots {
                 work_dir: options.work_dir,
                 live: options.live,
                 job_created: Notify::new(),
+                tasks: tasks.clone(),
             }),
         };
         tasks.spawn_critical("snapshots", Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()));
@@ -119,15 +121,10 @@ impl Snapshots {
     pub async fn upload(&self, new: &NewSnapshot, zip_path: &Path) -> Result<(), SnapshotError> {
         let open = || std::fs::File::open(zip_path).map_err(SnapshotError::system("read", zip_path));
         let (to_check, archive) = (open()?, open()?);
-        let is_snapshot = compute(move || archive::open(to_check).map(drop)).await;
-        is_snapshot.map_err(|task_error| SnapshotError::Archive(task_error.to_string()))??;
-        // The row reserves the ID, so that a concurrent upload cannot replace the archive.
-        self.inner.store.snapshot_create(new, None).await?;
-        let path = paths::archive_path(&new.id);
-        let expected = paths::expect_current_version(&self.inner.files, &path);
-        let stored = self.inner.files.put_file(&path, archive, 0o600, None, expected).await;
-        self.inner.store.snapshot_upload_finish(&new.id, stored.is_ok()).await?;
-        Ok(stored.map(drop)?)
+        compute(move || archive::open(to_check).map(drop)).await??;
+        // The task outlives a client that disconnects, which would otherwise leave the snapshot in status `creating`.
+        let storing = Arc::clone(&self.inner).store_archive(new.clone(), archive);
+        self.inner.tasks.spawn("snapshot upload", storing).join().await?
     }
 
     /// Opens the archive of a snapshot.
@@ -166,6 +163,18 @@ impl Snapshots {
         self.inner.store.snapshot_restore(id, force, &job).await?;
         self.inner.job_created.notify_one();
         Ok(job.execution)
+    }
+}
+
+impl Inner {
+    async fn store_archive(self: Arc<Self>, new: NewSnapshot, archive: std::fs::File) -> Result<(), SnapshotError> {
+        // The row reserves the ID, so that a concurrent upload cannot replace the archive.
+        self.store.snapshot_create(&new, None).await?;
+        let path = paths::archive_path(&new.id);
+        let expected = paths::expect_current_version(&self.files, &path);
+        let stored = self.files.put_file(&path, archive, 0o600, None, expected).await;
+        self.store.snapshot_upload_finish(&new.id, stored.is_ok()).await?;
+        Ok(stored.map(drop)?)
     }
 }
 
