@@ -158,8 +158,8 @@ async fn watch_leadership(
             *old = view.clone();
             changed
         });
-        // The full metrics change with every entry, but the server metrics do not. Only a leader that is not ready yet
-        // needs to watch the full metrics.
+        // The full metrics change with every entry, but the server metrics do not. Only an unstable view, such as
+        // that of a leader that is not ready yet, needs the full metrics.
         let progress = async {
             if is_stable {
                 std::future::pending::<()>().await;
@@ -188,8 +188,11 @@ async fn watch_leadership(
 /// Returns the current leadership view, whether that view is stable until the role changes or the quorum is lost, and
 /// the delay until the quorum could be lost at the earliest.
 fn current_leadership(raft: &Raft, leader_contact: &LastLeaderContact) -> (Leadership, bool, Duration) {
+    let role = raft.server_metrics().borrow_watched().clone();
     let metrics = raft.metrics();
     let now = metrics.borrow_watched();
+    // Raft publishes its full metrics after the server metrics that wake the caller, so they may still be stale.
+    let is_current = (now.vote, now.state, now.current_leader) == (role.vote, role.state, role.current_leader);
     let leader = now.current_leader.map(NodeId);
     let has_leader_role = now.state == ServerState::Leader;
     let caught_up = now
@@ -211,7 +214,7 @@ fn current_leadership(raft: &Raft, leader_contact: &LastLeaderContact) -> (Leade
         is_leader: has_leader_role && caught_up && has_quorum,
         has_quorum,
     };
-    let is_stable = view.is_leader || !has_leader_role;
+    let is_stable = is_current && (view.is_leader || !has_leader_role);
     let pause = remaining.map_or(QUORUM_CHECK_INTERVAL, |remaining| remaining.max(QUORUM_CHECK_INTERVAL));
     (view, is_stable, pause)
 }
