@@ -3,7 +3,7 @@
 //! The archive contains keys, values and flags. Sessions, locks and registrations belong to the clients that created
 //! them and are not restored. Raft's own snapshots are a separate mechanism.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use super::response::ApiResponse;
 /// Maximum size of an archive. The restored data is replicated as a single Raft log entry.
 pub(super) const MAX_ARCHIVE_BYTES: usize = 48 << 20;
 /// Maximum decompressed size of an archive.
-const MAX_UNPACKED_BYTES: u64 = 48 << 20;
+const MAX_UNPACKED_BYTES: usize = 48 << 20;
 const META: &str = "meta.json";
 const STATE: &str = "state.bin";
 const SUMS: &str = "SHA256SUMS";
@@ -51,6 +51,8 @@ enum InvalidArchive {
     Malformed(#[from] serde_json::Error),
     #[error("failed to read snapshot file: its version {0} is not known")]
     Version(u32),
+    #[error("failed to restore snapshot: it unpacks to more than {} MiB", MAX_UNPACKED_BYTES >> 20)]
+    TooLarge,
 }
 
 pub(super) async fn save(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
@@ -110,7 +112,7 @@ fn pack(state: &ConsulState) -> Result<Bytes, std::io::Error> {
         hex(&Sha256::digest(&meta)),
         hex(&Sha256::digest(&body))
     );
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    let mut archive = tar::Builder::new(Vec::new());
     for (name, content) in [(META, meta.as_slice()), (STATE, &body), (SUMS, sums.as_bytes())] {
         let mut header = tar::Header::new_gnu();
         header.set_mode(0o600);
@@ -118,12 +120,28 @@ fn pack(state: &ConsulState) -> Result<Bytes, std::io::Error> {
         header.set_cksum();
         archive.append_data(&mut header, name, content)?;
     }
-    Ok(archive.into_inner()?.finish()?.into())
+    let unpacked = archive.into_inner()?;
+    if unpacked.len() > MAX_UNPACKED_BYTES {
+        // The archive is still returned, because its keys can be extracted with tar and written one by one.
+        tracing::warn!(
+            bytes = unpacked.len(),
+            limit = MAX_UNPACKED_BYTES,
+            "the saved key-value snapshot is too large for PUT /v1/snapshot to restore; delete unused keys"
+        );
+    }
+    let mut packed = GzEncoder::new(Vec::new(), Compression::default());
+    packed.write_all(&unpacked)?;
+    Ok(packed.finish()?.into())
 }
 
 fn unpack(archive: &[u8]) -> Result<Vec<KvWrite>, InvalidArchive> {
     let (mut meta, mut body, mut sums) = (None, None, None);
-    let mut archive = tar::Archive::new(GzDecoder::new(archive).take(MAX_UNPACKED_BYTES));
+    let mut unpacked = Vec::new();
+    let mut limited = GzDecoder::new(archive).take(MAX_UNPACKED_BYTES as u64 + 1);
+    if limited.read_to_end(&mut unpacked)? > MAX_UNPACKED_BYTES {
+        return Err(InvalidArchive::TooLarge);
+    }
+    let mut archive = tar::Archive::new(unpacked.as_slice());
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.to_string_lossy().into_owned();
@@ -188,5 +206,16 @@ mod tests {
         let middle = damaged.len() / 2;
         damaged[middle] ^= 0x55;
         assert!(unpack(&damaged).is_err());
+    }
+
+    #[test]
+    fn oversized_archive_is_rejected_with_the_limit() {
+        let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
+        packed.write_all(&vec![0; MAX_UNPACKED_BYTES + 1]).unwrap();
+        let error = unpack(&packed.finish().unwrap()).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "failed to restore snapshot: it unpacks to more than 48 MiB"
+        );
     }
 }
