@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, python_program, wagon, wait_for};
-use conclave_testkit::{free_port, wait_until};
+use conclave_testkit::{TestServer, free_port};
 use serde_json::{Value, json};
 
 /// Long timeout, because the first operation on a manager waits for the plugin to be installed there.
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A moto server that mocks AWS. It is killed when this value is dropped.
 pub(crate) struct MockAws {
-    server: Child,
+    _server: TestServer,
     /// Environment variables that point AWS clients at this server.
     environment: BTreeMap<&'static str, String>,
 }
@@ -23,13 +23,9 @@ pub(crate) struct MockAws {
 impl MockAws {
     pub(crate) fn start() -> Self {
         let port = free_port();
-        let server = Command::new(python_program("moto-5.2.5", "moto_server"))
-            .args(["--host", "127.0.0.1", "--port", &port.to_string()])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+        let mut command = Command::new(python_program("moto-5.2.5", "moto_server"));
+        command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
+        let server = TestServer::listening(command.stderr(Stdio::null()), port);
         let environment = [
             ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}")),
             ("AWS_EC2_METADATA_DISABLED", "true".into()),
@@ -37,12 +33,10 @@ impl MockAws {
             ("AWS_ACCESS_KEY_ID", "nobody".into()),
             ("AWS_SECRET_ACCESS_KEY", "nothing".into()),
         ];
-        let started = Self {
-            server,
+        Self {
+            _server: server,
             environment: environment.into(),
-        };
-        wait_until("moto", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
-        started
+        }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -68,13 +62,6 @@ impl MockAws {
             .unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {stderr}"))
-    }
-}
-
-impl Drop for MockAws {
-    fn drop(&mut self) {
-        let _ended = self.server.kill();
-        let _reaped = self.server.wait();
     }
 }
 

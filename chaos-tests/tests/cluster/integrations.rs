@@ -1,30 +1,12 @@
 //! Secrets from a real HashiCorp Vault, and logins through Samba as an Active Directory domain controller.
 
-use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use conclave_chaos_tests::{TestCluster, wait_for};
-use conclave_testkit::{free_port, wait_until};
+use conclave_testkit::{TestServer, free_port, wait_until};
 use serde_json::{Value, json};
-
-struct Server(Child);
-
-impl Server {
-    fn start(command: &mut Command, port: u16) -> Self {
-        let server = Self(command.stdout(Stdio::null()).spawn().unwrap());
-        wait_until("the server listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        server
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-}
 
 fn shell(dir: &Path, script: &str) -> Result<String, String> {
     let output = Command::new("sh")
@@ -52,7 +34,7 @@ async fn vault_with_its_own_ca_keeps_its_token_alive() {
         "-dev-no-store-token",
         "-dev-root-token-id=root",
     ]);
-    let _server = Server::start(
+    let _server = TestServer::listening(
         command
             .arg(format!("-dev-listen-address=127.0.0.1:{port}"))
             .current_dir(dir),
@@ -115,7 +97,7 @@ async fn active_directory_counts_primary_and_ranged_groups() {
         "--model=single",
         "--configfile=samba/etc/smb.conf",
     ]);
-    let _server = Server::start(command.current_dir(dir), 636);
+    let _server = TestServer::listening(command.current_dir(dir), 636);
     let groups = [
         ("everyone", "Domain Users"),
         ("first", "first"),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use conclave_chaos_tests::{AddressLock, TestCluster, call, package_dir, program, wait_for};
 use conclave_localcluster::{Process, RestClient, Signal};
 use conclave_net::{CertificateAuthority, new_key_and_request};
+use conclave_testkit::TestServer;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -198,54 +199,41 @@ async fn the_image_has_everything_a_node_needs() {
     assert!(printed.contains("Hello, World!"), "{printed}");
 }
 
-/// HAProxy with the example configuration from the documentation, adapted to the test's addresses. It is killed when
-/// this value is dropped.
-struct Balancer(std::process::Child);
-
-impl Balancer {
-    fn start(test: &TestCluster) -> Self {
-        let (site, ca) = (test.dir().join("site.pem"), test.cluster.ca_file());
-        let site_ca = CertificateAuthority::create("site").unwrap();
-        let (key, request) = new_key_and_request("site").unwrap();
-        let certificate = site_ca.sign(&request, "site", 1, "site", BALANCER_ADDRESS).unwrap();
-        std::fs::write(&site, format!("{certificate}{key}")).unwrap();
-        std::fs::write(test.dir().join("site-ca.pem"), site_ca.certificate_pem()).unwrap();
-        let example = package_dir().join("../docs/examples/haproxy/haproxy.cfg");
-        let mut config = std::fs::read_to_string(example).unwrap();
-        let mut change = |from: &str, to: &str| {
-            assert!(config.contains(from), "{from} is not in the example");
-            config = config.replace(from, to);
-        };
-        change("bind :443", &format!("bind {BALANCER_ADDRESS}:443"));
-        change("/etc/haproxy/site.pem", &site.display().to_string());
-        change("/etc/haproxy/ca.pem", &ca.display().to_string());
-        for number in 1..=3 {
-            let node = test.cluster.node(number);
-            change(
-                &format!("10.0.0.1{number}:443"),
-                &format!("{}:{}", node.address, test.cluster.rest_port()),
-            );
-        }
-        let file = test.dir().join("haproxy.cfg");
-        std::fs::write(&file, config).unwrap();
-        let haproxy = || Command::new("haproxy");
-        run_ok(haproxy().arg("-c").arg("-f").arg(&file));
-        Self(haproxy().arg("-db").arg("-f").arg(&file).spawn().unwrap())
+/// Starts HAProxy with the example configuration from the documentation, adapted to the test's addresses.
+fn start_balancer(test: &TestCluster) -> TestServer {
+    let (site, ca) = (test.dir().join("site.pem"), test.cluster.ca_file());
+    let site_ca = CertificateAuthority::create("site").unwrap();
+    let (key, request) = new_key_and_request("site").unwrap();
+    let certificate = site_ca.sign(&request, "site", 1, "site", BALANCER_ADDRESS).unwrap();
+    std::fs::write(&site, format!("{certificate}{key}")).unwrap();
+    std::fs::write(test.dir().join("site-ca.pem"), site_ca.certificate_pem()).unwrap();
+    let example = package_dir().join("../docs/examples/haproxy/haproxy.cfg");
+    let mut config = std::fs::read_to_string(example).unwrap();
+    let mut change = |from: &str, to: &str| {
+        assert!(config.contains(from), "{from} is not in the example");
+        config = config.replace(from, to);
+    };
+    change("bind :443", &format!("bind {BALANCER_ADDRESS}:443"));
+    change("/etc/haproxy/site.pem", &site.display().to_string());
+    change("/etc/haproxy/ca.pem", &ca.display().to_string());
+    for number in 1..=3 {
+        let node = test.cluster.node(number);
+        change(
+            &format!("10.0.0.1{number}:443"),
+            &format!("{}:{}", node.address, test.cluster.rest_port()),
+        );
     }
-}
-
-impl Drop for Balancer {
-    fn drop(&mut self) {
-        // HAProxy may already have exited.
-        let _ended = self.0.kill();
-        let _ended = self.0.wait();
-    }
+    let file = test.dir().join("haproxy.cfg");
+    std::fs::write(&file, config).unwrap();
+    let haproxy = || Command::new("haproxy");
+    run_ok(haproxy().arg("-c").arg("-f").arg(&file));
+    TestServer::spawn(haproxy().arg("-db").arg("-f").arg(&file))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_balancer_hides_the_loss_of_a_node() {
     let test = TestCluster::minimal(3).await;
-    let _balancer = Balancer::start(&test);
+    let _balancer = start_balancer(&test);
     let (address, ca) = (
         format!("https://{BALANCER_ADDRESS}:443"),
         test.dir().join("site-ca.pem"),

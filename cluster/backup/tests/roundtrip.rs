@@ -19,7 +19,7 @@ use conclave_cluster_state::database::Lsn;
 use conclave_config::S3Section;
 use conclave_net::{CertificateAuthority, HttpsClient, new_key_and_request};
 use conclave_runtime::account::Account;
-use conclave_testkit::{TestPostgres, free_port, wait_until};
+use conclave_testkit::{TestPostgres, TestServer, free_port, wait_until};
 use tokio_postgres::{Client, NoTls};
 
 const BUCKET: &str = "backups";
@@ -27,7 +27,7 @@ const TARGET: &str = "s3://backups/conclave/one";
 
 /// A moto S3 server, which `deploy/test` installs. The process is killed on drop.
 struct TestS3 {
-    child: std::process::Child,
+    _server: TestServer,
     port: u16,
     dir: tempfile::TempDir,
     /// The CA that signed the server's certificate, if the server uses TLS.
@@ -70,21 +70,12 @@ impl TestS3 {
             command.arg("--ssl-cert").arg(dir.path().join("certificate.pem"));
             command.arg("--ssl-key").arg(dir.path().join("key.pem"));
         }
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
         let started = Self {
-            child,
+            _server: TestServer::listening(command.stderr(Stdio::null()), port),
             port,
             dir,
             ca_file,
         };
-        wait_until("the S3 server", || {
-            std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
-        });
         started.create_bucket().await;
         started
     }
@@ -123,14 +114,6 @@ impl TestS3 {
 
     fn repository(&self) -> BackupRepository {
         BackupRepository::open(TARGET, &self.section()).unwrap()
-    }
-}
-
-impl Drop for TestS3 {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ignored = self.child.kill();
-        let _ignored = self.child.wait();
     }
 }
 

@@ -8,6 +8,7 @@ mod broker;
 #[cfg(feature = "store")]
 mod database;
 mod postgres;
+mod process;
 mod shared;
 mod wait;
 
@@ -16,5 +17,6 @@ pub use broker::TestBroker;
 #[cfg(feature = "store")]
 pub use database::TestDatabase;
 pub use postgres::TestPostgres;
+pub use process::TestServer;
 pub use shared::{SharedFixture, lock_file};
 pub use wait::{free_port, wait_until};

@@ -1,12 +1,11 @@
 //! LDAP authentication against Debian's slapd.
 
-use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
 use conclave_chaos_tests::{Cfy, TestCluster, call};
 use conclave_localcluster::{Admin, RestClient};
-use conclave_testkit::{free_port, wait_until};
+use conclave_testkit::{TestServer, free_port};
 use serde_json::{Value, json};
 
 const CONFIG: &str = "include /etc/ldap/schema/core.schema
@@ -21,48 +20,35 @@ directory entries
 access to * by users read by anonymous auth
 ";
 
-struct Slapd(Child);
-
-impl Slapd {
-    /// Starts slapd with a group `gardeners`, which has one member and is itself a member of `staff`.
-    fn start(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) -> Self {
-        let base = "dc=example,dc=org";
-        let user = |name| {
-            format!(
-                "dn: uid={name},{base}\nobjectClass: account\nobjectClass: simpleSecurityObject\nuid: {name}\nuserPassword: of-{name}\n"
-            )
-        };
-        let group = |name, member| {
-            format!("dn: cn={name},{base}\nobjectClass: groupOfNames\ncn: {name}\nmember: {member},{base}\n")
-        };
-        let mut entries = vec![format!("dn: {base}\nobjectClass: domain\ndc: example\n")];
-        entries.extend(["lin", "max", "admin", "searcher"].map(user));
-        entries.extend([
-            group("gardeners", format!("uid={gardener}")),
-            group("staff", "cn=gardeners".into()),
-        ]);
-        std::fs::write(dir.join("entries.ldif"), entries.join("\n")).unwrap();
-        std::fs::write(dir.join("slapd.conf"), CONFIG).unwrap();
-        run(
-            dir,
-            "touch extra.conf && rm -rf entries && mkdir entries && /usr/sbin/slapadd -f slapd.conf -l entries.ldif",
-        );
-        let addresses = format!("ldap://127.0.0.1:{plain} ldaps://127.0.0.1:{tls}");
-        let mut command = Command::new("/usr/sbin/slapd");
-        command
-            .args(["-d", "0", "-f", "slapd.conf", "-h", &addresses])
-            .current_dir(dir);
-        let slapd = Self(command.spawn().unwrap());
-        wait_until("slapd listens", || TcpStream::connect(("127.0.0.1", tls)).is_ok());
-        slapd
-    }
-}
-
-impl Drop for Slapd {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
+/// Starts slapd with a group `gardeners`, which has one member and is itself a member of `staff`.
+fn start_slapd(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) -> TestServer {
+    let base = "dc=example,dc=org";
+    let user = |name| {
+        format!(
+            "dn: uid={name},{base}\nobjectClass: account\nobjectClass: simpleSecurityObject\nuid: {name}\nuserPassword: of-{name}\n"
+        )
+    };
+    let group = |name, member| {
+        format!("dn: cn={name},{base}\nobjectClass: groupOfNames\ncn: {name}\nmember: {member},{base}\n")
+    };
+    let mut entries = vec![format!("dn: {base}\nobjectClass: domain\ndc: example\n")];
+    entries.extend(["lin", "max", "admin", "searcher"].map(user));
+    entries.extend([
+        group("gardeners", format!("uid={gardener}")),
+        group("staff", "cn=gardeners".into()),
+    ]);
+    std::fs::write(dir.join("entries.ldif"), entries.join("\n")).unwrap();
+    std::fs::write(dir.join("slapd.conf"), CONFIG).unwrap();
+    run(
+        dir,
+        "touch extra.conf && rm -rf entries && mkdir entries && /usr/sbin/slapadd -f slapd.conf -l entries.ldif",
+    );
+    let addresses = format!("ldap://127.0.0.1:{plain} ldaps://127.0.0.1:{tls}");
+    let mut command = Command::new("/usr/sbin/slapd");
+    command
+        .args(["-d", "0", "-f", "slapd.conf", "-h", &addresses])
+        .current_dir(dir);
+    TestServer::listening(&mut command, tls)
 }
 
 fn run(dir: &Path, line: &str) {
@@ -90,7 +76,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
         dir,
         "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ldap -keyout server.key -out server.pem",
     );
-    let slapd = Slapd::start(dir, ports, "lin");
+    let slapd = start_slapd(dir, ports, "lin");
     let admin =
         async |method, path: &str, body| call(&test.client(1), method, &format!("/api/v3.1/{path}"), body).await;
     let status = async |node, name, password| {
@@ -155,7 +141,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
         dir,
         "mkdir first && cp server.* first && echo 'security tls=1' > first/extra.conf",
     );
-    let first = Slapd::start(&first_dir, first_ports, "lin");
+    let first = start_slapd(&first_dir, first_ports, "lin");
     let unencrypted =
         json!({"ldap_server": format!("ldap://127.0.0.1:{}", first_ports[0]), "ldap_domain": "example.org"});
     assert!(
@@ -212,7 +198,7 @@ pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
         false
     );
 
-    let _slapd = Slapd::start(dir, ports, "max");
+    let _slapd = start_slapd(dir, ports, "max");
     assert_eq!(
         (status(1, "lin", "of-lin").await, status(1, "max", "of-max").await),
         (401, 200)

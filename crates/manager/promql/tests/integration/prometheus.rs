@@ -1,10 +1,10 @@
 //! Compares query results with those of a real Prometheus server that has the same samples.
 
 use std::fmt::Write;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use conclave_promql::{NAME_LABEL, Query, Series, Steps};
-use conclave_testkit::{free_port, wait_until};
+use conclave_testkit::{TestServer, free_port, wait_until};
 use serde_json::Value;
 
 const START: i64 = 1_700_000_000_000;
@@ -53,7 +53,7 @@ fn sample_series() -> Vec<Series> {
 }
 
 struct Prometheus {
-    child: Child,
+    _server: TestServer,
     url: String,
     _dir: tempfile::TempDir,
 }
@@ -86,7 +86,8 @@ impl Prometheus {
         let loaded = loaded.expect("the package prometheus is installed");
         assert!(loaded.status.success(), "{loaded:?}");
         let address = format!("127.0.0.1:{}", free_port());
-        let child = Command::new("prometheus")
+        let mut command = Command::new("prometheus");
+        command
             .args([
                 "--config.file=empty.yml",
                 "--storage.tsdb.path=data",
@@ -95,10 +96,9 @@ impl Prometheus {
                 &address,
             ])
             .current_dir(&dir)
-            .stderr(Stdio::null())
-            .spawn();
+            .stderr(Stdio::null());
         let started = Self {
-            child: child.expect("Prometheus starts"),
+            _server: TestServer::spawn(&mut command),
             url: format!("http://{address}/api/v1"),
             _dir: dir,
         };
@@ -120,12 +120,6 @@ impl Prometheus {
         ]);
         curl.args(form.iter().flat_map(|field| ["--data-urlencode", field]));
         serde_json::from_slice(&curl.output().expect("curl runs").stdout).unwrap_or_default()
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _exited = self.child.kill().and_then(|()| self.child.wait());
     }
 }
 
