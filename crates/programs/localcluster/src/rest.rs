@@ -62,7 +62,7 @@ pub struct RestClient {
     client: HttpsClient,
     rest: String,
     status: String,
-    authorization: String,
+    authorization: Option<String>,
     tenant: String,
 }
 
@@ -78,7 +78,7 @@ impl RestClient {
             client: HttpsClient::trusting_file(ca_file)?,
             rest: rest.to_owned(),
             status: status.to_owned(),
-            authorization: format!("Basic {encoded}"),
+            authorization: Some(format!("Basic {encoded}")),
             tenant: "default_tenant".to_owned(),
         })
     }
@@ -87,8 +87,17 @@ impl RestClient {
     #[must_use]
     pub fn as_user(self, username: &str, password: &str) -> Self {
         let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{username}:{password}"));
-        let authorization = format!("Basic {encoded}");
+        let authorization = Some(format!("Basic {encoded}"));
         Self { authorization, ..self }
+    }
+
+    /// Returns the same client without credentials.
+    #[must_use]
+    pub fn anonymous(self) -> Self {
+        Self {
+            authorization: None,
+            ..self
+        }
     }
 
     /// Returns the same client for another tenant.
@@ -129,10 +138,11 @@ impl RestClient {
         body: Bytes,
         timeout: Duration,
     ) -> Result<BufferedResponse, RestError> {
-        let request = http::Request::builder()
-            .method(method)
-            .uri(url)
-            .header("authorization", &self.authorization)
+        let mut request = http::Request::builder().method(method).uri(url);
+        if let Some(authorization) = &self.authorization {
+            request = request.header("authorization", authorization);
+        }
+        let request = request
             .header("tenant", &self.tenant)
             .header("content-type", "application/json")
             .body(Full::new(body))?;

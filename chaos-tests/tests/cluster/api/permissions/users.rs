@@ -59,11 +59,9 @@ impl TestUser {
                 let member = json!({"tenant_name": tenant, "username": name, "role": role});
                 call(&admin, "PUT", "/api/v3.1/tenants/users", member).await.unwrap();
             }
-            users.push(Self {
-                name,
-                role,
-                client: RestClient::new(&node.rest, &node.status, &test.cluster.ca_file(), &login).unwrap(),
-            });
+            let client = RestClient::new(&node.rest, &node.status, &test.cluster.ca_file(), &login).unwrap();
+            let client = if name.is_empty() { client.anonymous() } else { client };
+            users.push(Self { name, role, client });
         }
         users
     }
