@@ -262,15 +262,13 @@ impl Drill {
                 self.wait_for_writes(&all_except(standby)).await
             }
             Fault::FillDisk => {
-                let filler = self.fill_disk(primary)?;
-                self.generate_wal(WAL_SEGMENTS_TO_FILL_PRIMARY).await;
+                let filler = self.fill_disk_and_write(primary, WAL_SEGMENTS_TO_FILL_PRIMARY).await?;
                 self.wait_for_writes(&survivors).await?;
                 self.hold(500..3000).await;
                 std::fs::remove_file(filler).map_err(|error| error.to_string())
             }
             Fault::FillStandbyDisk => {
-                let filler = self.fill_disk(standby)?;
-                self.generate_wal(WAL_SEGMENTS_TO_FILL_STANDBY).await;
+                let filler = self.fill_disk_and_write(standby, WAL_SEGMENTS_TO_FILL_STANDBY).await?;
                 self.wait_for_writes(&all_except(standby)).await?;
                 self.hold(500..3000).await;
                 std::fs::remove_file(filler).map_err(|error| error.to_string())
@@ -516,36 +514,33 @@ impl Drill {
         ))
     }
 
-    /// Makes the primary start up to `segments` new WAL segments. Many are needed to fill a disk, because recycled
-    /// segments take no additional space.
-    async fn generate_wal(&self, segments: u32) {
-        // A logical message writes WAL without a table, which would need disk space too.
-        let emit_message = "SELECT pg_logical_emit_message(false, 'noise', 'noise')";
-        for number in self.nodes() {
-            let Ok(client) = self.ledger.access().connect_via_proxy(number).await else {
-                continue;
-            };
-            for _ in 0..segments {
-                let step = async {
-                    client.batch_execute(emit_message).await?;
-                    client.batch_execute("SELECT pg_switch_wal()").await
-                };
-                if !matches!(tokio::time::timeout(STATEMENT_TIMEOUT, step).await, Ok(Ok(()))) {
-                    return;
-                }
-            }
-            return;
-        }
-    }
+    /// Fills a node's disk with a file, and then makes the primary start up to `segments` new WAL segments. Many are
+    /// needed, because recycled segments take no additional space. Returns the file's path.
+    async fn fill_disk_and_write(&self, number: u8, segments: u32) -> Result<std::path::PathBuf, String> {
+        // A primary hands over while its disk fills up, which closes this connection. A connection that was opened later
+        // would fill the successor's disk as well.
+        let connected = self.ledger.access().connect_via_proxy(number).await;
+        let client = connected.map_err(|error| format!("failed to connect to the primary: {error}"))?;
 
-    /// Fills a node's disk with a file, and returns the file's path.
-    fn fill_disk(&self, number: u8) -> Result<std::path::PathBuf, String> {
         let path = self.test.cluster.node(number).data_dir.join("filler");
         let mut file = std::fs::File::create(&path).map_err(|error| error.to_string())?;
         let block = vec![7; 1 << 20];
         let small = [7; 512];
         while file.write_all(&block).is_ok() {}
         while file.write_all(&small).is_ok() {}
+
+        for _ in 0..segments {
+            let step = async {
+                // A logical message writes WAL without a table, which would need disk space too.
+                client
+                    .batch_execute("SELECT pg_logical_emit_message(false, 'noise', 'noise')")
+                    .await?;
+                client.batch_execute("SELECT pg_switch_wal()").await
+            };
+            if !matches!(tokio::time::timeout(STATEMENT_TIMEOUT, step).await, Ok(Ok(()))) {
+                break;
+            }
+        }
         Ok(path)
     }
 }
