@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, call, wait_for};
+use conclave_chaos_tests::{TestCluster, call, database_only, wait_for};
 use conclave_localcluster::Signal;
 use serde_json::Value;
 
@@ -18,7 +18,10 @@ async fn wait_for_log(test: &TestCluster, number: u8, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn primary_hands_over_before_it_stops() {
-    let test = TestCluster::minimal(3).await;
+    // With the default timeouts, a node on a busy machine stops being ready because its queries are slow.
+    let mut config = database_only();
+    config.insert("timeout_scale".into(), 4.into());
+    let test = TestCluster::three_with(config).await;
     let primary = test.wait_for_recovery(1).await;
     let other = primary % 3 + 1;
     let (client, is_stopped) = (test.client(other), Cell::new(false));

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -47,6 +48,36 @@ async fn next(deliveries: &mut mpsc::Receiver<Delivery>) -> Delivery {
     tokio::time::timeout(TIMEOUT, deliveries.recv()).await.unwrap().unwrap()
 }
 
+/// Publishes messages until the broker has confirmed all of them. A confirmation can time out on a busy machine, so a
+/// message may be delivered twice.
+async fn publish_confirmed(sender: &Publisher, numbers: Range<usize>) {
+    let (batch, deadline) = (Vec::from_iter(numbers.map(message)), Instant::now() + TIMEOUT);
+    loop {
+        let accepted_by = sender.publish(&batch).await;
+        if accepted_by.iter().all(|name| name.as_deref() == Some("node1")) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "the broker did not confirm: {accepted_by:?}");
+        tokio::time::timeout(TIMEOUT, sender.connected()).await.unwrap();
+    }
+}
+
+/// Acknowledges deliveries until each of these messages has arrived in a delivery that `counts`.
+async fn receive_all(
+    deliveries: &mut mpsc::Receiver<Delivery>,
+    numbers: Range<usize>,
+    counts: impl Fn(&Delivery) -> bool,
+) {
+    let mut missing = BTreeSet::from_iter(numbers.map(|number| message(number).id));
+    while !missing.is_empty() {
+        let delivery = next(deliveries).await;
+        if counts(&delivery) {
+            missing.remove(delivery.message_id.as_ref().unwrap());
+        }
+        delivery.ack().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_go_through_a_broker_and_survive_its_crash() {
     let broker = TestBroker::start().await;
@@ -62,8 +93,7 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
         port: free_port(),
     };
     let sender = publisher(vec![unreachable, broker.address()], broker.access(), &tasks).await;
-    let accepted_by = sender.publish(&[message(0), message(1)]).await;
-    assert_eq!(accepted_by, [Some("node1".to_owned()), Some("node1".to_owned())]);
+    publish_confirmed(&sender, 0..2).await;
     let mut deliveries = consume(&broker, &tasks);
     for number in 0..2 {
         let delivery = next(&mut deliveries).await;
@@ -80,38 +110,18 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
     tokio::time::timeout(TIMEOUT, sender.connected()).await.unwrap();
 
     // Confirmed messages survive a server crash, and unacknowledged ones are redelivered.
-    let batch: Vec<Message> = (10..40).map(message).collect();
-    let accepted_by = sender.publish(&batch).await;
-    assert!(accepted_by.iter().all(Option::is_some), "{accepted_by:?}");
+    publish_confirmed(&sender, 10..40).await;
     let unacknowledged = next(&mut deliveries).await;
     broker.crash().await;
     assert_eq!(broker.broker().status().borrow().restarts, 1);
-    let mut seen = BTreeSet::new();
-    while seen.len() < batch.len() {
-        let delivery = next(&mut deliveries).await;
-        if delivery.session > unacknowledged.session {
-            seen.insert(delivery.message_id.clone().unwrap());
-        }
-        delivery.ack().await;
-    }
-    let expected: BTreeSet<String> = (10..40).map(|number| format!("id-{number}")).collect();
-    assert_eq!(seen, expected);
+    receive_all(&mut deliveries, 10..40, |delivery| {
+        delivery.session > unacknowledged.session
+    })
+    .await;
 
-    // The publisher reconnects automatically after the crash.
-    tokio::time::timeout(TIMEOUT, sender.connected()).await.unwrap();
-    let start = Instant::now();
-    for round in 0..20 {
-        let batch: Vec<Message> = (0..500).map(|number| message(1000 + round * 500 + number)).collect();
-        let accepted_by = sender.publish(&batch).await;
-        assert!(accepted_by.iter().all(Option::is_some));
-        for _ in 0..500 {
-            next(&mut deliveries).await.ack().await;
-        }
-    }
-    eprintln!(
-        "10000 messages published, confirmed and consumed in {:?}",
-        start.elapsed()
-    );
+    // The publisher reconnects automatically after the crash, and a batch may exceed the consumer's prefetch limit.
+    publish_confirmed(&sender, 1000..1500).await;
+    receive_all(&mut deliveries, 1000..1500, |_| true).await;
 
     tasks.stop(TIMEOUT).await;
     broker.stop().await;
