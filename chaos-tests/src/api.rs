@@ -6,7 +6,7 @@ use std::time::Duration;
 use conclave_localcluster::RestClient;
 use serde_json::{Value, json};
 
-use crate::{TestCluster, call, upload, wait_for};
+use crate::{TestCluster, call, poll_while_progressing, upload};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -88,16 +88,19 @@ impl Api {
         self.send("POST /executions", body).await
     }
 
-    /// Waits until an execution has ended, and returns it.
+    /// Waits until an execution has ended, and returns it. The timeout restarts as long as the tenant logs events.
     pub async fn finish(&self, id: &Value) -> Value {
         let request = format!("GET /executions/{}", id.as_str().unwrap());
-        wait_for("the execution to end", TIMEOUT, || async {
+        let event_count = || async { self.get("/events?_size=1").await["metadata"]["pagination"]["total"].take() };
+        let ended = poll_while_progressing(TIMEOUT, event_count, || async {
             let execution = self.try_send(&request, Value::Null).await.ok()?;
             ["terminated", "failed", "cancelled"]
                 .contains(&execution["status"].as_str()?)
                 .then_some(execution)
-        })
-        .await
+        });
+        ended
+            .await
+            .unwrap_or_else(|| panic!("execution {id} made no progress for {TIMEOUT:?}"))
     }
 
     /// Waits until an execution has succeeded, and returns it.

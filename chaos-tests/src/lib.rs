@@ -119,6 +119,31 @@ where
     found.unwrap_or_else(|| panic!("{description} did not happen within {} s", timeout.as_secs()))
 }
 
+/// Like [`poll_until`], for work whose duration depends on the machine. The timeout restarts whenever `progress` returns
+/// another value than at the previous timeout.
+pub async fn poll_while_progressing<T, P, Poll, Progress>(
+    timeout: Duration,
+    progress: impl Fn() -> Progress,
+    poll: impl Fn() -> Poll,
+) -> Option<T>
+where
+    P: PartialEq,
+    Progress: Future<Output = P>,
+    Poll: Future<Output = Option<T>>,
+{
+    let mut previous = None;
+    loop {
+        if let Some(found) = poll_until(timeout, &poll).await {
+            return Some(found);
+        }
+        let current = Some(progress().await);
+        if current == previous {
+            return None;
+        }
+        previous = current;
+    }
+}
+
 /// Calls `poll` until it returns a value. Returns `None` if `timeout` expires first.
 pub async fn poll_until<T, F, Fut>(timeout: Duration, poll: F) -> Option<T>
 where

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, call, poll_until, upload, wait_for};
+use conclave_chaos_tests::{TestCluster, call, poll_while_progressing, upload, wait_for};
 use conclave_localcluster::Signal;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -247,19 +247,19 @@ async fn wait_for_success(test: &TestCluster, node: u8, deployments: &[TestDeplo
     let client = test.client(node);
     for (deployment, id) in deployments.iter().zip(executions) {
         let path = format!("/api/v3.1/executions/{id}");
-        loop {
-            let read_journal = || std::fs::read_to_string(&deployment.journal).unwrap_or_default();
-            let before = read_journal().len();
-            let end = poll_until(TIMEOUT, || async {
+        let read_journal = || std::fs::read_to_string(&deployment.journal).unwrap_or_default();
+        let end = poll_while_progressing(
+            TIMEOUT,
+            || async { read_journal().len() },
+            || async {
                 let response = call(&client, "GET", &path, Value::Null).await.ok();
                 response.filter(|execution| !execution["ended_at"].is_null())
-            });
-            match end.await {
-                Some(end) if end["status"] == "terminated" => break,
-                Some(end) => test.fail(&end),
-                None if read_journal().len() > before => {}
-                None => test.fail(&format!("{id} did not end; {:#?}", attempts(&read_journal()))),
-            }
+            },
+        );
+        match end.await {
+            Some(end) if end["status"] == "terminated" => {}
+            Some(end) => test.fail(&end),
+            None => test.fail(&format!("{id} did not end; {:#?}", attempts(&read_journal()))),
         }
     }
 }

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use conclave_chaos_tests::agent_host::Machine;
 use conclave_chaos_tests::hosts::Hosts;
-use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, poll_until};
+use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, poll_until, poll_while_progressing};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A cluster of managers, and hosts for agents.
 struct Testbed {
@@ -127,7 +128,7 @@ impl Testbed {
 
     async fn wait_for<T>(&self, description: &str, poll: impl AsyncFn() -> Option<T>) -> T {
         eprintln!("{:.0} waiting for {description}", conclave_runtime::clock::now());
-        let throttled_poll = || async { tokio::join!(poll(), tokio::time::sleep(Duration::from_millis(200))).0 };
+        let throttled_poll = || async { tokio::join!(poll(), tokio::time::sleep(POLL_INTERVAL)).0 };
         match poll_until(TIMEOUT, throttled_poll).await {
             Some(value) => value,
             None => self.fail(&format!("timed out waiting for {description}")).await,
@@ -164,7 +165,13 @@ impl Testbed {
                 .pop()
                 .filter(|item| !item["ended_at"].is_null())
         };
-        let ended = self.wait_for("the execution to end", ended).await;
+        let throttled = || async { tokio::join!(ended(), tokio::time::sleep(POLL_INTERVAL)).0 };
+        let events = format!("events?execution_id={execution}&_size=1");
+        let event_count =
+            || async { self.request("GET", &events, Value::Null).await["metadata"]["pagination"]["total"].take() };
+        let Some(ended) = poll_while_progressing(TIMEOUT, event_count, throttled).await else {
+            self.fail(&format!("execution {execution} made no progress")).await
+        };
         if ended["status"] != status {
             self.fail(&format!("not {status}: {ended}")).await;
         }
