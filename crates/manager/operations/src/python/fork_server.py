@@ -384,6 +384,8 @@ def main():
     sys.path[0] = MODULES
     keep_order_of_managers()
     trust_missing_resources()
+    from conclave_retries import accept_own_updates
+    accept_own_updates(getattr(sys.modules.get('cloudify.cluster'), 'ClusterHTTPClient', None))
     gc.disable()
     server = Server(orders, answers)
     server.freeze()

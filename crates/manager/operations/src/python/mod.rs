@@ -107,11 +107,9 @@ impl PythonRunner {
         let package = options.files.join("modules/cloudify_agent");
         write_atomically(&package, "__init__.py", "")?;
         write_atomically(&package.join("installer"), "script.py", include_str!("agent_script.py"))?;
-        write_atomically(
-            &options.files.join("modules"),
-            "conclave_hook.py",
-            include_str!("conclave_hook.py"),
-        )?;
+        let modules = options.files.join("modules");
+        write_atomically(&modules, "conclave_hook.py", include_str!("conclave_hook.py"))?;
+        write_atomically(&modules, "conclave_retries.py", include_str!("conclave_retries.py"))?;
         for (path, source) in CLOUDIFY_TYPES {
             let (dir, name) = path.rsplit_once('/').unwrap_or_default();
             write_atomically(&options.files.join("modules").join(dir), name, source)?;

@@ -65,6 +65,35 @@ def begins_anew(**_):
 @operation(resumable=True)
 def goes_on(**_):
     return ctx.resume
+
+def updates_instance(loses_response, stored, **_):
+    import http.server, json
+    from cloudify.cluster import CloudifyClusterClient
+    from cloudify_rest_client.exceptions import CloudifyClientError
+    lost = [True] * loses_response
+
+    class Manager(http.server.BaseHTTPRequestHandler):
+        def respond(self, status, body):
+            self.send_response(status)
+            self.send_header('Content-Type', 'application/json')
+            self.end_headers()
+            self.wfile.write(json.dumps(body).encode())
+
+        def do_PATCH(self):
+            self.rfile.read(int(self.headers['Content-Length']))
+            if not (lost and lost.pop()):
+                self.respond(409, {'message': 'conflict', 'error_code': 'conflict_error', 'server_traceback': None})
+
+        def do_GET(self):
+            self.respond(200, {'id': 'web', 'version': 2, 'runtime_properties': stored})
+
+    server = http.server.HTTPServer(('127.0.0.1', 0), Manager)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    client = CloudifyClusterClient(host=['127.0.0.1'], port=server.server_port, protocol='http')
+    try:
+        return client.node_instances.update('web', runtime_properties={'ports': (80,)}, version=1).version
+    except CloudifyClientError as error:
+        return error.status_code
 "#;
 
 /// A module that starts a thread at import time, so the fork server must not import it.
@@ -374,5 +403,16 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_update_retried_after_a_lost_response_does_not_conflict_with_itself() {
+    let fixture = Fixture::new();
+    // The function returns the new version, or the status of the error.
+    for (loses_response, port, expected) in [(true, 80, 2), (true, 81, 409), (false, 80, 409)] {
+        let inputs = json!({"loses_response": loses_response, "stored": {"ports": [port]}});
+        let outcome = fixture.run("plugin.updates_instance", inputs.clone()).await;
+        assert_eq!(outcome, Outcome::Succeeded(json!(expected)), "{inputs}");
     }
 }
