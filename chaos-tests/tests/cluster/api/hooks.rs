@@ -42,4 +42,18 @@ async fn a_plugin_function_runs_when_an_execution_starts_and_ends() {
         });
         assert_eq!(recorded.await["value"], execution["id"]);
     }
+
+    // The cleanup removes a deleted tenant's directory for hooks. It keeps the other one, in which a hook may be running.
+    let tenants = test.cluster.layout().node(1).data_dir().join("operations/deployments");
+    let orphan = tenants.join("deleted_tenant/__system__");
+    std::fs::create_dir_all(&orphan).unwrap();
+    for (request, directory) in [
+        ("DELETE /deployments/d?force=true", tenants.join("default_tenant/d")),
+        ("DELETE /blueprints/d", orphan),
+    ] {
+        api.send(request, Value::Null).await;
+        let is_removed = || async { (!directory.exists()).then_some(()) };
+        wait_for(request, Duration::from_secs(240), is_removed).await;
+    }
+    assert!(tenants.join("default_tenant/__system__/operations.log").exists());
 }

@@ -24,6 +24,8 @@ use crate::sandbox::TenantAccounts;
 pub(crate) const TEMP_DIR: &str = ".tmp";
 /// The directory that records, for each deployment ID, which deployment number owns the directories.
 const NUMBERS_DIR: &str = ".numbers";
+/// The ID for operations without a deployment, such as hooks. A deployment's ID must begin with a letter.
+const SYSTEM_ID: &str = "__system__";
 
 /// A kind of directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +80,7 @@ impl DirectoryName {
 
     fn in_tenant_of(context: &OperationContext, id: Option<&str>) -> Self {
         let tenant = context.tenant.as_deref().unwrap_or("default_tenant");
-        Self::new(tenant, id.unwrap_or("__system__"))
+        Self::new(tenant, id.unwrap_or(SYSTEM_ID))
     }
 
     /// Returns the tenant's component.
@@ -89,6 +91,11 @@ impl DirectoryName {
     /// Returns the component of the deployment or blueprint.
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Returns whether the directory belongs to the tenant's operations that have no deployment.
+    pub fn is_system(&self) -> bool {
+        self.id == SYSTEM_ID
     }
 
     /// Returns the directory's path below the root of the layout.

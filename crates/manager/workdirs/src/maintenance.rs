@@ -1,4 +1,5 @@
-//! Adopts the working directories of earlier releases, and removes the local copies of deleted deployments.
+//! Adopts the working directories of earlier releases, and removes the local directories of deleted deployments
+//! and tenants.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -111,6 +112,7 @@ impl Workdirs {
             let result = match recorded.filter(|entry| local.number.is_none_or(|number| number == entry.row_id)) {
                 Some(deployment) if local.is_legacy => self.adopt(deployment).await,
                 Some(_) => Ok(()),
+                None if name.is_system() => self.remove_if_tenant_is_deleted(local).await,
                 None => self.remove_deployment(local).await.map_err(SyncError::from),
             };
             if let Err(error) = result {
@@ -162,6 +164,15 @@ impl Workdirs {
             );
         }
         committed
+    }
+
+    /// Hooks use the system directory without opening a working copy, so it may be in use whenever its tenant exists.
+    async fn remove_if_tenant_is_deleted(&self, local: LocalDirectory) -> Result<(), SyncError> {
+        let exists = self.shared.store.tenant_exists(local.name.tenant()).await;
+        if !exists.map_err(|error| SyncError::OwnerUnknown(error.to_string()))? {
+            self.remove_deployment(local).await?;
+        }
+        Ok(())
     }
 
     /// Keeps a legacy directory that has files, because it is their only copy.
