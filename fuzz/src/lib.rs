@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use conclave_blueprint::functions::{Storage, StoredInstance, StoredNode, not_found};
 use conclave_blueprint::topology::IdSource;
-use conclave_blueprint::{BlueprintError, Import, Map, Resolver, SharedStr, Value};
+use conclave_blueprint::{BlueprintError, Import, Map, Resolver, Value};
+use conclave_yaml::SharedStr;
 use serde_json::Value as Json;
 
 /// Separator between the files in a fuzz input.
