@@ -10,7 +10,7 @@ use conclave_types::ExecutionId;
 use http::HeaderMap;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::client_address::client_address;
 use crate::credentials::Credentials;
@@ -38,6 +38,7 @@ static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash_password(&new_secret
 pub struct Authenticator {
     store: Store,
     ldap: Option<Ldap>,
+    is_bootstrapped: Option<watch::Receiver<bool>>,
     check_permits: Arc<Semaphore>,
     /// Cache of successful password checks, which are too slow to repeat for every request.
     password_cache: Cache<String, ()>,
@@ -60,6 +61,7 @@ impl Authenticator {
         let timeout = store.timeout();
         Self {
             ldap: None,
+            is_bootstrapped: None,
             store,
             check_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
             password_cache: expiring_set(PASSWORD_CACHE_TTL),
@@ -79,6 +81,16 @@ impl Authenticator {
     pub fn with_ldap(self, ldap: Ldap) -> Self {
         Self {
             ldap: Some(ldap),
+            ..self
+        }
+    }
+
+    /// Reports a failed password check as an unavailable database until `is_bootstrapped` is `true`. A new cluster has
+    /// its tables shortly before its first administrator, and clients retry a 503 but not a 401.
+    #[must_use]
+    pub fn with_bootstrap(self, is_bootstrapped: watch::Receiver<bool>) -> Self {
+        Self {
+            is_bootstrapped: Some(is_bootstrapped),
             ..self
         }
     }
@@ -149,6 +161,8 @@ impl Authenticator {
     async fn check_password(&self, username: &str, password: &str, from: IpAddr) -> Result<Principal, AuthError> {
         const INVALID_CREDENTIALS: AuthError =
             AuthError::Unauthorized("Authentication failed for this user: wrong credentials or locked account");
+        // This is read first, because the bootstrap may finish after the lookup has found no user.
+        let is_starting = self.is_bootstrapped.as_ref().is_some_and(|is_done| !*is_done.borrow());
         let (store, lookup_key) = (self.store.clone(), username.to_owned());
         let find = move || async move { store.user_find(&lookup_key).await };
         let mut user = self.user_lookups.run(username, find).await?;
@@ -162,6 +176,9 @@ impl Authenticator {
                 LoginResult::Valid => {}
                 LoginResult::VerifiedByLdap(id) => {
                     user = self.store.user_find(username).await?.filter(|user| user.id == id)
+                }
+                LoginResult::Invalid if is_starting => {
+                    return Err(StoreError::Unavailable("the manager is still preparing the database".into()).into());
                 }
                 LoginResult::Invalid => return Err(INVALID_CREDENTIALS),
                 LoginResult::LdapUnavailable => return Err(AuthError::LdapUnavailable),

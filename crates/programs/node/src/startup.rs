@@ -265,8 +265,20 @@ pub(crate) async fn start_node(
         async move { shutdown.run_until(condition.run()).await },
     );
     let reporting = HealthReporter::new(
-        config, &identity, &consensus, &database, archive, &files, &gossip, &messages, &secrets, &executor, &metrics,
-        schema, &sandboxes, monitors,
+        config,
+        &identity,
+        &consensus,
+        &database,
+        archive,
+        &files,
+        &gossip,
+        &messages,
+        &secrets,
+        &executor,
+        &metrics,
+        schema.clone(),
+        &sandboxes,
+        monitors,
     );
     let requests = reporting.requests.clone();
     // This is the only place that sets the value, so it cannot fail.
@@ -311,8 +323,9 @@ pub(crate) async fn start_node(
         services,
     );
     let ldap = Ldap::new(store.clone(), secrets.clone());
-    let authenticator =
-        Authenticator::new(store.clone(), services, config.trusted_proxies.clone()).with_ldap(ldap.clone());
+    let authenticator = Authenticator::new(store.clone(), services, config.trusted_proxies.clone())
+        .with_ldap(ldap.clone())
+        .with_bootstrap(schema);
     let file_server = conclave_fileserver::router(FileServer {
         files: files.clone(),
         store: store.clone(),

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use base64::Engine;
 use conclave_auth::{AuthError, Authenticator, hash_password};
 use conclave_runtime::Tasks;
+use conclave_store::StoreError;
 use conclave_testkit::TestDatabase;
 use http::HeaderMap;
 
@@ -98,4 +99,29 @@ async fn interrupted_logins_with_the_right_password_do_not_lock_the_user() {
         .await
         .unwrap();
     authenticator.authenticate(&headers, USER_ADDRESS).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_user_can_retry_until_the_bootstrap_has_finished() {
+    let server = TestDatabase::create().await;
+    let store = server.store().await;
+    let (tasks, (bootstrap, is_bootstrapped)) = (Tasks::new("test"), tokio::sync::watch::channel(false));
+    let authenticator = Authenticator::new(store.clone(), &tasks, Vec::new()).with_bootstrap(is_bootstrapped);
+    let log_in = async |password: &str| {
+        let headers = basic_auth_headers("first", password);
+        authenticator.authenticate(&headers, USER_ADDRESS).await.map(drop)
+    };
+
+    let too_early = log_in("right").await;
+    assert!(
+        matches!(too_early, Err(AuthError::Store(StoreError::Unavailable(_)))),
+        "{too_early:?}"
+    );
+
+    let hash = hash_password("right");
+    store.user_create("first", &hash, "sys_admin").await.unwrap();
+    bootstrap.send_replace(true);
+    log_in("right").await.unwrap();
+    let wrong = log_in("wrong").await;
+    assert!(matches!(wrong, Err(AuthError::Unauthorized(_))), "{wrong:?}");
 }
