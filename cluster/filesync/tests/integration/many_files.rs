@@ -4,6 +4,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use conclave_consensus::ConsensusError;
+use conclave_filesync::FileSyncError;
+
 use crate::support::{Cluster, assert_same, tree, wait_within};
 
 const DIRS: usize = 400;
@@ -17,6 +20,18 @@ fn wait_until_idle(cluster: &Cluster, description: &str) {
         let is_idle = |node: &crate::support::Node| node.version() == version && node.is_idle(version);
         cluster.nodes.iter().all(is_idle)
     });
+}
+
+/// Waits for a change that removes `path`. All nodes share this machine, so applying a change of the whole tree can
+/// outlast the proposal's timeout, which leaves its outcome unknown to the caller.
+fn wait_until_removed(cluster: &Cluster, path: &str, proposed: Result<u64, FileSyncError>) {
+    match proposed {
+        Ok(_) => {}
+        Err(error @ FileSyncError::Consensus(ConsensusError::Unavailable(_))) => eprintln!("{path}: {error}"),
+        Err(error) => panic!("failed to change {path}: {error}"),
+    }
+    wait_within(LONG_TIMEOUT, path, || cluster.nodes[0].files().entry(path).is_none());
+    wait_until_idle(cluster, path);
 }
 
 #[test]
@@ -76,17 +91,16 @@ fn two_hundred_thousand_files_commit_as_one_change_and_reach_a_new_node() {
 
     let started = Instant::now();
     let node = &cluster.nodes[0];
-    node.block_on(node.files().rename("blueprints/t/many", "blueprints/t/renamed"))
-        .unwrap();
-    wait_until_idle(&cluster, "the rename");
-    eprintln!(
-        "their folder has another name: {:.1} s",
-        started.elapsed().as_secs_f64()
-    );
+    let renamed = node.block_on(node.files().rename("blueprints/t/many", "blueprints/t/renamed"));
+    eprintln!("the rename returned after {:.1} s", started.elapsed().as_secs_f64());
+    wait_until_removed(&cluster, "blueprints/t/many", renamed);
+    eprintln!("all nodes have renamed it: {:.1} s", started.elapsed().as_secs_f64());
+    assert_same(&tree(&cluster.nodes[3].at("blueprints/t/renamed")), &expected);
+
     let started = Instant::now();
-    node.block_on(node.files().remove("blueprints/t/renamed")).unwrap();
-    wait_until_idle(&cluster, "the removal");
-    eprintln!("and is removed: {:.1} s", started.elapsed().as_secs_f64());
+    let removed = node.block_on(node.files().remove("blueprints/t/renamed"));
+    wait_until_removed(&cluster, "blueprints/t/renamed", removed);
+    eprintln!("all nodes have removed it: {:.1} s", started.elapsed().as_secs_f64());
     cluster.wait_until_converged();
     assert!(!cluster.nodes[3].at("blueprints/t").join("renamed").exists());
 }
