@@ -171,11 +171,23 @@ async fn a_rolling_restart_and_a_drain_repeat_no_operation() {
             node
         );
     }
+    // The drain must also wait while a result is being stored.
+    let slow_results =
+        "CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NEW; END';
+        CREATE TRIGGER delay BEFORE UPDATE OF reply ON remote_tasks FOR EACH ROW EXECUTE FUNCTION delay()";
+    let database = test.database(other);
+    database.run(slow_results).await.unwrap();
     long_running.proceed();
     assert_eq!(
         test.conclave(other, &["cluster", "drain", &name]).unwrap()["drained"],
         name
     );
+    let unfinished = format!(
+        "SELECT count(*) FROM remote_tasks WHERE execution_id = '{}' AND reply IS NULL",
+        long_running.execution
+    );
+    assert_eq!(database.run(&unfinished).await.unwrap(), ["0"]);
+    database.run("DROP FUNCTION delay CASCADE").await.unwrap();
     test.cluster.kill(node);
     long_running.assert_runs_once(&test, other).await;
     long_running.deployment.run(&test.client(other), check).await;

@@ -4,7 +4,6 @@
 //! independently of the execution. The outcome goes directly to the execution if that is still waiting on this manager.
 //! Otherwise it is stored in the task's row, where any owner finds it.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use conclave_auth::{new_secret, secret_hash};
@@ -140,6 +139,7 @@ impl Supervision {
                 return;
             }
         };
+        let _unfinished = attempt.executor.inner.without_permit.enter();
         drop(permit);
         let (stored, confirmation) = oneshot::channel();
         let ended = AttemptResult {
@@ -226,7 +226,7 @@ impl Executor {
             Ok(directories) => directories,
             Err(error) => return tracing::error!(%error, "failed to open the directories of a running operation"),
         };
-        inner.inherited.fetch_add(1, Ordering::Relaxed);
+        let unfinished = inner.without_permit.enter();
         let (executor, shutdown) = (self.clone(), inner.tasks.shutdown());
         inner.tasks.spawn("inherited operation", async move {
             if let Some(Err(error)) = shutdown
@@ -235,7 +235,7 @@ impl Executor {
             {
                 tracing::warn!(%error, "failed to continue an operation of the management worker");
             }
-            executor.inner.inherited.fetch_sub(1, Ordering::Relaxed);
+            drop(unfinished);
         });
     }
 

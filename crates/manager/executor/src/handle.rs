@@ -1,7 +1,6 @@
 //! The executor's handle, options and shared state.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use conclave_events::EventSink;
@@ -13,6 +12,7 @@ use conclave_workflow::Settings;
 use tokio::sync::{Notify, watch};
 
 use crate::admission::Admission;
+use crate::in_flight::InFlight;
 use crate::resources::Resources;
 use crate::workflow_recorder::WorkflowRecorder;
 
@@ -60,8 +60,9 @@ pub(crate) struct Inner {
     pub(crate) admission: Admission,
     pub(crate) hook_permits: tokio::sync::Semaphore,
     pub(crate) tasks: conclave_runtime::Tasks,
-    /// The number of operations in the worker that an earlier manager process started.
-    pub(crate) inherited: AtomicUsize,
+    /// The unfinished operations that hold no permit: those that an earlier manager process started, and those whose
+    /// result is not in the database yet. A drain must wait for them too.
+    pub(crate) without_permit: InFlight,
     pub(crate) started: std::time::Instant,
     /// Broadcasts the IDs of operations whose remote task has changed.
     pub(crate) remote_task_changes: tokio::sync::broadcast::Sender<conclave_types::OperationId>,
@@ -78,7 +79,7 @@ impl Executor {
     /// whether it is drained.
     pub fn stats(&self) -> serde_json::Value {
         let (operations, waiting) = self.inner.admission.load();
-        let operations = operations + self.inner.inherited.load(Ordering::Relaxed);
+        let operations = operations + self.inner.without_permit.count();
         serde_json::json!({
             "running": self.lock_running().len(), "operations": operations, "waiting": waiting, "drained": self.is_drained(),
         })

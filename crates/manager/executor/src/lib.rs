@@ -26,6 +26,7 @@ mod graphs;
 mod groups;
 mod handle;
 mod hooks;
+mod in_flight;
 mod library_tasks;
 mod log_filter;
 mod modification;

@@ -27,7 +27,7 @@ impl Executor {
             admission: Admission::new(options.concurrent_operations),
             options,
             tasks: tasks.clone(),
-            inherited: Default::default(),
+            without_permit: Default::default(),
             hook_permits: tokio::sync::Semaphore::new(crate::hooks::MAX_RUNNING_HOOKS),
             started: Instant::now(),
             remote_task_changes: tokio::sync::broadcast::Sender::new(1024),
