@@ -58,6 +58,10 @@ pub(crate) struct Session {
 /// The status query. A standby's timeline is the highest one for which it has WAL, either in its current stream or in
 /// `pg_wal`. The control file is not sufficient: it records a timeline only when pages are written, long after WAL on
 /// that timeline was acknowledged. Timeline numbers are never reused, so a higher timeline is always a later one.
+///
+/// PostgreSQL shows a WAL receiver as streaming as soon as it connects, even if the primary then rejects its request
+/// for WAL that has been removed. A receiver therefore only counts once it has received a message, or has waited for
+/// one for a second. Until the first message, both message times are the time at which the receiver started.
 const OBSERVE_SQL: &str = "
     SELECT pg_is_in_recovery(),
         CASE WHEN pg_is_in_recovery()
@@ -70,7 +74,8 @@ const OBSERVE_SQL: &str = "
                 (SELECT min_recovery_end_timeline FROM pg_control_recovery()),
                 (SELECT timeline_id FROM pg_control_checkpoint()))
             ELSE ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END,
-        EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'),
+        EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'
+            AND (last_msg_send_time <> last_msg_receipt_time OR last_msg_receipt_time < now() - interval '1 second')),
         (SELECT system_identifier::text FROM pg_control_system()),
         ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'),
         pg_last_wal_receive_lsn() IS NOT NULL,
