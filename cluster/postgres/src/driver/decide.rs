@@ -12,10 +12,9 @@ use conclave_cluster_state::database::{DatabaseState, Lineage, Lsn};
 use super::epoch_promise::Goal;
 use super::server_settings::SyncQuorum;
 use super::session::ServerState;
+use super::stall_timer::StallTimer;
 use crate::coordinator::{Observation, Role};
 
-/// How long a standby with an upstream may fail to stream before the driver repairs it.
-const STREAMING_STALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Number of starts without a response after which the driver assumes that another start will not help.
 const MAX_START_ATTEMPTS: u32 = 3;
 
@@ -163,7 +162,7 @@ pub(crate) struct DriverState {
     /// The timeline of the last promotion, and the position at which it branched from its parent.
     pub(crate) last_promotion: Option<(u32, Lsn)>,
     recovery_method: RecoveryMethod,
-    stalled_since: Option<Duration>,
+    stall_timer: StallTimer,
     /// The timeline and position at which the WAL was last found to have diverged. Finding the same values again means
     /// that rewinding did not help.
     diverged: Option<(u32, Lsn)>,
@@ -187,7 +186,7 @@ impl Default for DriverState {
             drained: None,
             last_promotion: None,
             recovery_method: RecoveryMethod::Start,
-            stalled_since: None,
+            stall_timer: StallTimer::default(),
             diverged: None,
             start_attempts: 0,
             last_lsn: None,
@@ -257,11 +256,10 @@ impl DriverState {
 
     /// Returns whether the next step depends on the state of the upstream.
     pub(crate) fn needs_source(&self, view: &DriverView<'_>) -> bool {
+        let is_stalled = self.stall_timer.has_expired(view.now);
         let needs_repair = match view.server {
-            Some(server) => {
-                server.in_recovery && (has_diverged(view, server) || (!server.receiving && self.is_stalled(view.now)))
-            }
-            None if view.running => self.is_stalled(view.now),
+            Some(server) => server.in_recovery && (has_diverged(view, server) || (!server.receiving && is_stalled)),
+            None if view.running => is_stalled,
             None => {
                 let may_need_repair = self.recovery_method != RecoveryMethod::Start
                     || self.start_attempts >= MAX_START_ATTEMPTS
@@ -352,7 +350,7 @@ impl DriverState {
                 } else {
                     RecoveryMethod::Rewind
                 };
-                self.stalled_since = None;
+                self.stall_timer = StallTimer::default();
                 Step::StopDiverged
             }
             Some(server) if server.receiving || !upstream_known => {
@@ -393,20 +391,16 @@ impl DriverState {
         otherwise
     }
 
-    fn is_stalled(&self, now: Duration) -> bool {
-        self.stalled_since
-            .is_some_and(|since| now.saturating_sub(since) >= STREAMING_STALL_TIMEOUT)
-    }
-
-    /// Re-clones a standby that has an upstream but has not streamed for too long. Its WAL has not diverged, so a
+    /// Re-clones a standby that has an upstream but has made no progress for too long. Its WAL has not diverged, so a
     /// rewind would not help: either the primary no longer has the WAL that it needs, or its data is corrupt. While
     /// there is no source to clone from, the standby keeps running with its existing data.
     fn repair_if_stalled(&mut self, view: &DriverView<'_>) -> Step {
-        if !self.is_stalled(view.now) {
-            self.stalled_since.get_or_insert(view.now);
+        let replayed = view.server.map(|server| server.replayed);
+        self.stall_timer.record_not_streaming(view.now, replayed);
+        if !self.stall_timer.has_expired(view.now) {
             return Step::Idle;
         }
-        self.stalled_since = None;
+        self.stall_timer = StallTimer::default();
         self.clone_or(view, true, Step::Idle)
     }
 
@@ -414,7 +408,7 @@ impl DriverState {
     pub(crate) fn reset_recovery(&mut self) {
         self.recovery_method = RecoveryMethod::Start;
         self.start_attempts = 0;
-        self.stalled_since = None;
+        self.stall_timer = StallTimer::default();
     }
 
     /// Records that a rewind failed, so that the next attempt clones.
@@ -490,6 +484,7 @@ mod tests {
     use conclave_cluster_state::database::{ChangeKind, DatabaseCommand};
 
     use super::*;
+    use crate::driver::stall_timer::STALL_TIMEOUT;
 
     const STANDBY_GOAL: Goal = Goal::Standby {
         epoch: 3,
@@ -636,5 +631,59 @@ mod tests {
         };
         assert_eq!(next(&mut state, &view_with_source(Some(3))), Step::Idle);
         assert_eq!(next(&mut state, &view_with_source(Some(2))), Step::StopDiverged);
+    }
+
+    /// Runs the driver every 100 ms for a minute, and returns the time at which it first clones. `standby` maps the
+    /// number of the iteration to whether the server is streaming, and to its replayed position.
+    fn time_of_clone(standby: impl Fn(u64) -> (bool, u64)) -> Option<Duration> {
+        let (database, mut state) = (database(), DriverState::default());
+        (0..600).find_map(|iteration| {
+            let (receiving, replayed) = standby(iteration);
+            let server = ServerState {
+                in_recovery: true,
+                lsn: Lsn(replayed),
+                timeline: 2,
+                replayed: Lsn(replayed),
+                receiving,
+                has_receiver: receiving,
+                has_received: true,
+                system_id: "7".into(),
+                standbys: BTreeSet::new(),
+            };
+            let mut view = DriverView {
+                server: Some(&server),
+                running: true,
+                now: Duration::from_millis(iteration * 100),
+                ..view(&database)
+            };
+            view.source = state.needs_source(&view).then_some(2);
+            (next(&mut state, &view) == Step::Clone).then_some(view.now)
+        })
+    }
+
+    #[test]
+    fn standby_that_makes_no_progress_is_cloned() {
+        assert_eq!(time_of_clone(|_| (false, 200)), Some(STALL_TIMEOUT));
+    }
+
+    #[test]
+    fn standby_is_not_cloned_while_it_replays_its_local_wal() {
+        assert_eq!(time_of_clone(|n| (false, 200 + n)), None);
+        let replay_time = Duration::from_secs(30);
+        let stops_replaying = time_of_clone(|n| (false, 200 + n.min(300)));
+        assert_eq!(stops_replaying, Some(replay_time + STALL_TIMEOUT));
+    }
+
+    #[test]
+    fn replaying_the_same_wal_again_is_not_progress() {
+        let first_replay_time = Duration::from_millis(900);
+        let crash_loop = time_of_clone(|n| (false, 200 + n % 10));
+        assert_eq!(crash_loop, Some(first_replay_time + STALL_TIMEOUT));
+    }
+
+    #[test]
+    fn idle_standby_that_reconnects_repeatedly_is_not_cloned() {
+        let is_streaming = |iteration| iteration % 70 >= 50;
+        assert_eq!(time_of_clone(|n| (is_streaming(n), 200)), None);
     }
 }

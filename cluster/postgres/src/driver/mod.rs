@@ -15,6 +15,7 @@ mod programs;
 pub(crate) mod server_settings;
 pub(crate) mod session;
 mod settings_sync;
+mod stall_timer;
 mod task;
 mod timelines;
 mod upgrade;
