@@ -140,7 +140,7 @@ impl World {
         match command {
             DatabaseCommand::Choose { .. } => self.count("choice"),
             DatabaseCommand::Claim { .. } | DatabaseCommand::Switchover { .. } => self.count("claim"),
-            DatabaseCommand::Commit { .. } => self.count("rule"),
+            DatabaseCommand::Commit { .. } => self.count("configuration committed"),
             DatabaseCommand::Bootstrap { .. } | DatabaseCommand::Upgrade { .. } | DatabaseCommand::Identify { .. } => {}
         }
     }

@@ -18,7 +18,7 @@ const REQUIRED_COVERAGE: [&str; 11] = [
     "promotion died",
     "rewind",
     "rewind failed",
-    "rule",
+    "configuration committed",
     "switchover",
 ];
 
@@ -161,16 +161,16 @@ macro_rules! mutants {
 }
 
 mutants! {
-    catches_the_choice_of_the_least_advanced: LeastAdvanced in 2000;
-    catches_the_pledges_of_a_minority: MinorityPromises in 2000;
-    catches_positions_that_are_not_settled: IgnoreSettled in 6000;
-    catches_an_acknowledgement_too_few: FewerAcks in 2000;
-    catches_forgotten_pledges: LosePromise in 6000;
-    catches_a_pledged_standby_that_is_fed: StreamAfterPromise in 2000;
-    catches_clients_before_the_marker: ServeBeforeProbe in 2000;
-    catches_a_forgotten_cohort: IgnoreOldMembers in 6000;
-    catches_a_rule_before_its_primary_serves: CommitEarly in 2000;
-    catches_a_marker_under_the_old_quorum: TrustReload in 6000;
-    catches_what_a_crashed_server_shows: OpenAfterCrash in 2000;
-    catches_positions_without_timelines: IgnoreTimeline in 6000;
+    detects_promotion_of_least_advanced_standby: LeastAdvanced in 2000;
+    detects_failover_with_promises_from_a_minority: MinorityPromises in 2000;
+    detects_use_of_unsettled_wal_positions: IgnoreSettled in 6000;
+    detects_commit_with_too_few_acknowledgements: FewerAcks in 2000;
+    detects_epoch_promise_lost_on_restart: LosePromise in 6000;
+    detects_streaming_after_epoch_promise: StreamAfterPromise in 2000;
+    detects_serving_before_probe_commit: ServeBeforeProbe in 2000;
+    detects_quorum_change_that_ignores_old_members: IgnoreOldMembers in 6000;
+    detects_configuration_committed_before_primary_serves: CommitEarly in 2000;
+    detects_probe_commit_before_quorum_is_reloaded: TrustReload in 6000;
+    detects_client_access_after_server_crash: OpenAfterCrash in 2000;
+    detects_positions_compared_without_timeline: IgnoreTimeline in 6000;
 }
