@@ -133,7 +133,7 @@ async fn interrupted_operations_are_rerun_without_using_a_retry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes an hour: deploy/test --extended"]
+#[ignore = "takes half an hour: deploy/test --extended"]
 async fn twenty_executions_survive_fifty_manager_kills() {
     let scenario = Scenario {
         deployments: 20,
