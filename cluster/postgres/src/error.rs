@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use tokio_postgres::error::SqlState;
+
 /// An error from managing this node's PostgreSQL server.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
@@ -33,6 +35,9 @@ pub enum DatabaseError {
         /// The server's error message.
         reason: String,
     },
+    /// The server is running, but rejects connections because it is starting up or shutting down.
+    #[error("postgres does not accept connections: {0}")]
+    NotAcceptingConnections(String),
     /// An operation timed out.
     #[error("{0} timed out")]
     Timeout(&'static str),
@@ -54,6 +59,15 @@ impl DatabaseError {
     pub(crate) fn file(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { what, path, source }
+    }
+
+    pub(crate) fn connect(error: tokio_postgres::Error) -> Self {
+        match error.as_db_error() {
+            Some(db) if *db.code() == SqlState::CANNOT_CONNECT_NOW => {
+                Self::NotAcceptingConnections(db.message().to_owned())
+            }
+            _ => Self::query("connect")(error),
+        }
     }
 
     pub(crate) fn query(what: &'static str) -> impl FnOnce(tokio_postgres::Error) -> Self {

@@ -95,6 +95,10 @@ pub(crate) struct DriverView<'a> {
     pub(crate) server: Option<&'a ServerState>,
     /// Whether the server process exists.
     pub(crate) running: bool,
+    /// Whether the server rejects connections because it is still starting, unlike one that does not respond at all.
+    pub(crate) starting: bool,
+    /// The number of times that the local server has requested WAL through the upstream socket.
+    pub(crate) wal_requests: u64,
     /// Whether a complete data directory exists.
     pub(crate) has_data: bool,
     /// Whether a rewind was started and did not finish.
@@ -197,9 +201,8 @@ impl Default for DriverState {
 }
 
 impl DriverState {
-    /// Builds the observation for the coordinator. `wal_requests` is the number of times that the local server has
-    /// requested WAL through the upstream socket.
-    pub(crate) fn observe(&mut self, view: &DriverView<'_>, promised_epoch: u64, wal_requests: u64) -> Observation {
+    /// Builds the observation for the coordinator.
+    pub(crate) fn observe(&mut self, view: &DriverView<'_>, promised_epoch: u64) -> Observation {
         let role = match view.server {
             Some(server) if server.in_recovery => Role::Standby,
             Some(_) => Role::Primary,
@@ -223,7 +226,7 @@ impl DriverState {
         let settled = view.server.is_some_and(|server| {
             // After a start, a standby replays its local WAL and only then requests more. The request therefore shows
             // that the reported position is the end of all of its WAL.
-            let replayed_local_wal = server.has_received || wal_requests > self.wal_requests_at_start;
+            let replayed_local_wal = server.has_received || view.wal_requests > self.wal_requests_at_start;
             isolated && before == Some(server.lsn) && !server.has_receiver && replayed_local_wal
         });
         let timeline = view.server.map_or(0, |server| server.timeline);
@@ -395,8 +398,12 @@ impl DriverState {
     /// rewind would not help: either the primary no longer has the WAL that it needs, or its data is corrupt. While
     /// there is no source to clone from, the standby keeps running with its existing data.
     fn repair_if_stalled(&mut self, view: &DriverView<'_>) -> Step {
-        let replayed = view.server.map(|server| server.replayed);
-        self.stall_timer.record_not_streaming(view.now, replayed);
+        if view.starting {
+            self.stall_timer.record_starting(view.now, view.wal_requests);
+        } else {
+            let replayed = view.server.map(|server| server.replayed);
+            self.stall_timer.record_not_streaming(view.now, replayed);
+        }
         if !self.stall_timer.has_expired(view.now) {
             return Step::Idle;
         }
@@ -534,6 +541,8 @@ mod tests {
             goal: &STANDBY_GOAL,
             server: None,
             running: false,
+            starting: false,
+            wal_requests: 0,
             has_data: true,
             rewind_incomplete: false,
             shutdown_state: None,
@@ -685,5 +694,47 @@ mod tests {
     fn idle_standby_that_reconnects_repeatedly_is_not_cloned() {
         let is_streaming = |iteration| iteration % 70 >= 50;
         assert_eq!(time_of_clone(|n| (is_streaming(n), 200)), None);
+    }
+
+    /// Like [`time_of_clone`], for a server that accepts no connections. `standby` maps the number of the iteration to
+    /// whether the server says that it is starting, and to its number of WAL requests.
+    fn time_of_clone_without_connection(standby: impl Fn(u64) -> (bool, u64)) -> Option<Duration> {
+        let (database, mut state) = (database(), DriverState::default());
+        (0..600).find_map(|iteration| {
+            let (starting, wal_requests) = standby(iteration);
+            let mut view = DriverView {
+                running: true,
+                starting,
+                wal_requests,
+                now: Duration::from_millis(iteration * 100),
+                ..view(&database)
+            };
+            view.source = state.needs_source(&view).then_some(2);
+            (next(&mut state, &view) == Step::Clone).then_some(view.now)
+        })
+    }
+
+    #[test]
+    fn standby_is_not_cloned_while_it_recovers_to_a_consistent_state() {
+        let replays_local_wal = |_| (true, 0);
+        assert_eq!(time_of_clone_without_connection(replays_local_wal), None);
+        let streams_and_reconnects_every_ten_seconds = |n| (true, 1 + n / 100);
+        assert_eq!(
+            time_of_clone_without_connection(streams_and_reconnects_every_ten_seconds),
+            None
+        );
+    }
+
+    #[test]
+    fn starting_standby_that_keeps_requesting_wal_is_cloned() {
+        assert_eq!(
+            time_of_clone_without_connection(|n| (true, 1 + n / 2)),
+            Some(STALL_TIMEOUT)
+        );
+    }
+
+    #[test]
+    fn standby_that_does_not_respond_is_cloned() {
+        assert_eq!(time_of_clone_without_connection(|_| (false, 0)), Some(STALL_TIMEOUT));
     }
 }

@@ -144,6 +144,7 @@ impl Driver {
             programs,
             node_name: options.node_name,
             session: None,
+            server_starting: false,
             driver_state: DriverState::default(),
             draining: None,
             settings_sync: SettingsSync::default(),

@@ -122,7 +122,7 @@ impl Session {
         let (client, connection) = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await
             .map_err(|_| DatabaseError::Timeout("connecting to the server"))?
-            .map_err(DatabaseError::query("connect"))?;
+            .map_err(DatabaseError::connect)?;
         let connection_closed = async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "the connection to the server was lost");

@@ -39,6 +39,8 @@ pub(super) struct DriverTask {
     pub(super) programs: Programs,
     pub(super) node_name: String,
     pub(super) session: Option<Session>,
+    /// Whether the server rejected the last connection because it is still starting.
+    pub(super) server_starting: bool,
     pub(super) driver_state: DriverState,
     /// The epoch of the drain in progress, and the time at which it started.
     pub(super) draining: Option<(u64, Instant)>,
@@ -114,6 +116,8 @@ impl DriverTask {
             goal,
             server,
             running: server.is_some() || self.programs.postmaster().is_some(),
+            starting: self.server_starting,
+            wal_requests: *self.shared.wal_requests.borrow(),
             has_data: self.programs.layout.has_data(),
             rewind_incomplete: self.programs.layout.rewind_marker().exists(),
             shutdown_state: None,
@@ -138,13 +142,15 @@ impl DriverTask {
 
     /// Queries the server's state. Returns `None` if it is not running or does not respond.
     pub(super) async fn view(&mut self) -> Option<ServerState> {
+        self.server_starting = false;
         if self.programs.postmaster().is_none() {
             self.session = None;
             return None;
         }
         if self.session.is_none() {
-            let connecting = Session::connect(&self.programs.layout, &self.programs.password, "postgres");
-            let (session, connection_closed) = connecting.await.ok()?;
+            let connected = Session::connect(&self.programs.layout, &self.programs.password, "postgres").await;
+            self.server_starting = matches!(connected, Err(DatabaseError::NotAcceptingConnections(_)));
+            let (session, connection_closed) = connected.ok()?;
             let shared = Arc::clone(&self.shared);
             Tasks::new("database driver").spawn("local session", async move {
                 connection_closed.await;
@@ -167,8 +173,7 @@ impl DriverTask {
             self.draining = None;
             self.shared.admission.set_closing(false);
         }
-        let wal_requests = *self.shared.wal_requests.borrow();
-        let observation = self.driver_state.observe(view, promised_epoch, wal_requests);
+        let observation = self.driver_state.observe(view, promised_epoch);
         self.shared.gates.send_if_modified(|gates| {
             let before = *gates;
             gates.close_if_unverified(&self.driver_state);

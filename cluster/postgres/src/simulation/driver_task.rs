@@ -87,6 +87,8 @@ impl World {
             goal,
             server: server_state.as_ref(),
             running: node.server.is_running(),
+            starting: node.server.is_running() && server_state.is_none(),
+            wal_requests: node.wal_requests,
             has_data: node.data.is_some(),
             rewind_incomplete: node.rewind_incomplete,
             shutdown_state: None,
@@ -96,7 +98,7 @@ impl World {
             now: self.clock(),
         };
         let mut driver_state = node.driver_state.clone();
-        let mut observation = driver_state.observe(&observe_and_step, promised_epoch, node.wal_requests);
+        let mut observation = driver_state.observe(&observe_and_step, promised_epoch);
         let mut gates = node.gates;
         if self.mutant != Some(Mutant::OpenAfterCrash) {
             gates.close_if_unverified(&driver_state);

@@ -4,3 +4,5 @@
 
 mod external;
 mod failover;
+mod node;
+mod recovery;

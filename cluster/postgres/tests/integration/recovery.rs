@@ -1,0 +1,87 @@
+//! Tests a standby that accepts no connections because it has not finished its recovery.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::stat::Mode;
+
+use crate::node::{Node, start_cluster, wait};
+
+/// Longer than the driver's timeout for a standby that makes no progress.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
+
+fn shut_down(standby: &mut Node) {
+    standby.kill_manager();
+    kill(standby.postmaster().unwrap(), Signal::SIGINT).unwrap();
+    wait("the shutdown of PostgreSQL", || standby.postmaster().is_none());
+}
+
+/// Starts a standby that cannot finish its recovery. The manager is then restarted, so that the test need not wait for
+/// the minute that the driver allows a server which it has started itself.
+fn start_into_recovery(standby: &mut Node) {
+    let log = standby.dir.join("postgres/postgres.log");
+    std::fs::write(&log, "").unwrap();
+    standby.start_manager();
+    wait("a rejected connection", || {
+        let text = std::fs::read_to_string(&log).unwrap();
+        text.contains("the database system is starting up")
+    });
+    standby.kill_manager();
+    standby.start_manager();
+}
+
+/// Returns the node's WAL segments, oldest first.
+fn wal_segments(node: &Node) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(node.postgres_data().join("pg_wal")).unwrap();
+    let mut segments: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    segments.retain(|path| path.file_name().unwrap().len() == 24);
+    segments.sort();
+    segments
+}
+
+#[test]
+fn standby_is_not_cloned_during_a_long_recovery() {
+    let (_root, [_primary, _other, mut standby]) = start_cluster();
+    shut_down(&mut standby);
+    // PostgreSQL reads this file before it accepts connections, and a named pipe blocks it there.
+    let statistics = standby.postgres_data().join("pg_stat/pgstat.stat");
+    std::fs::remove_file(&statistics).unwrap();
+    nix::unistd::mkfifo(&statistics, Mode::from_bits_truncate(0o644)).unwrap();
+    start_into_recovery(&mut standby);
+    let postmaster = standby.postmaster();
+
+    std::thread::sleep(RECOVERY_TIME);
+    assert_eq!(standby.postmaster(), postmaster, "the recovery was interrupted");
+    assert!(!standby.is_streaming(), "the recovery must still be blocked");
+
+    std::fs::write(&statistics, "").unwrap();
+    wait("the standby to stream", || standby.is_streaming());
+    assert_eq!(standby.postmaster(), postmaster, "the standby was cloned");
+}
+
+#[test]
+fn standby_whose_recovery_needs_removed_wal_is_cloned() {
+    let (_root, [primary, _other, mut standby]) = start_cluster();
+    shut_down(&mut standby);
+    let needed_segments = wal_segments(&standby);
+    let last_needed = wal_segments(&primary).pop().unwrap();
+    wait("two more WAL segments", || {
+        let write_wal = "SELECT 1 FROM pg_logical_emit_message(true, 'test', repeat('x', 8000000))";
+        primary.execute(write_wal).unwrap();
+        wal_segments(&primary)
+            .iter()
+            .filter(|path| **path > last_needed)
+            .count()
+            >= 2
+    });
+    let removed_segments = wal_segments(&primary).into_iter().filter(|path| *path <= last_needed);
+    for segment in removed_segments.chain(needed_segments) {
+        std::fs::remove_file(segment).unwrap();
+    }
+    start_into_recovery(&mut standby);
+    let postmaster = standby.postmaster();
+
+    wait("the standby to stream", || standby.is_streaming());
+    assert_ne!(standby.postmaster(), postmaster, "the standby must have been cloned");
+}
