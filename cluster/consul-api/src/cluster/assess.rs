@@ -22,6 +22,9 @@ pub(super) struct Assessment {
 impl Assessment {
     /// Sets the causes, the failure tolerance and the overall health.
     pub(super) fn apply_to(&self, status: &mut ClusterStatus) {
+        if !self.is_switching_over {
+            mark_outdated_roles(status);
+        }
         let mut causes = self.outages(status);
         status.failure_tolerance = if causes.is_empty() {
             self.failure_tolerance(status)
@@ -101,6 +104,35 @@ fn reports(status: &ClusterStatus) -> impl Iterator<Item = &NodeReport> {
 fn standbys<'a>(status: &'a ClusterStatus, config: &'a ReplicationConfig) -> impl Iterator<Item = &'a NodeStatus> {
     let nodes = status.nodes.iter();
     nodes.filter(|node| node.id != config.primary && config.quorum_members.contains(&node.id))
+}
+
+/// Adds a cause to each node whose PostgreSQL contradicts the replication configuration but is reported as healthy.
+///
+/// A node judges its server by its own copy of the configuration. After a partition, that copy is outdated until the
+/// node has caught up with the Raft log, so a deposed primary and its standbys still report that they are healthy.
+fn mark_outdated_roles(status: &mut ClusterStatus) {
+    let Some(config) = &status.database else { return };
+    for node in &mut status.nodes {
+        let Some(report) = node.report.as_ref().filter(|report| report.is_healthy("postgres")) else {
+            continue;
+        };
+        let details: PostgresDetails = report.details("postgres");
+        let contradiction = if details.role == "primary" && node.id != config.primary {
+            "it runs as a primary"
+        } else if details.timeline.is_some_and(|timeline| timeline < config.timeline) {
+            "it is on an earlier timeline"
+        } else {
+            continue;
+        };
+        let why = format!(
+            "{contradiction}, which contradicts the replication configuration of epoch {}",
+            config.epoch
+        );
+        let what = format!("{}/postgres", node.name);
+        node.causes
+            .push(Cause::new(CauseCode::PostgresUnhealthy, what, why, None));
+        node.status = Health::Degraded;
+    }
 }
 
 fn has_primary(status: &ClusterStatus) -> bool {
@@ -326,6 +358,40 @@ pub(super) mod tests {
             assessment.is_switching_over = true;
         });
         assert!(switchover.status != Health::Unavailable && switchover.is_node_ready());
+    }
+
+    #[test]
+    fn deposed_primary_is_not_healthy_even_if_it_says_so() {
+        let deposed = |status: &mut ClusterStatus| {
+            set_details(status, 3, "postgres", json!({"role": "primary", "serving": 1}));
+        };
+        let status = assessed(3, |status, _| deposed(status));
+        assert_eq!(
+            summary(&status),
+            (Health::Degraded, 0, vec!["postgres_unhealthy", "no_redundancy"])
+        );
+        assert_eq!(status.causes[0].what, "node3/postgres");
+        assert_eq!(status.nodes[2].status, Health::Degraded);
+
+        // A switchover may finish while the reports are being collected.
+        let switchover = assessed(3, |status, assessment| {
+            deposed(status);
+            assessment.is_switching_over = true;
+        });
+        assert_eq!(switchover.status, Health::Healthy);
+    }
+
+    #[test]
+    fn standby_of_a_deposed_primary_is_not_healthy_even_if_it_says_so() {
+        let status = assessed(5, |status, _| {
+            status.database.as_mut().unwrap().timeline = 2;
+            for (id, timeline) in [(4, 2), (5, 1)] {
+                let details = json!({"role": "standby", "streaming": true, "timeline": timeline});
+                set_details(status, id, "postgres", details);
+            }
+        });
+        let causes: Vec<_> = status.causes.iter().map(|cause| cause.what.as_str()).collect();
+        assert_eq!((status.status, causes), (Health::Degraded, vec!["node5/postgres"]));
     }
 
     #[test]

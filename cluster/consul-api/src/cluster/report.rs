@@ -55,6 +55,7 @@ pub(crate) struct PostgresDetails {
     pub(crate) role: String,
     pub(crate) streaming: bool,
     pub(crate) lsn: Option<u64>,
+    pub(crate) timeline: Option<u32>,
     /// The epoch in which this primary accepts clients.
     pub(crate) serving: Option<u64>,
     /// On the primary, the lag of each connected standby.
