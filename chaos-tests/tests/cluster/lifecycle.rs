@@ -57,7 +57,8 @@ async fn switchover_causes_no_failed_requests() {
             })
         })
         .collect();
-    for name in ["node2", "node3", "node1", "node1"] {
+    // Each switchover follows the previous one at once, so a former primary may still be restarting as a standby.
+    for name in ["node2", "node1", "node3", "node1", "node1"] {
         let moved = cluster_command(&test, 1, &["set-active", name]).unwrap_or_else(|error| test.fail(&error));
         eprintln!("set-active {name}: {} ms", moved["milliseconds"]);
         let nodes = cluster_command(&test, 2, &["nodes"]).unwrap();
@@ -71,10 +72,15 @@ async fn switchover_causes_no_failed_requests() {
             (node["raft"].as_str(), node["database"].as_str()),
             (Some("leader"), Some("primary"))
         );
-        // The former primary must rejoin as a standby before the next switchover.
-        if let Err(error) = test.cluster.wait_healthy(1, TIMEOUT).await {
-            test.fail(&error);
-        }
+    }
+    if let Err(error) = test.cluster.wait_healthy(1, TIMEOUT).await {
+        test.fail(&error);
+    }
+    // A switchover to a standby that is restarting succeeds once the standby is back.
+    test.cluster.postmaster(2).unwrap().kill().await.unwrap();
+    cluster_command(&test, 1, &["set-active", "node2"]).unwrap_or_else(|error| test.fail(&error));
+    if let Err(error) = test.cluster.wait_healthy(1, TIMEOUT).await {
+        test.fail(&error);
     }
     cluster_command(&test, 3, &["certificates", "rotate"]).unwrap();
     for number in 1..=3 {

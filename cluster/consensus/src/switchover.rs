@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use conclave_cluster_state::database::DatabaseCommand;
 use conclave_cluster_state::{Command, NodeId, NodeRecord};
-use conclave_runtime::FailureTimeout;
+use conclave_runtime::{Backoff, FailureTimeout};
 
 use crate::{AdminClient, ConsensusError, Inspection};
 
@@ -14,8 +14,36 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before a leadership transfer is requested again. A transfer takes two round trips, so one that has not
 /// finished by then has failed.
 const TRANSFER_RETRY_INTERVAL: FailureTimeout = FailureTimeout::from_millis(700);
-const MAX_SWITCHOVERS: usize = 3;
+/// Range of the delay between two switchovers to the same target.
+const MIN_SWITCHOVER_DELAY: Duration = Duration::from_millis(200);
+const MAX_SWITCHOVER_DELAY: Duration = Duration::from_secs(4);
+/// An abandoned switchover that paused writes for this long is not repeated. The value is below the time that the
+/// coordinator gives a running standby to catch up.
+const MAX_REPEATED_WRITE_PAUSE: FailureTimeout = FailureTimeout::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A finished switchover that did not make its target the primary.
+#[derive(Debug, Clone, Copy)]
+struct Attempt {
+    /// Whether the primary stayed on its node. Otherwise a third node was promoted because it had more WAL, for example
+    /// when autovacuum wrote last.
+    was_abandoned: bool,
+    duration: Duration,
+    /// Time since the first attempt started.
+    total_duration: Duration,
+    is_target_alive: bool,
+}
+
+impl Attempt {
+    /// The coordinator abandons a switchover at once if it does not see the target as a running standby, so that writes
+    /// do not wait for it. That state is usually brief: a former primary restarts as a standby after each switchover,
+    /// and a new leader has not heard from the nodes yet. A standby that was running but did not catch up is different,
+    /// because each retry would pause writes for several seconds again.
+    fn should_retry(self) -> bool {
+        let is_lagging = self.was_abandoned && self.duration >= MAX_REPEATED_WRITE_PAUSE.get();
+        self.is_target_alive && !is_lagging && self.total_duration < MOVE_TIMEOUT
+    }
+}
 
 impl Inspection {
     /// Returns the best node to take over from `from`: a live voter that is in the commit quorum and may be active. It
@@ -80,34 +108,40 @@ impl AdminClient {
         self.move_leadership(target).await
     }
 
-    /// Moves the PostgreSQL primary to `target`. A switchover promotes a third node if that node has more WAL, for
-    /// example when autovacuum wrote last. In that case another switchover follows.
+    /// Moves the PostgreSQL primary to `target`, with as many switchovers as [`Attempt::should_retry`] allows.
     async fn move_primary(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
-        let primary = |inspection: Inspection| inspection.database.replication_config.map(|config| config.primary);
-        let mut current = primary(self.inspect().await?);
-        for _ in 0..MAX_SWITCHOVERS {
+        let primary = |inspection: &Inspection| Some(inspection.database.replication_config.as_ref()?.primary);
+        let started = Instant::now();
+        let mut backoff = Backoff::new(MIN_SWITCHOVER_DELAY, MAX_SWITCHOVER_DELAY);
+        loop {
             // Without a replication configuration the database is external, and this cluster does not move its primary.
-            let Some(before) = current.filter(|current| *current != target.id) else {
+            let Some(before) = primary(&self.inspect().await?).filter(|current| *current != target.id) else {
                 return Ok(());
             };
+            let proposed = Instant::now();
             let command = Command::Database(DatabaseCommand::Switchover { to: target.id });
             self.propose(command).await?;
-            current = primary(
-                self.poll_until(|inspection| inspection.database.change.is_none())
-                    .await?,
-            );
-            if current == Some(before) {
-                break;
+            let after = self
+                .poll_until(|inspection| inspection.database.change.is_none())
+                .await?;
+            if after.is_primary(target.id) {
+                return Ok(());
             }
+            let attempt = Attempt {
+                was_abandoned: after.is_primary(before),
+                duration: proposed.elapsed(),
+                total_duration: started.elapsed(),
+                is_target_alive: after.nodes.iter().any(|node| node.id == target.id && node.alive),
+            };
+            if !attempt.should_retry() {
+                return Err(ConsensusError::NotMoved(format!(
+                    "failed to move the PostgreSQL primary to {}: its standby did not take over in time, and another \
+                     node is primary; `conclave cluster status` shows the cause",
+                    target.name
+                )));
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
         }
-        if current == Some(target.id) {
-            return Ok(());
-        }
-        Err(ConsensusError::NotMoved(format!(
-            "failed to move the PostgreSQL primary to {}: its standby did not take over in time, and another node \
-             is primary; `conclave cluster status` shows the cause",
-            target.name
-        )))
     }
 
     /// Requests a leadership transfer and retries until it has happened. Raft abandons a transfer that a slow follower
@@ -152,5 +186,47 @@ impl AdminClient {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ABANDONED_AT_ONCE: Attempt = Attempt {
+        was_abandoned: true,
+        duration: Duration::from_millis(50),
+        total_duration: Duration::from_secs(1),
+        is_target_alive: true,
+    };
+
+    #[test]
+    fn switchover_to_a_restarting_standby_is_retried_until_the_timeout() {
+        assert!(ABANDONED_AT_ONCE.should_retry());
+        let late = Attempt {
+            total_duration: MOVE_TIMEOUT,
+            ..ABANDONED_AT_ONCE
+        };
+        assert!(!late.should_retry());
+    }
+
+    #[test]
+    fn switchover_to_a_dead_node_is_not_retried() {
+        let dead = Attempt {
+            is_target_alive: false,
+            ..ABANDONED_AT_ONCE
+        };
+        assert!(!dead.should_retry());
+    }
+
+    #[test]
+    fn slow_switchover_is_retried_only_if_it_promoted_a_third_node() {
+        let slow = |was_abandoned| Attempt {
+            was_abandoned,
+            duration: MAX_REPEATED_WRITE_PAUSE.get(),
+            ..ABANDONED_AT_ONCE
+        };
+        assert!(!slow(true).should_retry());
+        assert!(slow(false).should_retry());
     }
 }
