@@ -169,6 +169,14 @@ async fn a_running_server_is_adopted_and_stopped_by_the_next_manager() {
     broker.stop().await;
 }
 
+fn rotate_keys(broker: &TestBroker, secret: u8) {
+    let identity = &broker.options().identity;
+    let (mut generations, credentials) = (identity.member_keys.generations(), &identity.credentials);
+    generations.current.secret = vec![secret; 32];
+    let next = MemberKeys::new(generations, credentials.certificate_pem(), credentials.key_pem());
+    identity.member_keys.replace(&next.unwrap());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn member_key_rotation_changes_the_password_without_a_restart() {
     let broker = TestBroker::start().await;
@@ -178,24 +186,52 @@ async fn member_key_rotation_changes_the_password_without_a_restart() {
         ..broker.access()
     };
     let removed = publisher(vec![broker.address()], removed, &tasks).await;
-    let identity = &broker.options().identity;
-    let (mut generations, credentials) = (identity.member_keys.generations(), &identity.credentials);
-    generations.current.secret = vec![9; 32];
-    let next = MemberKeys::new(generations, credentials.certificate_pem(), credentials.key_pem());
-    identity.member_keys.replace(&next.unwrap());
+    rotate_keys(&broker, 9);
     let member = publisher(vec![broker.address()], broker.access(), &tasks).await;
-    let disconnected = async {
-        while removed.is_connected() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, disconnected).await.unwrap();
+    wait_until(|| !removed.is_connected()).await;
     // The change also closes a connection that was opened with the new password just before it ended.
     tokio::time::timeout(TIMEOUT, member.connected()).await.unwrap();
     broker.wait_running().await;
     assert_eq!((broker.pid(), removed.is_connected()), (pid, false));
     tasks.stop(TIMEOUT).await;
     broker.stop().await;
+}
+
+/// RabbitMQ closes the clients' connections one by one, and fails if one of them ends by itself at that moment.
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_disconnect_during_a_password_change_cause_no_restart() {
+    let broker = TestBroker::start().await;
+    let (pid, tasks) = (broker.pid(), Tasks::new("test"));
+    for secret in 1..=5 {
+        let old_passwords = (broker.access().passwords)();
+        let old_access = BrokerCredentials {
+            passwords: Arc::new(move || old_passwords.clone()),
+            ..broker.access()
+        };
+        let staying = publisher(vec![broker.address()], old_access.clone(), &tasks).await;
+        let (leaving_tasks, mut leaving) = (Tasks::new("leaving clients"), Vec::new());
+        for _ in 0..30 {
+            leaving.push(publisher(vec![broker.address()], old_access.clone(), &leaving_tasks).await);
+        }
+        rotate_keys(&broker, secret);
+        wait_until(|| !leaving.iter().all(Publisher::is_connected)).await;
+        leaving_tasks.stop(TIMEOUT).await;
+        wait_until(|| !staying.is_connected()).await;
+        publisher(vec![broker.address()], broker.access(), &tasks).await;
+        broker.wait_running().await;
+        assert_eq!(broker.pid(), pid, "rotation {secret} restarted the broker");
+    }
+    tasks.stop(TIMEOUT).await;
+    broker.stop().await;
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap();
 }
 
 /// Asserts that every listening socket of the process, according to the kernel's tables, is bound to 127.0.0.1.

@@ -47,6 +47,8 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 /// The restart backoff is reset after the server has run for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A running server is restarted if its password cannot be changed for this long.
+const PASSWORD_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A running server that does not respond for this long is restarted.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -280,19 +282,28 @@ impl Supervisor {
     }
 
     /// Gives the running server each new password of the managers. All nodes get a new password at the same time, so
-    /// restarting for it would leave the cluster without a broker. Returns only if a change fails.
+    /// restarting for it would leave the cluster without a broker. Returns only if a change keeps failing.
+    ///
+    /// A single failure is normal: the server fails the call if a client disconnects just as it is being disconnected.
     async fn rotate_password(&self, mut applied: String) -> MessagingError {
         let identity = &self.options.identity;
+        let mut first_attempt = None;
         loop {
             let password = current_password(identity);
             if password != applied {
+                let pending_since = *first_attempt.get_or_insert_with(Instant::now);
                 match self.options.change_password(&password, salt(identity)).await {
                     Ok(()) => {
                         tracing::info!("the broker has the managers' new password");
                         applied = password;
+                        first_attempt = None;
                     }
                     Err(error) if self.status.borrow().state == BrokerState::Starting => {
                         tracing::debug!(%error, "failed to change the password of the starting broker; retrying");
+                        first_attempt = None;
+                    }
+                    Err(error) if pending_since.elapsed() < PASSWORD_CHANGE_TIMEOUT => {
+                        tracing::info!(%error, "failed to change the password of the running broker; retrying");
                     }
                     Err(error) => return error,
                 }
