@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use conclave_localcluster::{ClusterSpec, FIRST_ADDRESS, Layout, LocalCluster, RestClient, Signal, UpError};
@@ -35,6 +35,7 @@ pub struct TestCluster {
     /// The tenant that [`Self::client`] and [`crate::Cfy`] use.
     pub(crate) tenant: String,
     pub(crate) launchers: Arc<Launchers>,
+    logs_printed: Once,
     // Dropped before the directory, which holds the nodes' files.
     nodes: Nodes,
     dir: tempfile::TempDir,
@@ -59,6 +60,7 @@ impl TestCluster {
             cluster,
             tenant: "default_tenant".into(),
             launchers: Arc::default(),
+            logs_printed: Once::new(),
             nodes,
             dir,
         }
@@ -229,14 +231,19 @@ impl TestCluster {
         self.dir.path()
     }
 
-    /// Fails the test and prints the end of each node's logs. If `CONCLAVE_TEST_LOGS` names a directory, the complete
-    /// logs are copied there.
+    /// Fails the test and prints the end of each node's logs.
     ///
     /// # Panics
     /// Always.
     pub fn fail(&self, reason: &dyn std::fmt::Display) -> ! {
         // The reason is also printed before the logs, because long output is often truncated.
         eprintln!("failed: {reason}");
+        self.logs_printed.call_once(|| self.print_logs());
+        panic!("{reason}");
+    }
+
+    /// Prints the end of each node's logs. If `CONCLAVE_TEST_LOGS` names a directory, the complete logs are copied there.
+    fn print_logs(&self) {
         for number in (1..).take(self.cluster.nodes().len()) {
             let node = self.cluster.layout().node(number);
             for file in [node.log_file(), node.data_dir().join("postgres/postgres.log")] {
@@ -250,7 +257,6 @@ impl TestCluster {
                 eprintln!("--- node{number}: {}\n{}", file.display(), last.join("\n"));
             }
         }
-        panic!("{reason}");
     }
 
     /// Returns a manager's log. In-process managers share one log.
@@ -367,6 +373,10 @@ impl TestCluster {
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
+        // The logs are about to be deleted, and a failed assertion rarely shows its cause without them.
+        if std::thread::panicking() {
+            self.logs_printed.call_once(|| self.print_logs());
+        }
         let Nodes::Own { disks, .. } = &self.nodes else { return };
         let cluster = self.cluster.clone();
         // The processes are killed because RabbitMQ takes seconds to shut down cleanly, and its data is about to be
