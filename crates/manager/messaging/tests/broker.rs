@@ -197,7 +197,7 @@ async fn member_key_rotation_changes_the_password_without_a_restart() {
     broker.stop().await;
 }
 
-/// RabbitMQ closes the clients' connections one by one, and fails if one of them ends by itself at that moment.
+/// RabbitMQ closes the clients' connections one by one, and the call fails if a client disconnects concurrently.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_disconnect_during_a_password_change_cause_no_restart() {
     let broker = TestBroker::start().await;

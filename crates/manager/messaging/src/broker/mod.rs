@@ -284,7 +284,7 @@ impl Supervisor {
     /// Gives the running server each new password of the managers. All nodes get a new password at the same time, so
     /// restarting for it would leave the cluster without a broker. Returns only if a change keeps failing.
     ///
-    /// A single failure is normal: the server fails the call if a client disconnects just as it is being disconnected.
+    /// A single failure is normal: the call fails if a client disconnects while the server is closing its connection.
     async fn rotate_password(&self, mut applied: String) -> MessagingError {
         let identity = &self.options.identity;
         let mut first_attempt = None;
