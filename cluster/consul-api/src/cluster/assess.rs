@@ -88,7 +88,9 @@ impl Assessment {
             .count()
             .saturating_sub(voters.len() / 2 + 1);
         let Some(config) = &status.database else { return raft };
-        let streaming = standbys(status, config).filter(|node| postgres(node).is_some_and(|details| details.streaming));
+        // A standby on an earlier timeline may be streaming from a deposed primary.
+        let can_acknowledge = |details: &PostgresDetails| details.streaming && !is_on_earlier_timeline(details, config);
+        let streaming = standbys(status, config).filter_map(postgres).filter(can_acknowledge);
         raft.min((streaming.count() + 1).saturating_sub(config.majority()))
     }
 }
@@ -106,6 +108,10 @@ fn standbys<'a>(status: &'a ClusterStatus, config: &'a ReplicationConfig) -> imp
     nodes.filter(|node| node.id != config.primary && config.quorum_members.contains(&node.id))
 }
 
+fn is_on_earlier_timeline(details: &PostgresDetails, config: &ReplicationConfig) -> bool {
+    details.timeline.is_some_and(|timeline| timeline < config.timeline)
+}
+
 /// Adds a cause to each node whose PostgreSQL contradicts the replication configuration but is reported as healthy.
 ///
 /// A node judges its server by its own copy of the configuration. After a partition, that copy is outdated until the
@@ -119,7 +125,7 @@ fn mark_outdated_roles(status: &mut ClusterStatus) {
         let details: PostgresDetails = report.details("postgres");
         let contradiction = if details.role == "primary" && node.id != config.primary {
             "it runs as a primary"
-        } else if details.timeline.is_some_and(|timeline| timeline < config.timeline) {
+        } else if is_on_earlier_timeline(&details, config) {
             "it is on an earlier timeline"
         } else {
             continue;
@@ -392,6 +398,7 @@ pub(super) mod tests {
         });
         let causes: Vec<_> = status.causes.iter().map(|cause| cause.what.as_str()).collect();
         assert_eq!((status.status, causes), (Health::Degraded, vec!["node5/postgres"]));
+        assert_eq!(status.failure_tolerance, 1);
     }
 
     #[test]
