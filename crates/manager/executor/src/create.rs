@@ -54,8 +54,8 @@ impl Executor {
 
     async fn parameters(&self, request: &StartExecutionRequest) -> Result<Map<String, Value>, StartError> {
         let (tenant, deployment, workflow) = (&request.tenant, &request.deployment, &request.workflow);
-        let current = self.store().deployment_get(tenant, deployment).await?;
-        let Some(definition) = current.workflow(workflow) else {
+        let current = self.store().deployment_workflows_get(tenant, deployment).await?;
+        let Some(definition) = current.workflows.iter().find(|known| known.name == *workflow) else {
             let known: Vec<_> = current.workflows.iter().map(|known| known.name.as_str()).collect();
             return Err(StartError::UnknownWorkflow {
                 workflow: workflow.clone(),

@@ -74,6 +74,14 @@ impl Deployment {
     }
 }
 
+/// The part of a deployment against which a request to run a workflow is validated.
+#[derive(Debug, Clone, Deserialize)]
+pub struct DeploymentWorkflows {
+    #[serde(deserialize_with = "workflows_from_list_or_map")]
+    pub workflows: Vec<Workflow>,
+    pub scaling_groups: Value,
+}
+
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Workflow {

@@ -3,7 +3,7 @@
 //! Every write is conditional on the owner epoch, which increases with each change of owner. A write by a deposed owner
 //! matches no row and is rejected with [`StoreError::Fenced`].
 
-use conclave_model::{Deployment, Node, NodeInstance};
+use conclave_model::{Deployment, DeploymentWorkflows, Node, NodeInstance};
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use futures::Stream;
 use serde_json::Value;
@@ -275,6 +275,17 @@ impl Store {
         let client = self.client().await?;
         let sql = "SELECT object FROM api_deployments WHERE tenant_name = $1 AND id = $2";
         let found = client.read_opt(sql, &[&tenant, &id]).await?;
+        decode(&found.ok_or_else(|| StoreError::not_found("Deployment", id))?)
+    }
+
+    /// Returns the workflows and scaling groups of a deployment. Unlike [`Self::deployment_get`], this does not compute
+    /// the status from its instances, executions and sub-deployments.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the deployment does not exist.
+    pub async fn deployment_workflows_get(&self, tenant: &str, id: &str) -> Result<DeploymentWorkflows, StoreError> {
+        let sql = "SELECT to_json(d) FROM (SELECT workflows, scaling_groups FROM deployments WHERE tenant_name = $1 AND id = $2) d";
+        let found = self.client().await?.read_opt(sql, &[&tenant, &id]).await?;
         decode(&found.ok_or_else(|| StoreError::not_found("Deployment", id))?)
     }
 
