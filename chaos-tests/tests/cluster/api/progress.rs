@@ -132,6 +132,10 @@ async fn executions_report_progress_and_resume_after_failures() {
         (&queued["status"], &queued["waits_for"][0]["what"]),
         (&json!("queued"), &json!(blocker))
     );
+    for field in ["status", "waits_for"] {
+        let selected = fixture.get(&format!("executions/{second}?_include={field}")).await;
+        assert_eq!(selected, json!({field: queued[field]}));
+    }
     cfy.assert_output(&["events", "list", &second], &["queued: it begins after execution"]);
     fixture.set_failing("configure", false);
     assert_eq!(fixture.wait_for_end(&first).await["status"], "terminated");

@@ -74,6 +74,13 @@ impl<T: Model> Reply for T {
     }
 }
 
+// The query of a handler that applies `_include` itself, so that it reads only the selected fields.
+#[derive(serde::Deserialize, JsonSchema)]
+pub(crate) struct GetOptions {
+    /// The fields to return, separated by commas.
+    pub(crate) _include: Option<String>,
+}
+
 /// The fields that the parameter `_include` selects.
 #[derive(Clone)]
 pub(crate) struct Include(Option<Vec<String>>);

@@ -11,11 +11,11 @@ use conclave_runtime::TempWorkDir;
 use conclave_services::{Error, Result, Session};
 use futures::StreamExt;
 
-use super::blueprints::{GetOptions, render_with_plan};
+use super::blueprints::render_with_plan;
 use crate::audit::UploadedIn;
 use crate::input::{Incoming, Input, Parsed, header_str};
 use crate::openapi::OperationDescription;
-use crate::reply::{Include, Rendered, json_response};
+use crate::reply::{GetOptions, Include, Rendered, json_response};
 use crate::route_table::Route;
 use crate::state::RestState;
 use crate::upload::{UPLOAD_BYTES_MAX, UPLOAD_LIMITS, create_upload_dir, fetch, receive};

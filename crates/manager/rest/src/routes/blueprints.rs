@@ -4,11 +4,10 @@ use conclave_blueprint::Plan;
 use conclave_model::{Blueprint, BlueprintId, ErrorCode};
 use conclave_runtime::compute;
 use conclave_services::{Error, Result, Session};
-use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::list::{Listed, Selection, list};
-use crate::reply::{Download, Include, Rendered};
+use crate::reply::{Download, GetOptions, Include, Rendered};
 use crate::route_table::Route;
 
 const PLANS_MAX: usize = 100;
@@ -51,12 +50,6 @@ async fn blueprints(session: &Session, selection: Selection<Blueprint>) -> Liste
         blueprint.plan = compute(move || plan.as_ref().map(Plan::to_json)).await?;
     }
     selection.respond(page).await
-}
-
-#[derive(serde::Deserialize, JsonSchema)]
-pub(super) struct GetOptions {
-    /// The fields to return, separated by commas.
-    pub(super) _include: Option<String>,
 }
 
 async fn get(session: &Session, id: BlueprintId, options: GetOptions) -> Result<Rendered<Blueprint>> {

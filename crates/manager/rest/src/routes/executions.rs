@@ -1,12 +1,13 @@
 //! Routes for executions, their groups and their schedules.
 
 use conclave_model::{
-    DeleteExecutions, DeletedExecutions, Deployment, ErrorCode, Execution, ExecutionFilters, ExecutionGroup, List,
-    Schedule,
+    DeleteExecutions, DeletedExecutions, Deployment, ErrorCode, Execution, ExecutionDetails, ExecutionFilters,
+    ExecutionGroup, ExecutionId, List, Schedule,
 };
 use conclave_services::{Result, Session, with_next_occurrences};
 
 use crate::list::{Listed, Selection, list};
+use crate::reply::{GetOptions, Include, Rendered};
 use crate::route_table::Route;
 
 const START_ERRORS: &[ErrorCode] = &[
@@ -28,7 +29,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Deletes finished executions with their events.
         DELETE "/executions", "execution_delete" => delete(filters: Query, selection: Raw, request: Body);
         /// Returns an execution, and what it is waiting for.
-        GET "/executions/{id}", "execution_get" => Session::execution_get(id: Path);
+        GET "/executions/{id}", "execution_get" =>
+            get(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Cancels or resumes an execution.
         POST "/executions/{id}", "execution_cancel" => Session::execution_control(id: Path, request: Body);
         /// Returns whether an execution has left the queue.
@@ -60,6 +62,16 @@ pub(super) fn routes() -> Vec<Route> {
         DELETE "/execution-schedules/{id}", "execution_schedule_create" =>
             Session::schedule_delete(id: Path, of: Query);
     }
+}
+
+/// Clients poll this route, so `waits_for` is not queried if `_include` omits it.
+async fn get(session: &Session, id: ExecutionId, options: GetOptions) -> Result<Rendered<ExecutionDetails>> {
+    let include = Include::of::<ExecutionDetails>(options._include.as_deref())?;
+    let json = match include.names("waits_for") {
+        Some(false) => include.render(&session.get::<Execution>(id).await?)?,
+        Some(true) | None => include.render(&session.execution_get(id).await?)?,
+    };
+    Ok(Rendered::from_json(json))
 }
 
 async fn executions(
