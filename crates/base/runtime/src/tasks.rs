@@ -114,6 +114,8 @@ impl Tasks {
         let id = inner.next_id.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         inner.lock_running().push((id, name));
         let entry = RunningEntry { inner, id };
+        // Each wrapper would copy a large future on the stack, which overflows it in an unoptimized build.
+        let work = Box::pin(work);
         let work = watched(name, async move {
             let outcome = std::panic::AssertUnwindSafe(work).catch_unwind().await;
             let owner = entry.inner.owner.clone();
@@ -141,6 +143,7 @@ impl Tasks {
         F: Future<Output = T> + Send + 'static,
     {
         let (failure, shutdown) = (self.inner.failure.clone(), self.shutdown());
+        let work = Box::pin(work);
         self.spawn(name, async move {
             let outcome = std::panic::AssertUnwindSafe(work).catch_unwind().await;
             if !shutdown.is_requested() {
