@@ -41,6 +41,9 @@ pub enum DatabaseError {
     /// An operation timed out.
     #[error("{0} timed out")]
     Timeout(&'static str),
+    /// One of PostgreSQL's programs stopped making progress.
+    #[error("{0} {1}")]
+    Stalled(&'static str, conclave_runtime::process::Stalled),
     /// The server is not in the state that the replication configuration requires.
     #[error("{0}")]
     Unexpected(String),

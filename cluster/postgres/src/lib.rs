@@ -286,6 +286,11 @@ impl Database {
         self.driver.quiesced()
     }
 
+    /// Returns the record of the server's starts and failures.
+    pub fn starts(&self) -> conclave_runtime::process::StartMonitor {
+        self.driver.starts()
+    }
+
     /// Returns the status of this node's database.
     pub fn status(&self) -> DatabaseStatus {
         let observation = self.driver.observation();

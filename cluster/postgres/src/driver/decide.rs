@@ -95,7 +95,7 @@ pub(crate) struct DriverView<'a> {
     pub(crate) server: Option<&'a ServerState>,
     /// Whether the server process exists.
     pub(crate) running: bool,
-    /// Whether the server rejects connections because it is still starting, unlike one that does not respond at all.
+    /// Whether the server accepts no connections because it is still starting or waits for a CPU, unlike a hung one.
     pub(crate) starting: bool,
     /// The number of times that the local server has requested WAL through the upstream socket.
     pub(crate) wal_requests: u64,

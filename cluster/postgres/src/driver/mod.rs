@@ -28,6 +28,7 @@ use conclave_cluster_state::database::{ChangeKind, DatabaseState, Lsn};
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
+use conclave_runtime::process::StartMonitor;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -93,6 +94,7 @@ struct Shared {
     /// The parameters that the server runs with.
     parameters: watch::Sender<ParameterStatus>,
     admission: Admission,
+    starts: StartMonitor,
     state: watch::Receiver<Arc<ClusterState>>,
 }
 
@@ -128,6 +130,7 @@ impl Driver {
             restarts: watch::channel(0).0,
             parameters: watch::channel(ParameterStatus::default()).0,
             admission: Admission::default(),
+            starts: StartMonitor::default(),
             state,
             promise: Mutex::new(promise),
         });
@@ -145,6 +148,8 @@ impl Driver {
             node_name: options.node_name,
             session: None,
             server_starting: false,
+            expects_server: false,
+            recovery: None,
             driver_state: DriverState::default(),
             draining: None,
             settings_sync: SettingsSync::default(),
@@ -204,6 +209,10 @@ impl Driver {
     /// Returns a channel that is `true` while the server is about to close to clients.
     pub(crate) fn closing(&self) -> watch::Receiver<bool> {
         self.shared.admission.closing()
+    }
+
+    pub(crate) fn starts(&self) -> StartMonitor {
+        self.shared.starts.clone()
     }
 
     /// Returns the process ID of the running server.

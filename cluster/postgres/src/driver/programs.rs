@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use conclave_runtime::account::Account;
@@ -13,6 +13,8 @@ use super::layout::{COPY_PORT, Layout};
 use super::timelines::Timelines;
 use crate::DatabaseError;
 
+// These timeouts only count the time for which a program makes no progress.
+const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(5);
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -211,8 +213,12 @@ impl Programs {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let waiting = tokio::time::timeout(START_TIMEOUT, pid_file_written).await;
-        waiting.map_err(|_| DatabaseError::Timeout("starting postgres"))
+        if let Err(stalled) = server.while_progressing(START_TIMEOUT, pid_file_written).await {
+            // Without a PID file, the next start might not find this process and would run beside it.
+            server.kill().await?;
+            return Err(DatabaseError::Stalled("postgres", stalled));
+        }
+        Ok(())
     }
 
     /// Stops the server and waits for it to exit.
@@ -283,10 +289,7 @@ impl Programs {
     pub(crate) async fn control_text(&self) -> Result<String, DatabaseError> {
         let mut command = self.command("pg_controldata");
         command.arg(&self.layout.data);
-        let output = tokio::time::timeout(Duration::from_secs(5), command.output())
-            .await
-            .map_err(|_| DatabaseError::Timeout("pg_controldata"))?
-            .map_err(DatabaseError::file("run", self.layout.bin().join("pg_controldata")))?;
+        let output = capture_output("pg_controldata", command, CONTROLDATA_TIMEOUT).await?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
@@ -311,14 +314,28 @@ impl Programs {
     }
 }
 
-pub(super) async fn run(program: &'static str, mut command: Command, timeout: Duration) -> Result<(), DatabaseError> {
+/// Runs a program until it exits, or until it has made no progress for `timeout`.
+async fn capture_output(
+    program: &'static str,
+    mut command: Command,
+    timeout: Duration,
+) -> Result<Output, DatabaseError> {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let failed = |output: String| DatabaseError::Program { program, output };
-    let child = command.spawn().map_err(|error| failed(error.to_string()))?;
-    let output = tokio::time::timeout(timeout, child.wait_with_output())
-        .await
-        .map_err(|_| DatabaseError::Timeout(program))?
-        .map_err(|error| failed(error.to_string()))?;
+    let failed = |error: std::io::Error| DatabaseError::Program {
+        program,
+        output: error.to_string(),
+    };
+    let child = command.spawn().map_err(failed)?;
+    let process = Process::from_child(&child).map_err(failed)?;
+    match process.while_progressing(timeout, child.wait_with_output()).await {
+        Ok(output) => output.map_err(failed),
+        Err(stalled) => Err(DatabaseError::Stalled(program, stalled)),
+    }
+}
+
+/// Like [`capture_output`], but fails with the end of the output unless the program succeeds.
+pub(super) async fn run(program: &'static str, command: Command, timeout: Duration) -> Result<(), DatabaseError> {
+    let output = capture_output(program, command, timeout).await?;
     if output.status.success() {
         return Ok(());
     }
@@ -334,5 +351,6 @@ pub(super) async fn run(program: &'static str, mut command: Command, timeout: Du
         .rev()
         .nth(OUTPUT_TAIL_BYTES)
         .map_or(0, |(index, _)| index);
-    Err(failed(format!("{}: {}", output.status, text[tail..].trim())))
+    let output = format!("{}: {}", output.status, text[tail..].trim());
+    Err(DatabaseError::Program { program, output })
 }

@@ -109,7 +109,7 @@ impl DriverTask {
                 self.settings_sync.restarts_handled = restart_requests;
                 self.settings_sync.last_check = None;
                 self.session = None;
-                self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+                self.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
                 self.shared.wake.notify_one();
                 Ok(true)
             }
@@ -190,7 +190,7 @@ impl DriverTask {
             .send_if_modified(|gates| gates.serving.take().is_some());
         self.driver_state.record_closed();
         self.session = None;
-        self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+        self.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
         self.start(quorum).await?;
         if self.session.is_none() {
             // The server does not respond yet. The next iteration continues from here.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::DatabaseState;
+use conclave_runtime::process::StartGuard;
 use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
 use tokio::time::Instant;
 
@@ -39,8 +40,12 @@ pub(super) struct DriverTask {
     pub(super) programs: Programs,
     pub(super) node_name: String,
     pub(super) session: Option<Session>,
-    /// Whether the server rejected the last connection because it is still starting.
+    /// Whether the last connection failed because the server is still starting or is waiting for a CPU.
     pub(super) server_starting: bool,
+    /// Whether the server should be running, because the driver has started or seen it and has not stopped it since.
+    pub(super) expects_server: bool,
+    /// Shows the server as starting in the status while it recovers.
+    pub(super) recovery: Option<StartGuard>,
     pub(super) driver_state: DriverState,
     /// The epoch of the drain in progress, and the time at which it started.
     pub(super) draining: Option<(u64, Instant)>,
@@ -101,7 +106,7 @@ impl DriverTask {
         self.shared.gates.send_replace(Gates::default());
         self.session = None;
         let abandoned = self.programs.abandon_upgrade().await;
-        if let Err(error) = abandoned.and(self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await) {
+        if let Err(error) = abandoned.and(self.stop(ShutdownMode::Fast, STOP_TIMEOUT).await) {
             tracing::warn!(%error, "postgres was not stopped cleanly");
         }
     }
@@ -143,13 +148,28 @@ impl DriverTask {
     /// Queries the server's state. Returns `None` if it is not running or does not respond.
     pub(super) async fn view(&mut self) -> Option<ServerState> {
         self.server_starting = false;
-        if self.programs.postmaster().is_none() {
+        let Some(postmaster) = self.programs.postmaster() else {
+            self.recovery = None;
             self.session = None;
+            if std::mem::take(&mut self.expects_server) {
+                let reason = format!("postgres exited; see {}", self.programs.layout.log_file().display());
+                self.shared.starts.record_failure(reason);
+            }
             return None;
-        }
+        };
+        self.expects_server = true;
         if self.session.is_none() {
             let connected = Session::connect(&self.programs.layout, &self.programs.password, "postgres").await;
-            self.server_starting = matches!(connected, Err(DatabaseError::NotAcceptingConnections(_)));
+            self.server_starting = match connected {
+                Err(DatabaseError::NotAcceptingConnections(_)) => true,
+                Err(DatabaseError::Timeout(_)) => postmaster.is_runnable().await,
+                _ => false,
+            };
+            if !self.server_starting {
+                self.recovery = None;
+            } else if self.recovery.is_none() {
+                self.recovery = Some(self.shared.starts.starting());
+            }
             let (session, connection_closed) = connected.ok()?;
             let shared = Arc::clone(&self.shared);
             Tasks::new("database driver").spawn("local session", async move {
@@ -157,6 +177,7 @@ impl DriverTask {
                 shared.wake.notify_one();
             });
             self.session = Some(session);
+            self.shared.starts.record_ready();
         }
         match self.session.as_ref()?.server_state().await {
             Ok(server_state) => Some(server_state),
@@ -251,7 +272,7 @@ impl DriverTask {
     async fn initialize(&mut self, server_state: Option<&ServerState>) -> Result<(), DatabaseError> {
         if !self.programs.layout.has_data() {
             tracing::info!("initializing a new database cluster");
-            self.programs.initdb().await?;
+            self.record_start(self.programs.initdb()).await?;
         }
         if server_state.is_none() {
             return self.start(&SyncQuorum::default()).await;
@@ -268,6 +289,19 @@ impl DriverTask {
         Ok(())
     }
 
+    /// Runs a step of the server's start, and shows it and its failure in the status.
+    async fn record_start<T>(&self, step: impl Future<Output = Result<T, DatabaseError>>) -> Result<T, DatabaseError> {
+        let _starting = self.shared.starts.starting();
+        step.await.inspect_err(|error| self.shared.starts.record_failure(error))
+    }
+
+    /// Stops the server on purpose, which does not count as a failure.
+    pub(super) async fn stop(&mut self, mode: ShutdownMode, timeout: Duration) -> Result<(), DatabaseError> {
+        self.expects_server = false;
+        self.recovery = None;
+        self.programs.stop(mode, timeout).await
+    }
+
     /// Writes the settings, starts the server and waits until it responds.
     pub(super) async fn start(&mut self, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
         if self.programs.postmaster().is_some() {
@@ -276,7 +310,8 @@ impl DriverTask {
         }
         self.write_settings_to_start(quorum).await?;
         self.driver_state.wal_requests_at_start = *self.shared.wal_requests.borrow();
-        self.programs.start().await?;
+        self.record_start(self.programs.start()).await?;
+        self.expects_server = true;
         self.driver_state.record_quorum_loaded(quorum);
         let deadline = Instant::now() + READY_TIMEOUT;
         while self.view().await.is_none() {
@@ -445,7 +480,7 @@ impl DriverTask {
     async fn stop_diverged(&mut self) -> Result<(), DatabaseError> {
         tracing::info!("this node's WAL has diverged from the primary's; rewinding it");
         self.session = None;
-        self.programs.stop(ShutdownMode::Fast, Duration::from_secs(5)).await?;
+        self.stop(ShutdownMode::Fast, Duration::from_secs(5)).await?;
         self.shared.wake.notify_one();
         Ok(())
     }
@@ -460,9 +495,7 @@ impl DriverTask {
         self.programs.account.chown(&signal)?;
         self.session = None;
         self.driver_state.record_closed();
-        self.programs
-            .stop(ShutdownMode::Immediate, Duration::from_secs(2))
-            .await?;
+        self.stop(ShutdownMode::Immediate, Duration::from_secs(2)).await?;
         self.shared.wake.notify_one();
         Ok(())
     }
@@ -540,9 +573,7 @@ impl DriverTask {
         tracing::info!("cloning the primary");
         let copy = self.programs.base_backup(source.version).await?;
         self.session = None;
-        self.programs
-            .stop(ShutdownMode::Immediate, Duration::from_secs(5))
-            .await?;
+        self.stop(ShutdownMode::Immediate, Duration::from_secs(5)).await?;
         self.programs.replace_data_dir(&copy)?;
         self.driver_state.reset_recovery();
         self.start(&SyncQuorum::unsatisfiable()).await

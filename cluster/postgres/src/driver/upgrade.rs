@@ -64,7 +64,7 @@ impl DriverTask {
     ) -> Result<(), DatabaseError> {
         tracing::info!(version, "upgrading the database");
         self.session = None;
-        self.programs.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+        self.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
         let new = self.programs.create_upgraded_copy(version).await?;
         new.move_to_timeline(timeline, &self.programs).await?;
         self.programs.replace_data_dir(&new.layout.data)?;

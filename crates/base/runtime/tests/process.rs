@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use conclave_runtime::process::{Process, Signal, detached_command, find, kill_all};
+use conclave_runtime::process::{Process, Signal, Stalled, detached_command, find, kill_all};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
@@ -123,4 +123,21 @@ async fn missing_program_exits_with_127_and_message() {
     let output = detached_command("/nowhere/at-all").output().await.unwrap();
     assert_eq!(output.status.code(), Some(127));
     assert!(String::from_utf8_lossy(&output.stderr).contains("/nowhere/at-all"));
+}
+
+#[tokio::test]
+async fn a_sleeping_process_stalls_and_a_busy_descendant_extends_the_timeout() {
+    let timeout = Duration::from_millis(100);
+    // The loop runs in a child of the shell, and ends when the shell is killed.
+    let busy_child = "(while kill -0 $$ 2>/dev/null; do :; done) & wait";
+    for (script, expected) in [
+        ("exec sleep 600", Stalled::Idle(timeout)),
+        (busy_child, Stalled::BusyLoop(timeout * 5)),
+    ] {
+        let mut child = detached_command("sh").args(["-c", script]).spawn().unwrap();
+        let process = Process::from_child(&child).unwrap();
+        let outcome = process.while_progressing(timeout, child.wait()).await;
+        child.kill().await.unwrap();
+        assert_eq!(outcome.unwrap_err(), expected, "{script}");
+    }
 }

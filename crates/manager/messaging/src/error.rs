@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use conclave_runtime::process::Stalled;
+
 /// The reason why a broker is not running or not responding.
 #[derive(Debug, thiserror::Error)]
 pub enum MessagingError {
@@ -47,6 +49,12 @@ pub enum MessagingError {
         /// The path of the full log.
         log: PathBuf,
     },
+    /// The server did not finish starting.
+    #[error("rabbitmq-server did not start: it {0}")]
+    StartStalled(Stalled),
+    /// The server had started, but no longer accepts connections.
+    #[error("rabbitmq-server stopped responding: it {0}")]
+    Unresponsive(Stalled),
     /// The server was stopped on purpose, to restart it with a new password.
     #[error("the member keys were rotated, so the broker needs its new password")]
     PasswordRotated,

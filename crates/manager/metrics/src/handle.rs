@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use conclave_executor::{Executor, Resources};
+use conclave_executor::Executor;
 use conclave_messaging::{BrokerAddress, BrokerCredentials};
 use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
+use conclave_runtime::process::StartMonitor;
 use conclave_store::Store;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, watch};
@@ -39,7 +40,7 @@ pub struct MetricsOptions {
     /// Starts workflows.
     pub executor: Executor,
     /// Provides the source files of policies.
-    pub resources: Arc<dyn Resources>,
+    pub resources: conclave_workdirs::ResourceTree,
     /// The broker addresses, one per node.
     pub brokers: watch::Receiver<Vec<BrokerAddress>>,
     /// The port on which nodes serve their own Prometheus metrics.
@@ -61,6 +62,7 @@ pub enum MetricsScope<'a> {
 pub struct Metrics {
     pub(crate) options: MetricsOptions,
     pub(crate) influx: Influx,
+    pub(crate) starts: StartMonitor,
     pub(crate) pending: WriteBuffer,
     pub(crate) watches: Mutex<Watches>,
     /// An async mutex, because it is held while thousands of series are scanned and threads that serve requests must
@@ -93,6 +95,7 @@ impl Metrics {
     pub fn unstarted(options: MetricsOptions) -> Arc<Self> {
         Arc::new(Self {
             influx: Influx::new(&options),
+            starts: StartMonitor::default(),
             options,
             pending: WriteBuffer::default(),
             watches: Mutex::default(),
@@ -132,6 +135,11 @@ impl Metrics {
             owner.shutdown().run_until(Box::pin(run)).await;
         });
         metrics
+    }
+
+    /// Returns the record of InfluxDB's starts and failures.
+    pub fn starts(&self) -> StartMonitor {
+        self.starts.clone()
     }
 
     /// Runs a query with the parameters of InfluxDB's `/query` endpoint, as a user that can read only the selected

@@ -2,11 +2,12 @@
 //! in the meantime.
 
 use std::os::unix::fs::DirBuilderExt;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::process::{Output, Stdio};
+use std::time::Duration;
 
 use conclave_runtime::Backoff;
 use conclave_runtime::account::Account;
+use conclave_runtime::process::Process;
 use tokio::process::{Child, Command};
 
 use crate::Metrics;
@@ -19,10 +20,10 @@ pub(crate) const MAX_ROWS: usize = 1_000_000;
 pub(crate) const MAX_SERIES: usize = 1_000_000;
 const PROGRAM: &str = "influxd";
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for startup. InfluxDB first replays its write-ahead log, which may be long.
-const READY_TIMEOUT: Duration = Duration::from_secs(300);
+/// A starting server that makes no progress for this long is restarted. It first replays its write-ahead log.
+const START_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// InfluxDB is considered hung if it does not respond for this long.
+/// InfluxDB is considered hung if it neither responds nor makes progress for this long.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
@@ -69,6 +70,22 @@ fn check_version(output: &str) -> std::io::Result<()> {
     }
 }
 
+/// Runs a short command. It is killed if it stalls.
+async fn run_probe(program: &str, arguments: &[&str]) -> std::io::Result<Output> {
+    let mut command = Command::new(program);
+    command.args(arguments).kill_on_drop(true);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let child = command.spawn()?;
+    let process = Process::from_child(&child)?;
+    let output = process
+        .while_progressing(UNRESPONSIVE_TIMEOUT, child.wait_with_output())
+        .await;
+    output.map_err(|stalled| std::io::Error::new(std::io::ErrorKind::TimedOut, format!("{program} {stalled}")))?
+}
+
 impl Metrics {
     pub(crate) async fn supervise_server(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
@@ -82,6 +99,7 @@ impl Metrics {
                 };
                 *self.rollups.lock().await = RollupCache::default();
                 tracing::warn!(reason, "restarting InfluxDB");
+                self.starts.record_failure(&reason);
                 if state.send_replace(ServerState::Failed(reason)) == ServerState::Running {
                     backoff.reset();
                 }
@@ -93,7 +111,8 @@ impl Metrics {
     }
 
     async fn spawn(&self) -> std::io::Result<Child> {
-        let version = Command::new(PROGRAM).arg("version").output().await?;
+        let _starting = self.starts.starting();
+        let version = run_probe(PROGRAM, &["version"]).await?;
         check_version(&String::from_utf8_lossy(&version.stdout))?;
         let (dir, account) = (
             &self.options.dir,
@@ -102,11 +121,10 @@ impl Metrics {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         account.chown(dir).map_err(std::io::Error::other)?;
         // InfluxDB's backup port has no authentication, so the server runs in its own network namespace where possible.
-        let is_isolated = Command::new("unshare")
-            .args(["--net", "true"])
-            .output()
-            .await
-            .is_ok_and(|output| output.status.success());
+        let is_isolated = match run_probe("unshare", &["--net", "true"]).await {
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return Err(error),
+            probe => probe.is_ok_and(|output| output.status.success()),
+        };
         let mut command = Command::new("nice");
         if is_isolated {
             command.args(["unshare", "--net"]);
@@ -145,37 +163,46 @@ impl Metrics {
         }
     }
 
+    /// Initializes the server, and then pings it until it hangs. Returns the reason.
+    async fn wait_for_hang(&self, process: Process) -> String {
+        let mut last_error = String::new();
+        let initialized = async {
+            let _starting = self.starts.starting();
+            let mut backoff = Backoff::new(READY_POLL_INTERVAL, PING_INTERVAL);
+            while let Err(error) = self.influx.initialize().await {
+                last_error = error.to_string();
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+        };
+        let started = process.while_progressing(START_STALL_TIMEOUT, initialized).await;
+        if let Err(stalled) = started {
+            return format!("InfluxDB did not start: it {stalled}. {last_error}");
+        }
+        self.starts.record_ready();
+        self.influx.state.send_replace(ServerState::Running);
+        loop {
+            let response = process.while_progressing(UNRESPONSIVE_TIMEOUT, self.wait_for_response());
+            if let Err(stalled) = response.await {
+                return format!("InfluxDB has not responded: it {stalled}");
+            }
+            tokio::time::sleep(PING_INTERVAL).await;
+        }
+    }
+
     /// Monitors the server until it exits, fails to start or hangs, and returns the reason. The process is killed on
     /// return.
     async fn monitor(&self, mut child: Child) -> String {
-        let serving = async {
-            let started_at = Instant::now();
-            while let Err(error) = self.influx.initialize().await {
-                if started_at.elapsed() > READY_TIMEOUT {
-                    return error.to_string();
-                }
-                tokio::time::sleep(READY_POLL_INTERVAL).await;
-            }
-            self.influx.state.send_replace(ServerState::Running);
-            while tokio::time::timeout(UNRESPONSIVE_TIMEOUT, self.wait_for_response())
-                .await
-                .is_ok()
-            {
-                tokio::time::sleep(PING_INTERVAL).await;
-            }
-            format!("InfluxDB has not responded for {} s", UNRESPONSIVE_TIMEOUT.as_secs())
+        let serving = match Process::from_child(&child) {
+            Ok(process) => self.wait_for_hang(process),
+            Err(error) => return format!("failed to monitor InfluxDB: {error}"),
         };
         let exit_status = tokio::select! {
             reason = serving => return reason,
             exit_status = child.wait() => exit_status.map_or_else(|error| error.to_string(), |status| status.to_string()),
         };
-        let log = tokio::fs::read_to_string(self.options.dir.with_extension("log"))
-            .await
-            .unwrap_or_default();
-        format!(
-            "InfluxDB exited ({exit_status}) {}",
-            log.lines().last().unwrap_or_default()
-        )
+        // The status is public and the log can contain tenants' queries, so the reason does not quote it.
+        let log = self.options.dir.with_extension("log");
+        format!("InfluxDB exited ({exit_status}); see {}", log.display())
     }
 }
 

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use conclave_executor::Ring;
-use conclave_operations::ServiceError;
 use conclave_policies::{Engine, Firing, Point};
 use conclave_store::{PolicyDeployment, StoreError};
 
@@ -149,8 +148,10 @@ impl Metrics {
                 .read(&format!("{}/{}", deployment.files, source.trim_start_matches("./")))
                 .await
             {
-                Ok(content) => files.extend(conclave_yaml::decode(content.into()).ok().map(|text| (source, text))),
-                Err(ServiceError::NotFound(_)) => {}
+                Ok(Some(content)) => {
+                    files.extend(conclave_yaml::decode(content.into()).ok().map(|text| (source, text)))
+                }
+                Ok(None) => {}
                 Err(_) if source.contains("://") => {}
                 Err(error) => {
                     tracing::info!(%error, deployment = deployment.id, source, "a policy is waiting for its source file");

@@ -64,6 +64,7 @@ pub struct RestClient {
     status: String,
     authorization: Option<String>,
     tenant: String,
+    idempotency_key: Option<String>,
 }
 
 impl RestClient {
@@ -80,6 +81,7 @@ impl RestClient {
             status: status.to_owned(),
             authorization: Some(format!("Basic {encoded}")),
             tenant: "default_tenant".to_owned(),
+            idempotency_key: None,
         })
     }
 
@@ -105,6 +107,15 @@ impl RestClient {
     pub fn in_tenant(self, tenant: &str) -> Self {
         Self {
             tenant: tenant.to_owned(),
+            ..self
+        }
+    }
+
+    /// Returns the same client, which sends this `Idempotency-Key` with every request.
+    #[must_use]
+    pub fn with_idempotency_key(self, key: &str) -> Self {
+        Self {
+            idempotency_key: Some(key.to_owned()),
             ..self
         }
     }
@@ -141,6 +152,9 @@ impl RestClient {
         let mut request = http::Request::builder().method(method).uri(url);
         if let Some(authorization) = &self.authorization {
             request = request.header("authorization", authorization);
+        }
+        if let Some(key) = &self.idempotency_key {
+            request = request.header("idempotency-key", key);
         }
         let request = request
             .header("tenant", &self.tenant)

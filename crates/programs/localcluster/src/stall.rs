@@ -1,7 +1,11 @@
 //! Decides whether a starting cluster is slow or stuck.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
+
+use conclave_runtime::process::StartStatus;
+
+const MAX_STARTS: usize = 3;
 
 /// Tracks when a new state was last observed. Times are durations since the wait began.
 ///
@@ -9,6 +13,8 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(crate) struct StallDetector {
     messages: HashSet<String>,
+    /// The observed starts of each kind of server, identified by the number of failures before them.
+    starts: BTreeMap<String, HashSet<u32>>,
     max_files: usize,
     last_progress: Duration,
 }
@@ -28,6 +34,18 @@ impl StallDetector {
     pub(crate) fn record_file_count(&mut self, count: usize, now: Duration) {
         if count > self.max_files {
             (self.max_files, self.last_progress) = (count, now);
+        }
+    }
+
+    /// Records the status of a node's servers. A manager ends a start that stalls, so a start that continues is making
+    /// progress. Only the first few starts of a server count, so that a restart loop stalls.
+    pub(crate) fn record_servers(&mut self, servers: &BTreeMap<String, StartStatus>, now: Duration) {
+        for (name, server) in servers.iter().filter(|(_, server)| server.starting) {
+            let starts = self.starts.entry(name.clone()).or_default();
+            starts.insert(server.failures);
+            if starts.len() <= MAX_STARTS {
+                self.last_progress = now;
+            }
         }
     }
 
@@ -55,6 +73,26 @@ mod tests {
         assert_eq!(detector.stalled_for(at(160)), at(10));
         detector.record_file_count(900, at(200));
         assert_eq!(detector.stalled_for(at(200)), at(0));
+    }
+
+    #[test]
+    fn a_starting_server_extends_the_wait_until_it_is_in_a_restart_loop() {
+        let mut detector = StallDetector::default();
+        for (second, starting, failures, stalled_for) in [
+            (500, true, 0, 0),
+            (600, false, 1, 100),
+            (700, true, 5, 0),
+            (800, true, 6, 0),
+            (900, true, 7, 100),
+        ] {
+            let status = StartStatus {
+                starting,
+                failures,
+                last_failure: None,
+            };
+            detector.record_servers(&BTreeMap::from([("rabbitmq".into(), status)]), at(second));
+            assert_eq!(detector.stalled_for(at(second)), at(stalled_for));
+        }
     }
 
     #[test]

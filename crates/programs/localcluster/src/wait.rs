@@ -1,9 +1,12 @@
 //! Waits for the nodes to start, for as long as they make progress.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use conclave_runtime::process::StartStatus;
+use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::cluster::{LocalCluster, PEER_PORT, Progress, UpError};
@@ -14,7 +17,7 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Bounds of the probe interval. It grows with the time waited, so that probes do not take CPU time from the starting
 /// servers.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(25);
-const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a slow wait inspects the nodes' logs and files, and reports its state.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of log lines that an error quotes.
@@ -32,10 +35,31 @@ impl LocalCluster {
     /// # Errors
     /// [`UpError::Stalled`] after two minutes without progress, or [`UpError::Program`] if the manager of `node1` exits.
     pub async fn wait_ready(&self, progress: &dyn Progress) -> Result<(), UpError> {
+        self.wait_for_api(progress).await?;
+        self.wait_for_all_nodes(progress).await
+    }
+
+    /// Waits until the REST API of `node1` serves, which is the first step of [`Self::wait_ready`].
+    ///
+    /// # Errors
+    /// See [`Self::wait_ready`].
+    pub async fn wait_for_api(&self, progress: &dyn Progress) -> Result<(), UpError> {
         self.poll_serving(1, STALL_TIMEOUT, progress).await?;
         progress.step("the REST API is ready");
+        Ok(())
+    }
+
+    /// Waits until all nodes are healthy, which is the second step of [`Self::wait_ready`].
+    ///
+    /// # Errors
+    /// See [`Self::wait_ready`].
+    pub async fn wait_for_all_nodes(&self, progress: &dyn Progress) -> Result<(), UpError> {
         self.poll_healthy(1, STALL_TIMEOUT, progress).await?;
-        progress.step("all nodes are healthy");
+        let mut servers = self.server_statuses(1).await.into_iter().flatten().flatten();
+        match servers.find(|(_, status)| status.is_restart_loop()) {
+            Some((name, _)) => progress.step(&format!("all nodes are up, but {name} is in a restart loop")),
+            None => progress.step("all nodes are healthy"),
+        }
         Ok(())
     }
 
@@ -132,6 +156,9 @@ impl LocalCluster {
                 next_inspection = now + INSPECT_INTERVAL;
                 progress.step(&format!("still waiting for {step} ({state})"));
                 self.inspect_nodes(&mut detector, now);
+                for servers in self.server_statuses(number).await.unwrap_or_default() {
+                    detector.record_servers(&servers, now);
+                }
             }
             if detector.stalled_for(now) >= stall_timeout {
                 let step = format!("{step} ({state})");
@@ -141,8 +168,22 @@ impl LocalCluster {
                     log,
                 });
             }
-            tokio::time::sleep((now / 20).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
+            tokio::time::sleep((now / 10).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
         }
+    }
+
+    /// Returns the status of each reachable node's servers, or `None` if node `number` does not respond yet.
+    async fn server_statuses(&self, number: u8) -> Option<Vec<BTreeMap<String, StartStatus>>> {
+        let client = self.client(number).ok()?;
+        let response = tokio::time::timeout(INSPECT_INTERVAL, client.get_status("/v1/cluster/status")).await;
+        let status = response.ok()?.ok()?;
+        let nodes = status["nodes"].as_array()?.iter();
+        let details = nodes.filter_map(|node| node.pointer("/report/parts/servers/details"));
+        Some(
+            details
+                .filter_map(|servers| BTreeMap::deserialize(servers).ok())
+                .collect(),
+        )
     }
 
     fn inspect_nodes(&self, detector: &mut StallDetector, now: Duration) {

@@ -22,7 +22,10 @@
 //! # }
 //! ```
 
+mod activity;
 mod proc;
+mod progress;
+mod start_monitor;
 
 use std::ffi::OsStr;
 use std::io;
@@ -38,6 +41,8 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 pub use nix::sys::signal::Signal;
+pub use progress::Stalled;
+pub use start_monitor::{StartGuard, StartMonitor, StartStatus};
 
 /// The highest useful limit on open files.
 const MAX_OPEN_FILES: u64 = 65_536;

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use conclave_net::NodeIdentity;
 use conclave_runtime::account::Account;
+use conclave_runtime::process::{Process, StartMonitor};
 use conclave_runtime::{Backoff, Shutdown, Tasks};
 use serde::Serialize;
 use tokio::process::Child;
@@ -37,9 +38,11 @@ use layout::Layout;
 use process::{Server, StartupAction};
 use settings::{Endpoints, LaunchSettings};
 
-/// Timeout for a new server to respond. Startup takes two to ten seconds, and longer on a busy machine.
-const READY_TIMEOUT: Duration = Duration::from_secs(120);
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A starting server that makes no progress for this long is restarted.
+const START_STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Bounds of the interval between connection attempts. It grows, so that rejected logins do not look like progress.
+const MIN_CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_CONNECT_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_START_DELAY: Duration = Duration::from_secs(10);
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(12);
 const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(200);
@@ -50,7 +53,7 @@ const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A running server is restarted if its password cannot be changed for this long.
 const PASSWORD_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A running server that does not respond for this long is restarted.
+/// A running server that neither responds nor makes progress for this long is restarted.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings of this node's broker.
@@ -115,6 +118,7 @@ pub struct Broker {
     status: watch::Receiver<BrokerStatus>,
     address: BrokerAddress,
     keep_running: Arc<AtomicBool>,
+    starts: StartMonitor,
 }
 
 impl Broker {
@@ -154,12 +158,14 @@ impl Broker {
             address: address.clone(),
             options: options.clone(),
             status: status_sender,
+            starts: StartMonitor::default(),
         };
         let broker = Self {
             options: Arc::new(options),
             status,
             address,
             keep_running,
+            starts: task.starts.clone(),
         };
         (broker, task)
     }
@@ -172,6 +178,11 @@ impl Broker {
 
     pub fn address(&self) -> &BrokerAddress {
         &self.address
+    }
+
+    /// Returns the record of the server's starts and failures.
+    pub fn starts(&self) -> StartMonitor {
+        self.starts.clone()
     }
 
     /// Returns a receiver for the broker's status.
@@ -198,6 +209,7 @@ struct Supervisor {
     address: BrokerAddress,
     status: watch::Sender<BrokerStatus>,
     keep_running: Arc<AtomicBool>,
+    starts: StartMonitor,
 }
 
 impl Supervisor {
@@ -218,6 +230,7 @@ impl Supervisor {
                 Some(error) => {
                     let text = error.to_string();
                     tracing::warn!(error = text, "the broker failed; restarting it");
+                    self.starts.record_failure(&text);
                     self.status.send_modify(|status| {
                         status.state = BrokerState::Failed;
                         status.cause = Some(text);
@@ -265,7 +278,7 @@ impl Supervisor {
                 log_excerpt: self.layout.exit_log_excerpt(),
                 log: self.layout.log_file(),
             },
-            error = self.monitor(start, is_new) => {
+            error = self.monitor(server.process, start, is_new) => {
                 // The server is running but not responding.
                 server.stop(STOP_GRACE_PERIOD).await;
                 error
@@ -370,41 +383,45 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Waits until the server responds, and then monitors it. Returns when it has not responded within the timeout.
-    async fn monitor(&self, start: Instant, is_new: bool) -> MessagingError {
-        let mut deadline = Instant::now() + READY_TIMEOUT;
-        let mut timeout = READY_TIMEOUT;
-        let mut is_first = true;
+    /// Waits until the server responds, and then monitors it. Returns when it stalls or stops responding.
+    async fn monitor(&self, process: Process, start: Instant, is_new: bool) -> MessagingError {
+        let starting = self.starts.starting();
+        let mut session = match process.while_progressing(START_STALL_TIMEOUT, self.connect()).await {
+            Ok(session) => session,
+            Err(stalled) => return MessagingError::StartStalled(stalled),
+        };
+        drop(starting);
+        self.starts.record_ready();
+        let start_ms = u64::try_from(start.elapsed().as_millis()).ok().filter(|_| is_new);
+        tracing::info!(start_ms, broker = %self.address, "the broker is accepting messages");
+        self.status.send_modify(|status| status.start_ms = start_ms);
         loop {
-            match Session::open(&self.address, &self.access, "supervisor").await {
-                Ok(session) => {
-                    if std::mem::take(&mut is_first) {
-                        let start_ms = u64::try_from(start.elapsed().as_millis()).ok().filter(|_| is_new);
-                        tracing::info!(start_ms, broker = %self.address, "the broker is accepting messages");
-                        self.status.send_modify(|status| status.start_ms = start_ms);
-                    }
-                    let why = self.run_health_checks(&session).await;
-                    tracing::warn!(why, "the connection to the broker was lost");
-                    session.close().await;
-                    deadline = Instant::now() + UNRESPONSIVE_TIMEOUT;
-                    timeout = UNRESPONSIVE_TIMEOUT;
-                }
-                Err(error) => {
-                    let text = format!("it is not responding yet: {error}");
-                    self.status.send_if_modified(|status| {
-                        let has_changed = status.cause.as_ref() != Some(&text);
-                        status.cause = Some(text);
-                        has_changed
-                    });
-                }
-            }
-            if Instant::now() >= deadline {
-                return MessagingError::Timeout {
-                    action: "waiting for rabbitmq-server to respond",
-                    seconds: timeout.as_secs(),
-                };
-            }
-            tokio::time::sleep(READY_POLL_INTERVAL).await;
+            let why = self.run_health_checks(&session).await;
+            tracing::warn!(why, "the connection to the broker was lost");
+            session.close().await;
+            tokio::time::sleep(MIN_CONNECT_INTERVAL).await;
+            session = match process.while_progressing(UNRESPONSIVE_TIMEOUT, self.connect()).await {
+                Ok(session) => session,
+                Err(stalled) => return MessagingError::Unresponsive(stalled),
+            };
+        }
+    }
+
+    /// Connects to the server, and retries until that succeeds.
+    async fn connect(&self) -> Session {
+        let first_attempt = Instant::now();
+        loop {
+            let cause = match Session::open(&self.address, &self.access, "supervisor").await {
+                Ok(session) => return session,
+                Err(error) => format!("it is not responding yet: {error}"),
+            };
+            self.status.send_if_modified(|status| {
+                let has_changed = status.cause.as_ref() != Some(&cause);
+                status.cause = Some(cause);
+                has_changed
+            });
+            let interval = first_attempt.elapsed() / 20;
+            tokio::time::sleep(interval.clamp(MIN_CONNECT_INTERVAL, MAX_CONNECT_INTERVAL)).await;
         }
     }
 
