@@ -5,6 +5,7 @@
 
 #[cfg(feature = "broker")]
 mod broker;
+mod capability;
 #[cfg(feature = "store")]
 mod database;
 mod postgres;
@@ -14,6 +15,7 @@ mod wait;
 
 #[cfg(feature = "broker")]
 pub use broker::TestBroker;
+pub use capability::{Capability, require};
 #[cfg(feature = "store")]
 pub use database::TestDatabase;
 pub use postgres::TestPostgres;
