@@ -83,6 +83,9 @@ pub enum FileSyncError {
     /// A peer, or the node that the CLI called, rejected the request or did not respond.
     #[error("{0}")]
     Remote(String),
+    /// A service that holds the files is temporarily unavailable, so a retry may succeed.
+    #[error("{0}")]
+    Unavailable(String),
     /// The node's identity cannot be used.
     #[error(transparent)]
     Net(#[from] conclave_net::NetError),
@@ -92,7 +95,8 @@ pub enum FileSyncError {
 }
 
 impl FileSyncError {
-    pub(crate) fn system(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+    /// Returns a function that adds the action and the path to an I/O error.
+    pub fn system(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::System { what, path, source }
     }
@@ -108,7 +112,7 @@ impl From<ConsensusError> for FileSyncError {
 }
 
 /// Parses and validates a resource path from a caller.
-pub(crate) fn parse_path(path: impl AsRef<[u8]>) -> Result<FilePath, FileSyncError> {
+pub fn parse_path(path: impl AsRef<[u8]>) -> Result<FilePath, FileSyncError> {
     let bytes = path.as_ref();
     FilePath::new(bytes).map_err(|fault| FileSyncError::Path {
         path: String::from_utf8_lossy(bytes).into_owned(),
@@ -117,7 +121,7 @@ pub(crate) fn parse_path(path: impl AsRef<[u8]>) -> Result<FilePath, FileSyncErr
 }
 
 /// Runs blocking work on Tokio's blocking thread pool.
-pub(crate) async fn run_blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FileSyncError> + Send + 'static,
 ) -> Result<T, FileSyncError> {
     tokio::task::spawn_blocking(work)

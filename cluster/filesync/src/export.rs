@@ -1,19 +1,35 @@
-//! Access to single chunks, for backups.
+//! Access to single chunks, for backups and for other stores that use the same content format.
 
+use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
-use conclave_cluster_state::files::ContentHash;
+use conclave_cluster_state::files::{ContentHash, Layout};
 use conclave_runtime::RESERVE_BYTES;
 
 use crate::FileSyncError;
-use crate::chunk::{Chunk, ChunkList, decode_any_list, hash_of};
+use crate::chunk::{Chunk, ChunkList, ChunkingError, decode_any_list, hash_of, split_into_chunks};
 use crate::store::ChunkStore;
 use crate::tree::restrict_to_owner;
 
 /// Returns the hash of a chunk.
 pub fn chunk_hash(content: &[u8]) -> ContentHash {
     hash_of(content)
+}
+
+/// Passes the chunks of `source` to `emit`, followed by their lists. Returns the content's hash, layout and size.
+///
+/// # Errors
+/// Fails if `source` cannot be read, or if `emit` returns false.
+pub fn split_content(
+    source: &mut dyn Read,
+    emit: &mut dyn FnMut(ContentHash, Bytes) -> bool,
+) -> io::Result<(ContentHash, Layout, u64)> {
+    match split_into_chunks(source, |chunk| emit(chunk.hash, chunk.bytes)) {
+        Ok(chunked) => Ok((chunked.content, chunked.layout, chunked.size)),
+        Err(ChunkingError::Read(error)) => Err(error),
+        Err(error) => Err(io::Error::other(error)),
+    }
 }
 
 /// Returns the hashes in a chunk list, and whether they refer to further lists. Returns `None` if the chunk is not a

@@ -2,21 +2,20 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use conclave_cluster_state::files::{
     Entry, Expected, FileEntry, FilePath, LiveEntry, Manifest, Modified, PreviousVersion, Step,
 };
-use conclave_consensus::Consensus;
+use conclave_consensus::SharedStateLog;
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_proto::files::contents_server::ContentsServer;
 use conclave_proto::files::operator_server::OperatorServer;
 use conclave_runtime::{RESERVE_BYTES, Tasks, clock};
 use futures::StreamExt;
-use futures::TryStreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -28,6 +27,7 @@ use crate::ingest::{
     chunking_error, collect_entries, commit, file_entry, ingest, put_step, replace_tree_step, total_file_size,
 };
 use crate::maintenance::Maintenance;
+use crate::namespace::Namespace;
 use crate::operator::OperatorService;
 use crate::publish::Publisher;
 use crate::reader::{ChunkSources, FileReader};
@@ -41,8 +41,9 @@ use crate::tree::{Root, TreeStatePaths, restrict_to_owner};
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the reconciler's command queue.
 const COMMAND_QUEUE_CAPACITY: usize = 64;
-/// Maximum size of a file that [`FileSync::read`] loads into memory.
-const READ_BYTES_MAX: u64 = 256 << 20;
+
+/// Stores the content of the file at a path.
+type StoreContent<'a> = dyn FnMut(&FilePath, &mut dyn Read) -> Result<(), FileSyncError> + 'a;
 
 /// Options for [`FileSync::start`].
 pub struct FileSyncOptions {
@@ -91,7 +92,7 @@ impl SavedTree {
 /// A handle to the replicated resource files. Cheap to clone.
 #[derive(Clone)]
 pub struct FileSync {
-    consensus: Consensus,
+    consensus: SharedStateLog,
     sources: ChunkSources,
     fetcher: BackgroundFetcher,
     maintenance: Maintenance,
@@ -100,6 +101,7 @@ pub struct FileSync {
     tasks: Tasks,
     /// The start of the last successful linearizable read of [`Self::catch_up`].
     last_read: Arc<Mutex<Option<Instant>>>,
+    namespace: Arc<OnceLock<Weak<dyn Namespace>>>,
 }
 
 impl FileSync {
@@ -107,7 +109,7 @@ impl FileSync {
     ///
     /// # Errors
     /// When the directories or the identity cannot be used.
-    pub fn start(options: FileSyncOptions, consensus: &Consensus, tasks: &Tasks) -> Result<Self, FileSyncError> {
+    pub fn start(options: FileSyncOptions, consensus: SharedStateLog, tasks: &Tasks) -> Result<Self, FileSyncError> {
         let dir = options.data_dir.join("files");
         std::fs::create_dir_all(&dir).map_err(FileSyncError::system("create", &dir))?;
         restrict_to_owner(&dir)?;
@@ -145,6 +147,7 @@ impl FileSync {
             root: root.path().to_owned(),
             tasks: tasks.clone(),
             last_read: Arc::default(),
+            namespace: Arc::default(),
         };
         let members = MembershipCheck(consensus.clone());
         let contents = ChunkService {
@@ -414,7 +417,7 @@ impl FileSync {
     }
 
     /// Waits until this node's manifest has reached a version that is known to be committed.
-    pub(crate) async fn wait_applied(&self, version: u64) -> Result<(), FileSyncError> {
+    async fn wait_applied(&self, version: u64) -> Result<(), FileSyncError> {
         let mut state = self.consensus.state();
         let applied = state.wait_for(|state| state.files().version() >= version);
         match self.tasks.shutdown().run_until(applied).await {
@@ -423,22 +426,50 @@ impl FileSync {
         }
     }
 
-    pub(crate) fn manifest(&self) -> Manifest {
+    /// Returns this node's manifest.
+    pub fn manifest(&self) -> Manifest {
         self.consensus.state().borrow().files().clone()
     }
 
-    pub(crate) fn consensus(&self) -> &Consensus {
+    /// Makes `conclave files` serve a namespace that includes more than the manifest. Only the first call has an effect.
+    pub fn serve_namespace(&self, namespace: Weak<dyn Namespace>) {
+        self.namespace.get_or_init(|| namespace);
+    }
+
+    pub(crate) fn namespace(&self) -> Arc<dyn Namespace> {
+        let extended = self.namespace.get().and_then(Weak::upgrade);
+        extended.unwrap_or_else(|| Arc::new(self.clone()))
+    }
+
+    /// Stores the files that `build` passes to its argument on a majority, and commits the steps that it returns.
+    /// `build` runs on a blocking thread.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Conflict`] if a precondition fails. Nothing is changed in that case.
+    pub async fn change<F>(&self, build: F) -> Result<u64, FileSyncError>
+    where
+        F: FnOnce(&mut StoreContent<'_>) -> Result<Vec<Step>, FileSyncError> + Send + 'static,
+    {
+        let ingesting = ingest(self.replicator(), move |batcher| {
+            build(&mut |path, source| {
+                let added = batcher.add_file(source);
+                added.map(drop).map_err(|error| chunking_error(path, error))
+            })
+        });
+        let (steps, _leases) = ingesting.await?;
+        let version = commit(&self.consensus, steps).await?;
+        self.wait_applied(version).await?;
+        Ok(version)
+    }
+
+    /// Returns the log that holds the manifest.
+    pub fn consensus(&self) -> &SharedStateLog {
         &self.consensus
     }
 
     /// Starts a transfer of new chunks to a majority of the nodes.
     pub(crate) fn replicator(&self) -> ChunkReplicator {
         ChunkReplicator::start(&self.sources.store, &self.sources.peers, &self.tasks)
-    }
-
-    /// Checks that the disk of a directory has this many bytes free in addition to the reserve.
-    pub(crate) fn check_space(&self, directory: &Path, bytes: u64) -> Result<(), FileSyncError> {
-        self.sources.store.check_space(directory, bytes)
     }
 
     /// Returns the entry at a path in this node's manifest.
@@ -527,23 +558,7 @@ impl FileSync {
     /// # Errors
     /// The errors of [`Self::open`], and [`FileSyncError::Rejected`] for a file larger than 256 MiB.
     pub async fn read(&self, path: impl AsRef<[u8]>) -> Result<Bytes, FileSyncError> {
-        let reader = self.open(path.as_ref()).await?;
-        if reader.size() > READ_BYTES_MAX {
-            let name = String::from_utf8_lossy(path.as_ref()).into_owned();
-            return Err(FileSyncError::Rejected(
-                name,
-                "the file is too large to read into memory",
-            ));
-        }
-        let mut pieces = std::pin::pin!(reader.read_all());
-        let mut content = BytesMut::new();
-        while let Some(piece) = pieces.try_next().await? {
-            if content.is_empty() && piece.len() as u64 == reader.size() {
-                return Ok(piece);
-            }
-            content.extend_from_slice(&piece);
-        }
-        Ok(content.freeze())
+        self.open(path).await?.read_to_end().await
     }
 
     /// Returns the hash of a file's content in hexadecimal, or `None` if the path is not a file.

@@ -9,7 +9,7 @@ use conclave_cluster_state::files::{
     Entry, Expected, FileEntry, FilePath, FilesCommand, LinkTarget, Modified, StagedSetId, Step,
 };
 use conclave_cluster_state::{Command, Response};
-use conclave_consensus::Consensus;
+use conclave_consensus::SharedStateLog;
 use tokio::sync::mpsc;
 
 use crate::FileSyncError;
@@ -187,7 +187,7 @@ pub(crate) fn file_entry(chunked: ChunkedContent, mode: u32, modified: Modified)
 }
 
 /// Commits the steps as one change, split over as many Raft log entries as necessary. Returns the new manifest version.
-pub(crate) async fn commit(consensus: &Consensus, steps: Vec<Step>) -> Result<u64, FileSyncError> {
+pub(crate) async fn commit(consensus: &SharedStateLog, steps: Vec<Step>) -> Result<u64, FileSyncError> {
     let mut parts = split_steps(steps);
     let last = parts.pop().unwrap_or_default();
     let mut set = None;
@@ -198,7 +198,7 @@ pub(crate) async fn commit(consensus: &Consensus, steps: Vec<Step>) -> Result<u6
     propose(consensus, FilesCommand::Change { set, steps: last }).await
 }
 
-async fn propose(consensus: &Consensus, command: FilesCommand) -> Result<u64, FileSyncError> {
+async fn propose(consensus: &SharedStateLog, command: FilesCommand) -> Result<u64, FileSyncError> {
     match consensus.propose(Command::Files(command)).await? {
         Response::FilesChanged(version) => Ok(version),
         _ => Err(FileSyncError::Remote(

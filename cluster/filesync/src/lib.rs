@@ -22,6 +22,7 @@ mod export;
 mod handle;
 mod ingest;
 mod maintenance;
+mod namespace;
 mod operator;
 mod publish;
 mod reader;
@@ -32,17 +33,15 @@ mod store;
 mod transfer;
 mod tree;
 mod watch;
-mod working_copy;
 
 pub use conclave_cluster_state::files::{ContentHash, Entry, Expected, FileEntry, FilePath, Modified, PreviousVersion};
-pub use error::FileSyncError;
-pub use export::{StoppedChunkStore, chunk_hash, listed_chunks};
+pub use error::{FileSyncError, parse_path, run_blocking};
+pub use export::{StoppedChunkStore, chunk_hash, listed_chunks, split_content};
 pub use handle::{FileSync, FileSyncOptions, Listing, SavedTree};
+pub use maintenance::PACKS_DIR;
+pub use namespace::{Namespace, NewFile};
 pub use operator::{EntryInfo, FilesClient};
-pub use reader::FileReader;
+pub use reader::{ExternalChunks, FileReader};
 pub use receive::{ReceiveError, UploadLimits};
 pub use status::{FilesStatus, ScrubReport};
-pub use working_copy::{
-    ChangingFiles, Fence, FenceState, OnConflict, Quota, SyncError, WorkingCopy, WorkingCopyOptions, Writer,
-    has_local_changes,
-};
+pub use tree::{SYNC_EACH_MAX, is_not_found, open_beneath, times};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
-use conclave_consensus::Consensus;
+use conclave_consensus::SharedStateLog;
 use conclave_runtime::Shutdown;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
@@ -17,6 +17,8 @@ use crate::store::{ChunkStore, FileChunks};
 use crate::transfer::BackgroundFetcher;
 use crate::tree::{Disk, has_content};
 
+/// The directory of pack files. Their owner collects its own garbage, so previous versions of them hold no chunks.
+pub const PACKS_DIR: &str = "directory-packs";
 /// Interval between comparisons of the store with the manifest.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3600);
 /// Delay before the first round. It is short, so that chunks lost while the node was down are noticed early.
@@ -34,7 +36,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maintenance task of the chunk store. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Maintenance {
-    pub(crate) consensus: Consensus,
+    pub(crate) consensus: SharedStateLog,
     pub(crate) store: ChunkStore,
     pub(crate) fetcher: BackgroundFetcher,
     pub(crate) disk: watch::Receiver<Option<Arc<Disk>>>,
@@ -55,7 +57,10 @@ struct ReferencedChunks {
 
 fn files(manifest: &Manifest) -> impl Iterator<Item = &FileEntry> {
     let live = manifest.live().values().map(|live| &live.entry);
-    let past = manifest.all_previous_versions().map(|(_, past)| &past.entry);
+    let past = manifest
+        .all_previous_versions()
+        .filter(|(path, _)| path.first_component() != PACKS_DIR.as_bytes())
+        .map(|(_, past)| &past.entry);
     live.chain(past).chain(manifest.staged()).filter_map(Entry::file)
 }
 

@@ -18,10 +18,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::FileSyncError;
 use crate::handle::{FileSync, Listing};
 use crate::status::{FilesStatus, ScrubReport};
 use crate::transfer::MembershipCheck;
+use crate::{FileSyncError, NewFile, parse_path};
 
 /// Timeout for requests that the node serves from memory.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -95,15 +95,17 @@ fn json<T: Serialize>(value: &T) -> Result<Response<proto::JsonReply>, Status> {
     Ok(Response::new(proto::JsonReply { json: json.into() }))
 }
 
-fn error_to_status(error: FileSyncError) -> Status {
-    let text = error.to_string();
-    match error {
-        FileSyncError::NotFound(_) => Status::not_found(text),
-        FileSyncError::Rejected(..) | FileSyncError::Path { .. } => Status::invalid_argument(text),
-        FileSyncError::Conflict(_) => Status::failed_precondition(text),
-        FileSyncError::DiskFull { .. } => Status::resource_exhausted(text),
-        FileSyncError::System { .. } | FileSyncError::Net(_) => Status::internal(text),
-        _ => Status::unavailable(text),
+impl From<FileSyncError> for Status {
+    fn from(error: FileSyncError) -> Self {
+        let text = error.to_string();
+        match error {
+            FileSyncError::NotFound(_) => Status::not_found(text),
+            FileSyncError::Rejected(..) | FileSyncError::Path { .. } => Status::invalid_argument(text),
+            FileSyncError::Conflict(_) => Status::failed_precondition(text),
+            FileSyncError::DiskFull { .. } => Status::resource_exhausted(text),
+            FileSyncError::System { .. } | FileSyncError::Net(_) => Status::internal(text),
+            _ => Status::unavailable(text),
+        }
     }
 }
 
@@ -132,11 +134,15 @@ impl Operator for OperatorService {
     async fn list(&self, request: Request<proto::PathRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
         let path = request.into_inner().path;
-        let listed = match self.files.list(&path) {
-            Some(children) => children,
-            None => {
-                let current = self.files.entry(&path).map(|current| vec![current]);
-                current.ok_or_else(|| Status::not_found(format!("{} was not found", String::from_utf8_lossy(&path))))?
+        let namespace = self.files.namespace();
+        let listed = if path.is_empty() {
+            namespace.children(None).await?
+        } else {
+            let path = parse_path(path)?;
+            match namespace.entry(&path).await? {
+                None => return Err(Status::not_found(format!("{path} was not found"))),
+                Some(found) if found.entry.is_directory() => namespace.children(Some(&path)).await?,
+                Some(found) => vec![found],
             }
         };
         let to_info = |listing: &Listing| EntryInfo::of(&listing.path, &listing.entry, listing.version, None);
@@ -146,15 +152,17 @@ impl Operator for OperatorService {
     async fn versions(&self, request: Request<proto::PathRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
         let path = request.into_inner().path;
-        let file_path = crate::error::parse_path(&path).map_err(error_to_status)?;
-        let past = self.files.versions(&path).map_err(error_to_status)?;
+        let file_path = parse_path(&path)?;
+        let namespace = self.files.namespace();
+        let past = namespace.versions(&file_path).await?;
         let mut infos: Vec<EntryInfo> = past
             .iter()
             .map(|past| EntryInfo::of(&file_path, &past.entry, past.version, Some(past.until)))
             .collect();
         infos.extend(
-            self.files
-                .entry(&path)
+            namespace
+                .entry(&file_path)
+                .await?
                 .map(|current| EntryInfo::of(&file_path, &current.entry, current.version, None)),
         );
         if infos.is_empty() {
@@ -168,12 +176,10 @@ impl Operator for OperatorService {
     async fn read(&self, request: Request<proto::ReadRequest>) -> Result<Response<Self::ReadStream>, Status> {
         self.members.check(&request)?;
         let params = request.into_inner();
-        let reader = match params.version {
-            0 => self.files.open(&params.path).await,
-            version => self.files.open_version(&params.path, version).await,
-        };
-        let pieces = reader.map_err(error_to_status)?.read_all();
-        let pieces = pieces.map_ok(|data| proto::Piece { data }).map_err(error_to_status);
+        let version = (params.version != 0).then_some(params.version);
+        let path = parse_path(&params.path)?;
+        let pieces = self.files.namespace().open(&path, version).await?.read_all();
+        let pieces = pieces.map_ok(|data| proto::Piece { data }).map_err(Status::from);
         Ok(Response::new(Box::pin(pieces)))
     }
 
@@ -184,7 +190,7 @@ impl Operator for OperatorService {
         let header = first
             .header
             .ok_or_else(|| Status::invalid_argument("the first message has no header"))?;
-        self.files.check_file_space(header.size).map_err(error_to_status)?;
+        self.files.check_file_space(header.size)?;
         let (sender, receiver) = mpsc::channel(PIECE_QUEUE_CAPACITY);
         let source = UploadReader {
             pieces: receiver,
@@ -195,9 +201,14 @@ impl Operator for OperatorService {
             nanoseconds: header.modified_nanoseconds,
         };
         let expected = expected(header.expected);
-        let upload = self
-            .files
-            .put_file(&header.path, source, header.mode, Some(modified), expected);
+        let path = parse_path(&header.path)?;
+        let file = NewFile {
+            content: Box::new(source),
+            mode: header.mode,
+            modified,
+        };
+        let namespace = self.files.namespace();
+        let upload = namespace.put(&path, file, expected);
         let receiving = async move {
             loop {
                 let (last, piece) = match pieces.message().await {
@@ -213,37 +224,36 @@ impl Operator for OperatorService {
             drop(sender);
         };
         let (version, ()) = tokio::join!(upload, receiving);
-        json(&VersionReply {
-            version: version.map_err(error_to_status)?,
-        })
+        json(&VersionReply { version: version? })
     }
 
     async fn remove(&self, request: Request<proto::ChangeRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
         let params = request.into_inner();
-        if self.files.entry(&params.path).is_none() {
-            let name = String::from_utf8_lossy(&params.path).into_owned();
-            return Err(error_to_status(FileSyncError::NotFound(name)));
+        let path = parse_path(&params.path)?;
+        let namespace = self.files.namespace();
+        if namespace.entry(&path).await?.is_none() {
+            return Err(FileSyncError::NotFound(path.to_string()).into());
         }
-        let removed = self.files.remove_if(&params.path, expected(params.expected)).await;
-        json(&VersionReply {
-            version: removed.map_err(error_to_status)?,
-        })
+        let removed = namespace.remove(&path, expected(params.expected)).await;
+        json(&VersionReply { version: removed? })
     }
 
     async fn restore(&self, request: Request<proto::ChangeRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
         let params = request.into_inner();
         let version = (params.version != 0).then_some(params.version);
-        let restored = self.files.restore(&params.path, version).await;
-        json(&VersionReply {
-            version: restored.map_err(error_to_status)?,
-        })
+        let restored = self
+            .files
+            .namespace()
+            .restore(&parse_path(&params.path)?, version)
+            .await;
+        json(&VersionReply { version: restored? })
     }
 
     async fn scrub(&self, request: Request<proto::ScrubRequest>) -> Result<Response<proto::JsonReply>, Status> {
         self.members.check(&request)?;
-        json(&self.files.scrub().await.map_err(error_to_status)?)
+        json(&self.files.scrub().await?)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use conclave_cluster_state::files::{Entry, Expected, FilePath, FilesRejection, LinkTarget, Step};
-use conclave_consensus::Consensus;
+use conclave_consensus::SharedStateLog;
 use conclave_runtime::Tasks;
 
 use crate::FileSyncError;
@@ -52,7 +52,7 @@ impl PublishResult {
 /// Publishes local edits to the cluster.
 #[derive(Clone)]
 pub(crate) struct Publisher {
-    pub(crate) consensus: Consensus,
+    pub(crate) consensus: SharedStateLog,
     pub(crate) store: ChunkStore,
     pub(crate) peers: Peers,
     pub(crate) tasks: Tasks,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use conclave_cluster_state::files::{ContentHash, FileEntry, Layout, Modified};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 
@@ -16,6 +16,9 @@ use crate::transfer::Peers;
 
 /// Number of chunks that are buffered or requested from a peer ahead of the consumer.
 const READ_AHEAD: usize = 2;
+
+/// Maximum size of a file that [`FileReader::read_to_end`] loads into memory.
+const READ_BYTES_MAX: u64 = 256 << 20;
 
 /// Free space required to store a chunk that a reader fetched from a peer. The last free space is left for updating the
 /// tree.
@@ -40,8 +43,49 @@ struct Inner {
     entry: FileEntry,
     version: u64,
     chunks: Vec<ChunkRef>,
-    sources: ChunkSources,
-    _lease: Lease,
+    source: Source,
+}
+
+/// A store of chunks other than the chunk store.
+#[tonic::async_trait]
+pub trait ExternalChunks: Send + Sync {
+    /// Returns the verified chunks, in the order of `hashes`.
+    async fn read(&self, hashes: Vec<ContentHash>) -> Result<Vec<Bytes>, FileSyncError>;
+}
+
+enum Source {
+    /// The lease protects the file's chunks from garbage collection.
+    Store(Box<ChunkSources>, Lease),
+    External(Box<dyn ExternalChunks>),
+}
+
+impl Source {
+    fn retain(&mut self, hashes: impl IntoIterator<Item = ContentHash>) {
+        if let Self::Store(_, lease) = self {
+            lease.add(hashes);
+        }
+    }
+
+    async fn read_local(&self, hashes: Vec<ContentHash>) -> Result<Vec<Option<Bytes>>, FileSyncError> {
+        match self {
+            Self::Store(sources, _) => sources.read_local(hashes).await,
+            Self::External(chunks) => Ok(chunks.read(hashes).await?.into_iter().map(Some).collect()),
+        }
+    }
+
+    async fn fetch_from_peers(&self, hash: ContentHash) -> Option<Bytes> {
+        match self {
+            Self::Store(sources, _) => sources.fetch_from_peers(hash).await,
+            Self::External(_) => None,
+        }
+    }
+
+    async fn load(&self, hash: ContentHash) -> Result<Option<Bytes>, FileSyncError> {
+        match self {
+            Self::Store(sources, _) => sources.load(hash).await,
+            Self::External(chunks) => Ok(chunks.read(vec![hash]).await?.pop()),
+        }
+    }
 }
 
 /// A byte range to read from one chunk.
@@ -123,23 +167,40 @@ impl FileReader {
         version: u64,
         sources: &ChunkSources,
     ) -> Result<Self, FileSyncError> {
+        let source = Source::Store(Box::new(sources.clone()), sources.store.lease());
+        Self::open_in(name, entry, version, source).await
+    }
+
+    /// Opens a file whose chunks are in another store.
+    ///
+    /// # Errors
+    /// Fails if the file's chunk list cannot be read.
+    pub async fn open_external(
+        name: String,
+        entry: FileEntry,
+        version: u64,
+        chunks: Box<dyn ExternalChunks>,
+    ) -> Result<Self, FileSyncError> {
+        Self::open_in(name, entry, version, Source::External(chunks)).await
+    }
+
+    async fn open_in(name: String, entry: FileEntry, version: u64, mut source: Source) -> Result<Self, FileSyncError> {
         let missing = || FileSyncError::ContentMissing(name.clone());
-        let mut lease = sources.store.lease();
-        lease.add([entry.content]);
+        source.retain([entry.content]);
         let chunks = match entry.layout {
             Layout::Whole => vec![ChunkRef {
                 hash: entry.content,
                 bytes: u32::try_from(entry.size).unwrap_or(u32::MAX),
             }],
             Layout::Listed => {
-                let list = sources.load(entry.content).await?.ok_or_else(missing)?;
+                let list = source.load(entry.content).await?.ok_or_else(missing)?;
                 match decode_any_list(&list).ok_or_else(missing)? {
                     ChunkList::Chunks(chunks) => chunks,
                     ChunkList::Lists(lists) => {
-                        lease.add(lists.iter().map(|list| list.hash));
+                        source.retain(lists.iter().map(|list| list.hash));
                         let mut chunks = Vec::new();
                         for list in lists {
-                            let list = sources.load(list.hash).await?.ok_or_else(missing)?;
+                            let list = source.load(list.hash).await?.ok_or_else(missing)?;
                             chunks.extend(decode_chunk_list(&list).ok_or_else(missing)?);
                         }
                         chunks
@@ -147,15 +208,14 @@ impl FileReader {
                 }
             }
         };
-        lease.add(chunks.iter().map(|chunk| chunk.hash));
+        source.retain(chunks.iter().map(|chunk| chunk.hash));
         Ok(Self {
             inner: Arc::new(Inner {
                 name,
                 entry,
                 version,
                 chunks,
-                sources: sources.clone(),
-                _lease: lease,
+                source,
             }),
         })
     }
@@ -183,6 +243,29 @@ impl FileReader {
     /// Returns the manifest version that wrote the file.
     pub fn version(&self) -> u64 {
         self.inner.version
+    }
+
+    /// Reads the file into memory.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Rejected`] for a file larger than 256 MiB.
+    pub async fn read_to_end(&self) -> Result<Bytes, FileSyncError> {
+        if self.size() > READ_BYTES_MAX {
+            let name = self.inner.name.clone();
+            return Err(FileSyncError::Rejected(
+                name,
+                "the file is too large to read into memory",
+            ));
+        }
+        let mut pieces = std::pin::pin!(self.read_all());
+        let mut content = BytesMut::new();
+        while let Some(piece) = pieces.try_next().await? {
+            if content.is_empty() && piece.len() as u64 == self.size() {
+                return Ok(piece);
+            }
+            content.extend_from_slice(&piece);
+        }
+        Ok(content.freeze())
     }
 
     /// Streams the entire file.
@@ -219,7 +302,7 @@ impl FileReader {
                 let inner = Arc::clone(&reader);
                 async move {
                     let local = inner
-                        .sources
+                        .source
                         .read_local(group.iter().map(|chunk_range| chunk_range.hash).collect())
                         .await?;
                     Ok::<_, FileSyncError>(stream::iter(group.into_iter().zip(local).map(Ok::<_, FileSyncError>)))
@@ -232,7 +315,7 @@ impl FileReader {
                     let (ChunkRange { hash, range, .. }, local) = found?;
                     let bytes = match local {
                         Some(bytes) => Some(bytes),
-                        None => inner.sources.fetch_from_peers(hash).await,
+                        None => inner.source.fetch_from_peers(hash).await,
                     };
                     let bytes = bytes.filter(|bytes| bytes.len() >= range.end);
                     let bytes = bytes.ok_or_else(|| FileSyncError::ContentMissing(inner.name.clone()))?;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::files::{ContentHash, FilePath, LiveEntry, Manifest, Origin};
-use conclave_consensus::Consensus;
+use conclave_consensus::SharedStateLog;
 use conclave_runtime::{Backoff, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -57,7 +57,7 @@ pub(crate) enum ReconcilerCommand {
 
 /// The reconciler task and its dependencies.
 pub(crate) struct Reconciler {
-    pub(crate) consensus: Consensus,
+    pub(crate) consensus: SharedStateLog,
     pub(crate) store: ChunkStore,
     pub(crate) fetcher: BackgroundFetcher,
     pub(crate) publisher: Publisher,

@@ -62,6 +62,24 @@ impl Snapshot {
         }
     }
 
+    /// Keeps only the files that `is_wanted` selects.
+    pub fn retain_files(&mut self, is_wanted: impl Fn(&FilePath) -> bool) {
+        self.files.retain(|path, _| is_wanted(path));
+    }
+
+    /// Returns the command that adds these files to a cluster state, and changes nothing else.
+    pub fn into_additions(self) -> Command {
+        let put = |(path, entry)| Step::Put {
+            path,
+            entry,
+            expected: Expected::Anything,
+        };
+        Command::Files(FilesCommand::Change {
+            set: None,
+            steps: self.files.into_iter().map(put).collect(),
+        })
+    }
+
     /// Returns the commands that bring a cluster state to these files and keys. Replaced files are kept as previous
     /// versions.
     pub fn commands(&self, current: &ClusterState) -> Vec<Command> {

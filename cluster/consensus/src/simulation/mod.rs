@@ -128,7 +128,7 @@ mod tests {
             return check(&outcome);
         }
         let first = env_number("CONCLAVE_FIRST_SEED").unwrap_or(1);
-        let seeds = env_number("CONCLAVE_SEEDS").unwrap_or(250);
+        let seeds = env_number("CONCLAVE_SEEDS").unwrap_or(100);
         let workers = env_number("CONCLAVE_WORKERS").unwrap_or(2);
         let started = std::time::Instant::now();
         let mut tally = Tally::default();

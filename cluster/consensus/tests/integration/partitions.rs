@@ -355,6 +355,7 @@ fn wait_until(description: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
+#[ignore = "extended suite `full`; the simulation covers a follower with a blocked port"]
 fn one_way_partition_does_not_depose_a_healthy_leader() {
     let mut group = Group::of_three();
     // The other members are unaffected. The partitioned member reports that it has no quorum, but does not force an

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::files::ContentHash;
-use conclave_consensus::Consensus;
+use conclave_consensus::SharedStateLog;
 use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_proto::files::contents_client::ContentsClient;
 use conclave_proto::files::{FetchRequest, MissingRequest};
@@ -51,7 +51,7 @@ type ChannelKey = (NodeId, String, u16, TrafficClass);
 /// A client for the other nodes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Peers {
-    consensus: Consensus,
+    consensus: SharedStateLog,
     connector: PeerConnector,
     channels: Arc<Mutex<HashMap<ChannelKey, Channel>>>,
     pub(crate) counters: Arc<Counters>,
@@ -62,7 +62,7 @@ fn count(counter: &AtomicU64, bytes: usize) {
 }
 
 impl Peers {
-    pub(crate) fn new(consensus: Consensus, identity: &NodeIdentity) -> Result<Self, conclave_net::NetError> {
+    pub(crate) fn new(consensus: SharedStateLog, identity: &NodeIdentity) -> Result<Self, conclave_net::NetError> {
         Ok(Self {
             consensus,
             connector: PeerConnector::new(identity)?,

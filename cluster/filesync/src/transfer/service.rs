@@ -3,7 +3,7 @@
 use std::pin::Pin;
 
 use conclave_cluster_state::NodeId;
-use conclave_consensus::Consensus;
+use conclave_consensus::SharedStateLog;
 use conclave_net::PeerIdentity;
 use conclave_proto::files::contents_server::Contents;
 use conclave_proto::files::{Chunks, FetchRequest, GiveReply, MissingReply, MissingRequest};
@@ -28,7 +28,7 @@ const STORE_BATCH_BYTES: usize = 16 << 20;
 
 /// Authorizes requests. Only members of the cluster are allowed.
 #[derive(Clone)]
-pub(crate) struct MembershipCheck(pub(crate) Consensus);
+pub(crate) struct MembershipCheck(pub(crate) SharedStateLog);
 
 impl MembershipCheck {
     /// Checks that the caller is a member according to the cluster state. TLS has already authenticated the caller.

@@ -272,7 +272,7 @@ impl Disk {
 }
 
 /// Opens a path beneath `dir`.
-pub(crate) fn open_beneath(dir: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
+pub fn open_beneath(dir: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
     loop {
         match openat2(dir, os(path), flags | OFlags::CLOEXEC, Mode::empty(), BENEATH) {
             // A concurrent rename prevented the kernel from verifying the path, so the call is retried.
@@ -283,7 +283,7 @@ pub(crate) fn open_beneath(dir: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> i
 }
 
 /// Returns whether an error means that the path does not exist, or cannot be resolved without following a link.
-pub(crate) fn is_not_found(error: &io::Error) -> bool {
+pub fn is_not_found(error: &io::Error) -> bool {
     let code = error.raw_os_error();
     [Errno::NOENT, Errno::NOTDIR, Errno::LOOP]
         .iter()
@@ -340,7 +340,7 @@ pub(crate) fn set_modified(dir: BorrowedFd<'_>, name: &[u8], modified: Modified)
     Ok(utimensat(dir, os(name), &times(modified), AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-pub(crate) fn times(modified: Modified) -> Timestamps {
+pub fn times(modified: Modified) -> Timestamps {
     let time = Timespec {
         tv_sec: modified.seconds,
         tv_nsec: modified.nanoseconds.into(),

@@ -5,9 +5,10 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use conclave_filesync::{Expected, FileSyncError};
+use conclave_testkit::{Capability, require};
 use futures::TryStreamExt;
 
-use crate::support::{Cluster, Node, may_mount, random_bytes, wait};
+use crate::support::{Cluster, Node, random_bytes, wait};
 
 const MIB: u64 = 1 << 20;
 /// The disk space that file replication leaves free for Raft and the database.
@@ -33,7 +34,7 @@ fn reports_full_disk(node: &Node) -> bool {
 
 #[test]
 fn node_with_full_disk_rejects_writes_serves_reads_and_catches_up() {
-    if !may_mount() {
+    if !require(Capability::Namespaces) {
         return;
     }
     let cluster = Cluster::with_small_disks(3, &[("node3", "size=420m")]);
@@ -112,7 +113,7 @@ fn node_with_full_disk_rejects_writes_serves_reads_and_catches_up() {
 
 #[test]
 fn tree_on_full_disk_keeps_old_version_until_new_one_fits() {
-    if !may_mount() {
+    if !require(Capability::Namespaces) {
         return;
     }
     let cluster = Cluster::with_small_disks(3, &[("node3/resources", "size=290m,nr_inodes=200")]);

@@ -8,4 +8,3 @@ mod nodes;
 mod receive;
 mod support;
 mod watch_limit;
-mod working_copy;

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_filesync::{FileSyncError, ReceiveError, UploadLimits};
+use conclave_testkit::{Capability, require};
 use futures::{Stream, StreamExt, stream};
 
-use crate::support::{Cluster, DEADLINE, may_mount, random_bytes, wait};
+use crate::support::{Cluster, DEADLINE, random_bytes, wait};
 
 const MIB: u64 = 1 << 20;
 const GENEROUS_LIMITS: UploadLimits = UploadLimits {
@@ -78,7 +79,7 @@ fn other_local_accounts_cannot_access_files() {
 
 #[test]
 fn endless_upload_does_not_fill_the_disk() {
-    if !may_mount() {
+    if !require(Capability::Namespaces) {
         return;
     }
     let cluster = Cluster::with_small_disks(1, &[("node1", "size=420m")]);

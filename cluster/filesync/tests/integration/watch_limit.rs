@@ -3,6 +3,8 @@
 use std::fs;
 use std::process::Command;
 
+use conclave_testkit::{Capability, require};
+
 use crate::support::{Cluster, wait};
 
 const LIMIT: &str = "/proc/sys/user/max_inotify_watches";
@@ -14,13 +16,10 @@ fn at_the_limit_of_watches_scans_find_what_changes_until_it_is_raised() {
     if std::env::var_os(IN_NAMESPACE_VAR).is_some() {
         return run_in_namespace();
     }
-    let mut probe = Command::new("unshare");
-    probe.args(["--user", "--map-root-user", "--"]);
-    if probe.arg("true").status().is_ok_and(|status| !status.success()) {
-        eprintln!("skipped: this account may make no user namespace");
+    if !require(Capability::UserNamespaces) {
         return;
     }
-    let exit_status = Command::new("unshare")
+    let output = Command::new("unshare")
         .args(["--user", "--map-root-user", "--"])
         .arg(std::env::current_exe().unwrap())
         .args([
@@ -29,9 +28,12 @@ fn at_the_limit_of_watches_scans_find_what_changes_until_it_is_raised() {
         ])
         .arg("--nocapture")
         .env(IN_NAMESPACE_VAR, "1")
-        .status()
+        .output()
         .unwrap();
-    assert!(exit_status.success());
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
+        "{output:?}"
+    );
 }
 
 fn run_in_namespace() {

@@ -72,7 +72,7 @@ impl Node {
                 identity,
                 listener: bind(address(port)).await.unwrap(),
             };
-            let files = FileSync::start(options, &consensus, &tasks).unwrap();
+            let files = FileSync::start(options, Arc::new(consensus.clone()), &tasks).unwrap();
             std::mem::forget(tasks);
             (consensus, files)
         });
@@ -105,10 +105,6 @@ impl Node {
 
     pub fn consensus(&self) -> &Consensus {
         &self.running().consensus
-    }
-
-    pub fn runtime(&self) -> &tokio::runtime::Handle {
-        self.running().runtime.handle()
     }
 
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
@@ -205,15 +201,6 @@ impl Drop for SmallDisk {
             eprintln!("{} is still mounted: {error}", self.subdir.display());
         }
     }
-}
-
-/// Returns whether this account may mount file systems. Prints a message if it may not.
-pub fn may_mount() -> bool {
-    let is_root = nix::unistd::Uid::effective().is_root();
-    if !is_root {
-        eprintln!("skipped: to mount a small disk takes root");
-    }
-    is_root
 }
 
 pub fn wait(description: &str, condition: impl Fn() -> bool) {

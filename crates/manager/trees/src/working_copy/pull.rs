@@ -3,26 +3,25 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use conclave_cluster_state::files::{Entry, FileEntry, FilePath, MAX_COMPONENT_BYTES};
-use futures::TryStreamExt;
-use tokio::runtime::Handle;
+use conclave_cluster_state::files::{Entry, FileEntry, FilePath};
+use conclave_filesync::{FileSyncError, SYNC_EACH_MAX, split_content, times};
+use conclave_runtime::{RESERVE_BYTES, free_bytes};
 
 use super::baseline::Synced;
 use super::directory::{Directory, Stamp};
 use super::{WorkingCopy, links, plan};
-use crate::FileSyncError;
-use crate::chunk::split_into_chunks;
-use crate::tree::{SYNC_EACH_MAX, times};
+use crate::edit::conflict_name;
+use crate::{Content, ContentReader, Entries, ObjectReader};
 
 /// The policy of a pull for a path that has changed both locally and in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {
-    /// Keeps the local version, which the next push commits. Use this while a process may be writing to the directory.
+    /// Keeps the local version, for the next commit. Use this while a process may be writing to the directory.
     KeepLocal,
     /// Takes the store's version, and renames the local version to `NAME.conflict-NODE-ID`.
     RenameLocal,
@@ -39,31 +38,36 @@ enum TargetState {
 }
 
 impl WorkingCopy {
-    /// Applies the changes that this node knows. Call [`crate::FileSync::catch_up`] first to include every
-    /// acknowledged change.
+    /// Applies the differences between the baseline and `stored`. Returns false if a local version was kept instead.
     ///
     /// # Errors
     /// When no reachable node has a file's content, or the disk fails. A later pull continues the work.
-    pub fn pull(&mut self, on_conflict: OnConflict) -> Result<(), FileSyncError> {
-        let manifest = self.files.manifest();
-        let directory = self.open(&manifest)?;
-        if self.pulled_version == Some(manifest.version()) {
-            return Ok(());
+    pub fn pull(
+        &mut self,
+        stored: &Entries,
+        objects: &dyn ObjectReader,
+        on_conflict: OnConflict,
+    ) -> Result<bool, FileSyncError> {
+        let directory = self.open()?;
+        let changes = plan::remote_changes(&self.baseline.paths, stored);
+        if changes.is_empty() {
+            return Ok(true);
         }
-        let changes = plan::remote_changes(&self.baseline.paths, &manifest, &self.options.root);
-        let mut is_complete = true;
-        if !changes.is_empty() {
-            let staging = self.options.state_dir.join("staging");
-            let applied = self
-                .stage_all(&directory, &changes, &staging)
-                .and_then(|()| self.apply_all(&directory, &changes, &staging, on_conflict));
-            let cleaned = remove_tree(&staging).map_err(FileSyncError::system("remove", &staging));
-            let saved = self.save_baseline(&manifest);
-            is_complete = applied?;
-            cleaned.and(saved)?;
-        }
-        self.pulled_version = is_complete.then_some(manifest.version());
-        Ok(())
+        let staging = self.options.state_dir.join("staging");
+        let applied = self
+            .stage_all(&directory, &changes, objects, &staging)
+            .and_then(|()| self.apply_all(&directory, &changes, &staging, on_conflict));
+        let cleaned = remove_tree(&staging).map_err(FileSyncError::system("remove", &staging));
+        let saved = self.save_baseline();
+        let is_complete = applied?;
+        cleaned.and(saved)?;
+        Ok(is_complete)
+    }
+
+    /// Returns whether the baseline has exactly these entries.
+    pub(crate) fn is_based_on(&self, stored: &Entries) -> bool {
+        let entries = self.baseline.paths.iter().map(|(path, synced)| (path, &synced.entry));
+        entries.eq(stored)
     }
 
     /// Creates every new entry in the staging directory, durably and with its final owner and mode.
@@ -71,19 +75,23 @@ impl WorkingCopy {
         &self,
         directory: &Directory,
         changes: &BTreeMap<FilePath, Option<Entry>>,
+        objects: &dyn ObjectReader,
         staging: &Path,
     ) -> Result<(), FileSyncError> {
         remove_tree(staging)
             .and_then(|()| std::fs::create_dir_all(staging))
             .map_err(FileSyncError::system("create", staging))?;
         let files = || changes.values().flatten().filter_map(Entry::file);
-        self.files.check_space(staging, files().map(|file| file.size).sum())?;
+        check_space(staging, files().map(|file| file.size).sum())?;
+        let mut contents = ContentReader::new(objects, files().map(Content::of))?;
         let sync_each = files().count() <= SYNC_EACH_MAX;
         for (index, (path, entry)) in changes.iter().enumerate() {
             let staged = staged_path(staging, index);
             let created = match entry {
                 None => continue,
-                Some(Entry::File(file)) => Ok(self.stage_file(path, file, &staged, sync_each)?),
+                Some(Entry::File(file)) => {
+                    contents.next(file.size, |source| Ok(stage_file(source, file, &staged, sync_each)))?
+                }
                 Some(Entry::Symlink { target }) => symlink(OsStr::from_bytes(&links::decode(target)), &staged),
                 Some(Entry::Directory { mode }) => std::fs::create_dir(&staged)
                     .and_then(|()| std::fs::set_permissions(&staged, Permissions::from_mode(mode | 0o700))),
@@ -98,25 +106,6 @@ impl WorkingCopy {
         } else {
             directory.sync_file_system()
         }
-    }
-
-    fn stage_file(&self, path: &FilePath, entry: &FileEntry, staged: &Path, sync: bool) -> Result<(), FileSyncError> {
-        let error = || FileSyncError::system("write", staged);
-        let mut file = File::create_new(staged).map_err(error())?;
-        Handle::current().block_on(async {
-            let reader = self.files.open_entry(path, entry, 0).await?;
-            let mut pieces = std::pin::pin!(reader.read_all());
-            while let Some(piece) = pieces.try_next().await? {
-                file.write_all(&piece).map_err(error())?;
-            }
-            Ok::<(), FileSyncError>(())
-        })?;
-        let finish = || {
-            file.set_permissions(Permissions::from_mode(entry.mode | 0o400))?;
-            rustix::fs::futimens(&file, &times(entry.modified))?;
-            if sync { file.sync_all() } else { Ok(()) }
-        };
-        finish().map_err(error())
     }
 
     /// Applies deletions, children first, and then the staged entries, parents first. Returns whether all were applied.
@@ -145,14 +134,14 @@ impl WorkingCopy {
         Ok(kept.is_empty())
     }
 
-    /// Removes a path that the store has deleted. Anything that stays counts as new, and the next push commits it.
+    /// Removes a path that the store has deleted. Anything that stays counts as new, and the next commit includes it.
     fn delete(&mut self, directory: &Directory, path: &FilePath, on_conflict: OnConflict) -> io::Result<()> {
         match directory.stamp(path)? {
             None => {}
             Some(local) if local.is_directory() => {
                 remove_if_empty(directory, path, &local)?;
             }
-            Some(local) if self.is_unchanged(path, local) => directory.remove(path, &local)?,
+            Some(local) if self.is_unchanged(directory, path, local)? => directory.remove(path, &local)?,
             Some(_) => {
                 self.resolve_conflict(directory, path, on_conflict)?;
             }
@@ -213,7 +202,7 @@ impl WorkingCopy {
             if remove_if_empty(directory, path, &local)? {
                 return Ok(TargetState::Free);
             }
-        } else if self.is_unchanged(path, local) {
+        } else if self.is_unchanged(directory, path, local)? {
             // A rename replaces a file atomically, but not with a directory.
             if entry.is_directory() {
                 directory.remove(path, &local)?;
@@ -225,9 +214,12 @@ impl WorkingCopy {
         self.resolve_conflict(directory, path, on_conflict)
     }
 
-    fn is_unchanged(&self, path: &FilePath, local: Stamp) -> bool {
-        let synced = self.baseline.paths.get(path);
-        synced.is_some_and(|synced| synced.stamp == Some(local))
+    fn is_unchanged(&self, directory: &Directory, path: &FilePath, local: Stamp) -> io::Result<bool> {
+        match self.baseline.paths.get(path) {
+            None => Ok(false),
+            Some(Synced { entry, stamp: None }) => has_content(directory, path, local, entry),
+            Some(synced) => Ok(synced.stamp == Some(local)),
+        }
     }
 
     fn resolve_conflict(
@@ -239,17 +231,36 @@ impl WorkingCopy {
         if on_conflict == OnConflict::KeepLocal {
             return Ok(TargetState::Occupied);
         }
-        let id = uuid::Uuid::new_v4().simple().to_string();
-        let suffix = format!(".conflict-{}-{}", self.options.node, &id[..8]);
-        let stem = String::from_utf8_lossy(path.name());
-        let stem = &stem[..stem.floor_char_boundary(MAX_COMPONENT_BYTES.saturating_sub(suffix.len()))];
-        let name = format!("{stem}{suffix}");
+        let name = conflict_name(path, &self.options.node);
         directory.rename(path, name.as_bytes())?;
         self.warnings.push(format!(
             "{path} was changed both on this node and elsewhere; this node's version was renamed to {name}"
         ));
         Ok(TargetState::Free)
     }
+}
+
+fn stage_file(source: &mut dyn Read, entry: &FileEntry, staged: &Path, sync: bool) -> io::Result<()> {
+    const BUFFER_BYTES: u64 = 1 << 20;
+    let mut file = File::create_new(staged)?;
+    let capacity = entry.size.clamp(1, BUFFER_BYTES) as usize;
+    io::copy(&mut BufReader::with_capacity(capacity, source), &mut file)?;
+    file.set_permissions(Permissions::from_mode(entry.mode | 0o400))?;
+    rustix::fs::futimens(&file, &times(entry.modified))?;
+    if sync { file.sync_all() } else { Ok(()) }
+}
+
+/// Checks that the disk of a directory has this many bytes free in addition to the reserve.
+pub(super) fn check_space(directory: &Path, bytes: u64) -> Result<(), FileSyncError> {
+    let free = free_bytes(directory).map_err(FileSyncError::system("inspect", directory))?;
+    if free < bytes.saturating_add(RESERVE_BYTES) {
+        return Err(FileSyncError::DiskFull {
+            path: directory.to_owned(),
+            free,
+            reserve: RESERVE_BYTES,
+        });
+    }
+    Ok(())
 }
 
 fn staged_path(staging: &Path, index: usize) -> PathBuf {
@@ -271,12 +282,13 @@ fn remove_if_empty(directory: &Directory, path: &FilePath, stamp: &Stamp) -> io:
 }
 
 /// Returns whether a local file or link has the content of an entry.
-fn has_content(directory: &Directory, path: &FilePath, local: Stamp, entry: &Entry) -> io::Result<bool> {
+pub(super) fn has_content(directory: &Directory, path: &FilePath, local: Stamp, entry: &Entry) -> io::Result<bool> {
     Ok(match (local, entry) {
         (Stamp::Symlink { .. }, Entry::Symlink { target }) => directory.read_link(path)? == links::decode(target),
         (Stamp::File(local), Entry::File(stored)) if local.size == stored.size => {
-            let content = io::Read::take(directory.open_file(path)?, local.size);
-            split_into_chunks(content, |_| true).map_err(io::Error::other)?.content == stored.content
+            let mut content = directory.open_file(path)?.take(local.size);
+            let (hash, ..) = split_content(&mut content, &mut |_, _| true)?;
+            hash == stored.content
         }
         _ => false,
     })

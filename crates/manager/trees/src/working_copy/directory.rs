@@ -9,11 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use conclave_cluster_state::files::{FilePath, Modified};
+use conclave_filesync::{FileSyncError, is_not_found, open_beneath};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, Stat};
 use serde::{Deserialize, Serialize};
-
-use crate::FileSyncError;
-use crate::tree::{is_not_found, open_beneath};
 
 /// Distinguishes a directory from an earlier one at the same path. File systems reuse inode numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +71,10 @@ impl Stamp {
         }
     }
 
+    pub(super) fn size(&self) -> u64 {
+        if let Self::File(file) = self { file.size } else { 0 }
+    }
+
     pub(super) fn is_directory(&self) -> bool {
         matches!(self, Self::Directory { .. })
     }
@@ -91,7 +93,7 @@ impl Stamp {
 }
 
 /// An open working copy. Paths are relative to it.
-pub(super) struct Directory {
+pub(crate) struct Directory {
     path: PathBuf,
     root: File,
     identity: Identity,

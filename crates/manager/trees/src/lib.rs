@@ -1,0 +1,27 @@
+//! Immutable, content-addressed directory trees, and local copies of them
+//! (docs/decisions/0063-working-copies-of-deployment-directories.md).
+//!
+//! An *object* is a chunk of the file store's content format. A file is a [`Content`], and so is the listing of a
+//! directory, so one hash identifies a whole [`Tree`]. A [`Checkout`] commits local directories as such a tree to a
+//! [`Repository`].
+//!
+//! This crate knows neither the database nor the network. Its functions block.
+
+mod checkout;
+mod edit;
+mod import;
+mod objects;
+mod repository;
+mod tree;
+mod working_copy;
+
+pub use checkout::{Checkout, Commit, CommitReport, Pauser};
+pub use edit::{Change, Conflicts, Entries, differences};
+pub use import::import;
+pub use objects::{Content, ContentReader, ObjectReader, ObjectStore, ObjectWriter, copy_contents};
+pub use repository::{Head, Proposal, Purpose, Repository};
+pub use tree::{Tree, mark_reachable};
+pub use working_copy::{OnConflict, Quota, QuotaExceeded, WorkingCopy, WorkingCopyOptions, recorded_usage};
+
+/// The result of this crate's functions.
+pub type Result<T> = std::result::Result<T, conclave_filesync::FileSyncError>;

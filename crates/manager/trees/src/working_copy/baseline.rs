@@ -1,0 +1,174 @@
+//! The state in which a working copy and the store last agreed, kept on disk across restarts.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use conclave_cluster_state::files::{Entry, FilePath};
+use conclave_filesync::FileSyncError;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::WorkingCopy;
+use super::directory::{Identity, Stamp};
+use crate::Result;
+
+const FILE: &str = "baseline";
+/// The baseline of a commit whose outcome is not known yet.
+const PENDING_FILE: &str = "pending";
+const USAGE_FILE: &str = "usage";
+/// The disk space that an entry takes beside its content.
+const ENTRY_OVERHEAD_BYTES: u64 = 4096;
+
+/// A path that was synchronized.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Synced {
+    /// The entry as the store had it.
+    pub(super) entry: Entry,
+    /// The local file's metadata at that time. `None` forces the next commit to read the file.
+    pub(super) stamp: Option<Stamp>,
+}
+
+/// The synchronized paths, relative to the working copy.
+pub(super) type SyncedPaths = BTreeMap<FilePath, Synced>;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Baseline {
+    /// The directory that the stamps were taken in.
+    pub(super) directory: Option<Identity>,
+    pub(super) paths: SyncedPaths,
+    /// A revision that the store had reached when the baseline was saved.
+    #[serde(default)]
+    pub(super) revision: i64,
+    /// The commit that produced the baseline.
+    #[serde(default)]
+    pub(super) commit: Option<Uuid>,
+}
+
+impl Baseline {
+    /// Reads a baseline. Without one, no file counts as deleted and every difference is a conflict, so nothing is lost.
+    fn load(path: &Path) -> Self {
+        let loaded = match std::fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Self::default(),
+            read => read.and_then(|bytes| rmp_serde::from_slice(&bytes).map_err(std::io::Error::other)),
+        };
+        loaded.unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "failed to read a sync baseline; comparing all files");
+            Self::default()
+        })
+    }
+
+    /// Replaces a file. It needs no `fsync`, because an older baseline loses nothing.
+    fn save(&self, state_dir: &Path, name: &str) -> Result<()> {
+        let path = state_dir.join(name);
+        let usage = self.bytes() + ENTRY_OVERHEAD_BYTES * self.paths.len() as u64;
+        let write = || {
+            let temporary = path.with_extension("new");
+            let bytes = rmp_serde::to_vec(self).map_err(std::io::Error::other)?;
+            std::fs::create_dir_all(state_dir)?;
+            std::fs::write(state_dir.join(USAGE_FILE), usage.to_string())?;
+            std::fs::write(&temporary, bytes)?;
+            std::fs::rename(&temporary, &path)
+        };
+        write().map_err(FileSyncError::system("write", &path))
+    }
+
+    /// Returns the total size of the files.
+    pub(super) fn bytes(&self) -> u64 {
+        let files = self.paths.values().filter_map(|synced| synced.entry.file());
+        files.map(|file| file.size).sum()
+    }
+}
+
+/// Returns the approximate disk space of the working copy with this state directory, as of its last synchronization.
+pub fn recorded_usage(state_dir: &Path) -> u64 {
+    let text = std::fs::read_to_string(state_dir.join(USAGE_FILE));
+    // The copies of release 3 have no such file.
+    let from_baseline = || Baseline::load(&state_dir.join(FILE)).bytes();
+    text.ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_else(from_baseline)
+}
+
+impl WorkingCopy {
+    pub(super) fn load_baseline(&self) -> Baseline {
+        Baseline::load(&self.options.state_dir.join(FILE))
+    }
+
+    pub(super) fn stamp_of_baseline(&self) -> Option<Stamp> {
+        let stat = rustix::fs::stat(self.options.state_dir.join(FILE));
+        stat.ok().as_ref().map(Stamp::of)
+    }
+
+    pub(super) fn save_baseline(&mut self) -> Result<()> {
+        self.baseline.save(&self.options.state_dir, FILE)?;
+        self.baseline_stamp = self.stamp_of_baseline();
+        Ok(())
+    }
+
+    pub(crate) fn is_newer_than(&self, revision: i64) -> bool {
+        self.baseline.revision > revision
+    }
+
+    /// Notes the store's revision. Returns true if the store has been restored to an earlier one. All local files then
+    /// count as uncommitted, so that none is deleted without a copy.
+    pub(crate) fn note_revision(&mut self, revision: i64) -> bool {
+        let is_restored = self.is_newer_than(revision);
+        if is_restored {
+            self.replace_baseline(Baseline {
+                directory: self.baseline.directory,
+                ..Baseline::default()
+            });
+        }
+        self.baseline.revision = revision;
+        is_restored
+    }
+
+    /// Saves the baseline in memory as the one that applies if this commit is accepted.
+    pub(crate) fn prepare(&mut self, commit: Uuid, revision: i64) -> Result<()> {
+        self.baseline.commit = Some(commit);
+        self.baseline.revision = revision;
+        self.baseline.save(&self.options.state_dir, PENDING_FILE)
+    }
+
+    /// Makes the prepared baseline the current one.
+    pub(crate) fn confirm(&mut self) -> Result<()> {
+        let pending = self.options.state_dir.join(PENDING_FILE);
+        let renamed = std::fs::rename(&pending, self.options.state_dir.join(FILE));
+        renamed.map_err(FileSyncError::system("rename", pending))?;
+        self.baseline_stamp = self.stamp_of_baseline();
+        Ok(())
+    }
+
+    /// Discards the baseline in memory, so that it is read from disk again.
+    pub(crate) fn unload(&mut self) {
+        self.replace_baseline(Baseline::default());
+    }
+
+    pub(crate) fn has_pending_commit(&self) -> bool {
+        self.options.state_dir.join(PENDING_FILE).exists()
+    }
+
+    /// Completes or undoes an interrupted commit, given the last one that the store has accepted from this node.
+    pub(crate) fn resolve_pending_commit(&mut self, accepted: Option<Uuid>) -> Result<()> {
+        let pending = self.options.state_dir.join(PENDING_FILE);
+        self.unload();
+        if accepted.is_some() && Baseline::load(&pending).commit == accepted {
+            return self.confirm();
+        }
+        std::fs::remove_file(&pending).map_err(FileSyncError::system("remove", pending))
+    }
+
+    /// Deletes the baseline, before the directory itself is deleted.
+    pub(crate) fn delete_baseline(&mut self) -> Result<()> {
+        self.unload();
+        for name in [FILE, USAGE_FILE] {
+            let path = self.options.state_dir.join(name);
+            match std::fs::remove_file(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                removed => removed.map_err(FileSyncError::system("remove", path))?,
+            }
+        }
+        Ok(())
+    }
+}

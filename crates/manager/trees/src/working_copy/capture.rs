@@ -1,0 +1,221 @@
+//! Reads the changed files of a working copy.
+//!
+//! A capture alternates between scans and reads. A file is read again only if its stamp has changed, so the last read,
+//! during which the processes are paused, has little left to do.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Seek};
+
+use conclave_cluster_state::files::{Entry, FilePath};
+use conclave_filesync::{FileSyncError, SYNC_EACH_MAX, is_not_found};
+
+use super::baseline::Synced;
+use super::directory::{Directory, FileStamp, Stamp};
+use super::pull::check_space;
+use super::scan::Scan;
+use super::{Quota, QuotaExceeded, WorkingCopy, links};
+use crate::{Change, ObjectWriter, Result};
+
+/// The changes of one working copy on their way into a commit.
+pub(crate) struct Capture<'a> {
+    copy: &'a mut WorkingCopy,
+    directory: Directory,
+    quota: Quota,
+    scan: Scan,
+    read: HashMap<FilePath, Synced>,
+}
+
+/// Files that were copied to a temporary file, so that paused processes do not wait for the network.
+pub(crate) struct Spool {
+    contents: File,
+    /// The files in order, each with the length that was copied.
+    files: Vec<(FilePath, FileStamp)>,
+}
+
+impl<'a> Capture<'a> {
+    /// Scans the working copy.
+    pub(crate) fn start(copy: &'a mut WorkingCopy, quota: Quota) -> Result<Self> {
+        let directory = copy.open()?;
+        let scan = copy.scan(&directory, quota)?;
+        Ok(Self {
+            copy,
+            directory,
+            quota,
+            scan,
+            read: HashMap::new(),
+        })
+    }
+
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.scan.changes.is_empty()
+    }
+
+    pub(crate) fn exceeded(&self) -> Option<QuotaExceeded> {
+        self.scan.exceeded
+    }
+
+    /// Scans again, and returns whether nothing has changed since the previous scan.
+    pub(crate) fn rescan(&mut self) -> Result<bool> {
+        self.scan.watch = None;
+        let scan = self.copy.scan(&self.directory, self.quota)?;
+        let is_equal = scan.changes == self.scan.changes;
+        self.scan = scan;
+        Ok(is_equal)
+    }
+
+    /// Stores the files that have changed since they were last read.
+    pub(crate) fn store(&mut self, writer: &mut ObjectWriter<'_>) -> Result<()> {
+        let unread = self.unread();
+        // After a power failure, a file that was not flushed would look like a newer change, and replace the good copy.
+        // A flush also makes the next write through `mmap` change the file's stamp.
+        let sync_each = unread.len() <= SYNC_EACH_MAX;
+        if !sync_each {
+            self.directory.sync_file_system()?;
+        }
+        for (path, scanned) in unread {
+            let Some((file, opened)) = self.open(&path, scanned)? else {
+                continue;
+            };
+            if sync_each {
+                file.sync_data()
+                    .map_err(self.directory.error("sync", path.as_bytes()))?;
+            }
+            let stamp = (Stamp::File(opened) == scanned).then_some(scanned);
+            // If the file changes during the read, the next scan finds another stamp.
+            self.store_file(path, &file, opened, stamp, writer)?;
+        }
+        Ok(())
+    }
+
+    /// Copies the files that have changed since they were last read to the local disk.
+    pub(crate) fn spool(&mut self) -> Result<Spool> {
+        let unread = self.unread();
+        let state_dir = &self.copy.options.state_dir;
+        let created = std::fs::create_dir_all(state_dir).and_then(|()| tempfile::tempfile_in(state_dir));
+        let mut contents = created.map_err(FileSyncError::system("write to", state_dir))?;
+        check_space(state_dir, unread.iter().map(|(_, stamp)| stamp.size()).sum())?;
+        let mut files = Vec::new();
+        for (path, scanned) in unread {
+            let Some((file, opened)) = self.open(&path, scanned)? else {
+                continue;
+            };
+            let copied = io::copy(&mut (&file).take(opened.size), &mut contents);
+            let size = copied.map_err(self.directory.error("copy", path.as_bytes()))?;
+            files.push((path, FileStamp { size, ..opened }));
+        }
+        Ok(Spool { contents, files })
+    }
+
+    /// Stores the copied files. They were not flushed, so they get no stamp, and the next commit reads them again.
+    pub(crate) fn store_spooled(&mut self, mut spool: Spool, writer: &mut ObjectWriter<'_>) -> Result<()> {
+        let rewound = spool.contents.rewind();
+        rewound.map_err(FileSyncError::system("read from", &self.copy.options.state_dir))?;
+        for (path, metadata) in spool.files {
+            self.store_file(path, &spool.contents, metadata, None, writer)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the changes to the baseline in memory, and returns those that the store needs.
+    pub(crate) fn finish(mut self) -> Vec<Change> {
+        let paths = &mut self.copy.baseline.paths;
+        let mut changes = Vec::new();
+        for path in self.scan.changes.removed {
+            let before = paths.remove(&path).map(|synced| synced.entry);
+            changes.push(Change {
+                path,
+                before,
+                after: None,
+            });
+        }
+        let mut is_complete = self.scan.exceeded.is_none();
+        for (path, _) in self.scan.changes.changed {
+            let synced = self.read.remove(&path);
+            is_complete &= synced.as_ref().is_some_and(|synced| synced.stamp.is_some());
+            let Some(synced) = synced else { continue };
+            let after = Some(synced.entry.clone());
+            let before = paths.insert(path.clone(), synced).map(|synced| synced.entry);
+            // After a `chown`, for example, only the stamp differs.
+            if before != after {
+                changes.push(Change { path, before, after });
+            }
+        }
+        self.copy.watch = self.scan.watch.filter(|_| is_complete);
+        changes
+    }
+
+    fn unread(&self) -> Vec<(FilePath, Stamp)> {
+        let is_unread =
+            |(path, stamp): &&(FilePath, Stamp)| self.read.get(path).is_none_or(|synced| synced.stamp != Some(*stamp));
+        self.scan.changes.changed.iter().filter(is_unread).cloned().collect()
+    }
+
+    fn store_file(
+        &mut self,
+        path: FilePath,
+        source: &File,
+        metadata: FileStamp,
+        stamp: Option<Stamp>,
+        writer: &mut ObjectWriter<'_>,
+    ) -> Result<()> {
+        let content = writer.add(&path, &mut source.take(metadata.size))?;
+        let entry = Entry::File(content.into_file(metadata.mode | 0o400, metadata.modified));
+        self.read.insert(path, Synced { entry, stamp });
+        Ok(())
+    }
+
+    /// Opens a file. A directory or a link is recorded at once, and a path that cannot be stored is reported.
+    fn open(&mut self, path: &FilePath, scanned: Stamp) -> Result<Option<(File, FileStamp)>> {
+        self.read.remove(path);
+        let entry = match scanned {
+            Stamp::File(scanned) => return self.open_file(path, scanned),
+            // Every node must be able to manage its copy, also if it does not run as root.
+            Stamp::Directory { mode } => Entry::Directory { mode: mode | 0o700 },
+            Stamp::Symlink { .. } => match self.directory.read_link(path).map(|target| links::encode(&target)) {
+                Ok(target) if target.stays_inside(path) => Entry::Symlink { target },
+                Ok(_) => return Ok(self.skip(path, "the link's target is too long")),
+                Err(cause) if is_not_found(&cause) || cause.kind() == ErrorKind::InvalidInput => return Ok(None),
+                Err(cause) => return Err(self.directory.error("read", path.as_bytes())(cause)),
+            },
+            Stamp::Special => return Ok(None),
+        };
+        self.read.insert(
+            path.clone(),
+            Synced {
+                entry,
+                stamp: Some(scanned),
+            },
+        );
+        Ok(None)
+    }
+
+    fn open_file(&mut self, path: &FilePath, scanned: FileStamp) -> Result<Option<(File, FileStamp)>> {
+        /// Limits by how much a file that is being written can exceed the size that the quota has admitted.
+        const MAX_GROWTH_BYTES: u64 = 1 << 20;
+        let file = match self.directory.open_file(path) {
+            Err(cause) if is_not_found(&cause) => return Ok(None),
+            Err(cause) if cause.kind() == ErrorKind::PermissionDenied => {
+                return Ok(self.skip(path, "it is not readable"));
+            }
+            opened => opened.map_err(self.directory.error("read", path.as_bytes()))?,
+        };
+        let stat = rustix::fs::fstat(&file).map_err(io::Error::from);
+        let Stamp::File(mut opened) = Stamp::of(&stat.map_err(self.directory.error("inspect", path.as_bytes()))?)
+        else {
+            return Ok(None);
+        };
+        // A hard link must not give the directory's user the content of a file that this user cannot read.
+        let is_foreign = self.copy.options.owner.is_some_and(|(user, _)| user != opened.owner);
+        if is_foreign && opened.mode & 0o004 == 0 {
+            return Ok(self.skip(path, "it is a private file of another account"));
+        }
+        opened.size = opened.size.min(scanned.size + MAX_GROWTH_BYTES);
+        Ok(Some((file, opened)))
+    }
+
+    fn skip<T>(&mut self, path: &FilePath, reason: &str) -> Option<T> {
+        self.copy.report_skipped(path.as_bytes(), reason);
+        None
+    }
+}

@@ -1,0 +1,108 @@
+//! A local directory that other processes write to, and its *baseline*: the state in which it last agreed with a stored
+//! tree. The baseline tells a deletion from a file that has not arrived yet.
+//!
+//! Untrusted processes control the directory. This module resolves every path in it from an open descriptor, never
+//! follows a symbolic link, and never writes to an existing file.
+
+mod baseline;
+mod capture;
+mod directory;
+mod links;
+mod plan;
+mod pull;
+mod quota;
+mod reject;
+mod scan;
+mod watch;
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+
+use conclave_cluster_state::files::FilePath;
+
+use crate::{Result, Tree};
+use baseline::Baseline;
+pub use baseline::recorded_usage;
+pub(crate) use capture::Capture;
+use directory::{Directory, Stamp};
+pub use pull::OnConflict;
+pub use quota::{Quota, QuotaExceeded};
+use watch::ChangeWatch;
+
+/// The settings of a [`WorkingCopy`].
+#[derive(Debug, Clone)]
+pub struct WorkingCopyOptions {
+    /// The local directory. It must exist.
+    pub directory: PathBuf,
+    /// A private directory on the same file system, for the baseline and temporary files. It is created when needed.
+    pub state_dir: PathBuf,
+    /// The path under which clients see the directory. It limits the length of the paths below it.
+    pub public_path: FilePath,
+    /// The user and group that own pulled files. The default is the account of this process.
+    pub owner: Option<(u32, u32)>,
+    /// Selects the names, directly in the directory, that are never committed.
+    pub is_excluded: fn(&[u8]) -> bool,
+    /// The name of this node, which appears in the names of conflict copies.
+    pub node: String,
+}
+
+/// A local directory and its baseline.
+pub struct WorkingCopy {
+    options: WorkingCopyOptions,
+    /// Loaded on first use.
+    baseline: Baseline,
+    /// The metadata of the baseline's file when this process last read or wrote it. Another process may replace it.
+    baseline_stamp: Option<Stamp>,
+    /// The version of the whole checkout that the baseline is known to match.
+    pub(crate) pulled: Option<Tree>,
+    /// Present only if the directory equalled the baseline before the events that the watch has queued.
+    watch: Option<ChangeWatch>,
+    /// Paths that cannot be stored and have been reported.
+    reported: HashSet<Vec<u8>>,
+    warnings: Vec<String>,
+}
+
+impl WorkingCopy {
+    /// Creates the handle without touching the disk.
+    pub fn new(options: WorkingCopyOptions) -> Self {
+        Self {
+            options,
+            baseline: Baseline::default(),
+            baseline_stamp: None,
+            pulled: None,
+            watch: None,
+            reported: HashSet::new(),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Returns the conflicts and skipped files since the last call, as messages for the directory's user.
+    pub fn take_warnings(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.warnings)
+    }
+
+    /// Opens the directory, and makes sure that the baseline in memory is current and describes this directory.
+    pub(crate) fn open(&mut self) -> Result<Directory> {
+        let directory = Directory::open(&self.options.directory)?;
+        let identity = Some(directory.identity());
+        let stamp = self.stamp_of_baseline();
+        if self.baseline.directory != identity || stamp != self.baseline_stamp {
+            self.replace_baseline(self.load_baseline());
+            self.baseline_stamp = stamp;
+        }
+        // A recreated directory must not look as if its files had been deleted.
+        if self.baseline.directory != identity {
+            self.replace_baseline(Baseline {
+                directory: identity,
+                ..Baseline::default()
+            });
+        }
+        Ok(directory)
+    }
+
+    fn replace_baseline(&mut self, baseline: Baseline) {
+        self.baseline = baseline;
+        self.pulled = None;
+        self.watch = None;
+    }
+}

@@ -1,0 +1,66 @@
+//! Compares a baseline with the local directory and with the store. This module does no I/O.
+
+use std::collections::BTreeMap;
+
+use conclave_cluster_state::files::{Entry, FilePath};
+
+use super::baseline::SyncedPaths;
+use super::directory::Stamp;
+use crate::Entries;
+
+/// The differences between a working copy and its baseline.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct LocalChanges {
+    /// New and modified paths, parents first.
+    pub(super) changed: Vec<(FilePath, Stamp)>,
+    pub(super) removed: Vec<FilePath>,
+}
+
+impl LocalChanges {
+    pub(super) fn between(baseline: &SyncedPaths, mut local: Vec<(FilePath, Stamp)>) -> Self {
+        local.sort_unstable_by(|left, right| left.0.cmp(&right.0));
+        // A listing can repeat a name that is replaced while it is read.
+        local.dedup_by(|left, right| left.0 == right.0);
+        let mut changes = Self::default();
+        let mut known = baseline.iter().peekable();
+        for (path, stamp) in local {
+            while let Some((removed, _)) = known.next_if(|(other, _)| **other < path) {
+                changes.removed.push(removed.clone());
+            }
+            let synced = known.next_if(|(other, _)| **other == path);
+            if synced.is_none_or(|(_, synced)| synced.stamp != Some(stamp)) {
+                changes.changed.push((path, stamp));
+            }
+        }
+        changes.removed.extend(known.map(|(removed, _)| removed.clone()));
+        changes
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.changed.is_empty() && self.removed.is_empty()
+    }
+}
+
+/// Returns the paths whose entry in the store differs from the baseline, with `None` for a deleted path. The result
+/// includes the parents of every entry, because they may have been deleted locally.
+pub(super) fn remote_changes(baseline: &SyncedPaths, stored: &Entries) -> BTreeMap<FilePath, Option<Entry>> {
+    let mut changes = BTreeMap::new();
+    let mut known = baseline.iter().peekable();
+    for (path, entry) in stored {
+        while let Some((deleted, _)) = known.next_if(|(other, _)| *other < path) {
+            changes.insert(deleted.clone(), None);
+        }
+        let synced = known.next_if(|(other, _)| *other == path);
+        if synced.is_some_and(|(_, synced)| synced.entry == *entry) {
+            continue;
+        }
+        let mut next = Some(path.clone());
+        while let Some(path) = next.filter(|path| !changes.contains_key(path)) {
+            next = path.parent();
+            let entry = stored.get(&path).cloned();
+            changes.insert(path, entry);
+        }
+    }
+    changes.extend(known.map(|(deleted, _)| (deleted.clone(), None)));
+    changes
+}

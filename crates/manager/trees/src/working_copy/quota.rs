@@ -1,0 +1,89 @@
+//! Selects the changes that fit into a directory's quota. This module does no I/O.
+
+use std::collections::HashSet;
+
+use conclave_cluster_state::files::FilePath;
+
+use super::baseline::Baseline;
+use super::directory::Stamp;
+use super::plan::LocalChanges;
+
+/// The files that a directory already has may together grow beyond its quota by the quota divided by this number. A
+/// state file can then still be updated in a full directory.
+const HEADROOM_DIVISOR: u64 = 10;
+
+/// The size up to which a working copy may grow.
+#[derive(Debug, Clone, Copy)]
+pub struct Quota {
+    /// The total size of the files.
+    pub bytes: u64,
+    /// The number of files, links and directories.
+    pub entries: usize,
+}
+
+/// The limit that a directory exceeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QuotaExceeded {
+    Bytes(u64),
+    Entries(usize),
+}
+
+impl Quota {
+    pub const UNLIMITED: Self = Self {
+        bytes: u64::MAX,
+        entries: usize::MAX,
+    };
+
+    /// Removes the changes that do not fit. State files are small and near the top, so existing paths come first, then
+    /// shallow ones, then small ones. A directory that is already over its quota may stay that large.
+    pub(super) fn trim(self, baseline: &Baseline, changes: &mut LocalChanges) -> Option<QuotaExceeded> {
+        let old_size = |path: &FilePath| {
+            let file = baseline.paths.get(path).and_then(|synced| synced.entry.file());
+            i128::from(file.map_or(0, |file| file.size))
+        };
+        let growth = |path: &FilePath, stamp: &Stamp| i128::from(stamp.size()) - old_size(path);
+        let is_new = |path: &FilePath| !baseline.paths.contains_key(path);
+        let stored_bytes = baseline.bytes();
+        let freed_bytes: i128 = changes.removed.iter().map(old_size).sum();
+        let mut spare_bytes = i128::from(self.bytes.saturating_sub(stored_bytes)) + freed_bytes;
+        let mut spare_entries = self.entries.saturating_sub(baseline.paths.len()) + changes.removed.len();
+
+        let added_bytes: i128 = changes.changed.iter().map(|(path, stamp)| growth(path, stamp)).sum();
+        let added_entries = changes.changed.iter().filter(|(path, _)| is_new(path)).count();
+        let exceeded = if added_entries > spare_entries {
+            QuotaExceeded::Entries(self.entries)
+        } else if added_bytes > spare_bytes {
+            QuotaExceeded::Bytes(self.bytes)
+        } else {
+            return None;
+        };
+
+        let excess = stored_bytes.saturating_sub(self.bytes);
+        let headroom = i128::from((self.bytes / HEADROOM_DIVISOR).saturating_sub(excess));
+        changes.changed.sort_by_cached_key(|(path, stamp)| {
+            let depth = is_new(path).then(|| path.ancestors().count());
+            (depth, growth(path, stamp))
+        });
+        let mut skipped = HashSet::new();
+        changes.changed.retain(|(path, stamp)| {
+            let entries = usize::from(is_new(path));
+            let bytes = growth(path, stamp);
+            let allowed_bytes = if is_new(path) {
+                spare_bytes
+            } else {
+                spare_bytes + headroom
+            };
+            let has_parent = path.parent().is_none_or(|parent| !skipped.contains(&parent));
+            let fits = has_parent && entries <= spare_entries && bytes <= allowed_bytes.max(0);
+            if fits {
+                spare_entries -= entries;
+                spare_bytes -= bytes;
+            } else {
+                skipped.insert(path.clone());
+            }
+            fits
+        });
+        changes.changed.sort_unstable_by(|left, right| left.0.cmp(&right.0));
+        Some(exceeded)
+    }
+}

@@ -1,0 +1,141 @@
+//! Finds the local changes of a working copy.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::OwnedFd;
+
+use conclave_cluster_state::files::FilePath;
+use conclave_filesync::is_not_found;
+use rustix::fs::{AtFlags, RawDir};
+use rustix::io::Errno;
+
+use super::directory::{Directory, Stamp};
+use super::plan::LocalChanges;
+use super::watch::ChangeWatch;
+use super::{Quota, QuotaExceeded, WorkingCopy};
+use crate::Result;
+
+/// Minimum number of entries for using inotify. A smaller working copy is scanned every time, which takes less than a
+/// millisecond.
+const WATCH_FROM_ENTRIES: usize = 256;
+
+/// The result of a scan.
+#[derive(Default)]
+pub(super) struct Scan {
+    /// The changes that fit into the quota.
+    pub(super) changes: LocalChanges,
+    pub(super) exceeded: Option<QuotaExceeded>,
+    /// Reports the changes that happen after the start of the scan.
+    pub(super) watch: Option<ChangeWatch>,
+}
+
+impl WorkingCopy {
+    /// Compares the directory with the baseline.
+    pub(super) fn scan(&mut self, directory: &Directory, quota: Quota) -> Result<Scan> {
+        let mut watch = match self.watch.take() {
+            Some(watch) if !watch.take_changes(self.options.is_excluded) => {
+                self.watch = Some(watch);
+                return Ok(Scan::default());
+            }
+            None if self.baseline.paths.len() >= WATCH_FROM_ENTRIES => ChangeWatch::new(),
+            watch => watch,
+        };
+        // Beyond this number, which exceeds the quota, only known paths are collected. That bounds the memory.
+        let limit = quota.entries.max(self.baseline.paths.len()).saturating_add(1);
+        let mut local = Vec::with_capacity(self.baseline.paths.len());
+        let mut pending = VecDeque::from([None]);
+        while let Some(parent) = pending.pop_front() {
+            let failed = || directory.error("list", parent.as_ref().map_or(b"".as_slice(), FilePath::as_bytes));
+            let opened = match directory.open_directory(parent.as_ref()) {
+                Err(cause) if is_not_found(&cause) => continue,
+                opened => opened.map_err(failed())?,
+            };
+            watch = watch.and_then(|watch| watch.with(&opened));
+            let collect = |name: &[u8], stamp: Stamp| {
+                let Some(path) = self.storable_path(parent.as_ref(), name) else {
+                    return;
+                };
+                if local.len() < limit || self.baseline.paths.contains_key(&path) {
+                    pending.extend(stamp.is_directory().then(|| Some(path.clone())));
+                    local.push((path, stamp));
+                }
+            };
+            list(&opened, collect).map_err(failed())?;
+        }
+        let mut changes = LocalChanges::between(&self.baseline.paths, local);
+        if changes.is_empty() {
+            self.watch = watch;
+            return Ok(Scan::default());
+        }
+        let exceeded = quota.trim(&self.baseline, &mut changes);
+        Ok(Scan {
+            changes,
+            exceeded,
+            watch,
+        })
+    }
+
+    /// Returns whether the directory differs from the baseline.
+    pub(crate) fn has_changes(&mut self) -> Result<bool> {
+        let directory = self.open()?;
+        let scan = self.scan(&directory, Quota { bytes: 0, entries: 0 })?;
+        Ok(!scan.changes.is_empty() || scan.exceeded.is_some())
+    }
+
+    /// Returns whether a scan has found an entry that the store cannot hold.
+    pub(crate) fn has_skipped_entries(&self) -> bool {
+        !self.reported.is_empty()
+    }
+
+    /// Returns the path of a directory entry, unless it is excluded or the store cannot hold it.
+    fn storable_path(&mut self, parent: Option<&FilePath>, name: &[u8]) -> Option<FilePath> {
+        let bytes = match parent {
+            None if (self.options.is_excluded)(name) => return None,
+            None => name.to_vec(),
+            Some(parent) => [parent.as_bytes(), name].join(&b'/'),
+        };
+        let reason = match self
+            .options
+            .public_path
+            .join(&bytes)
+            .and_then(|_| FilePath::new(&bytes))
+        {
+            Ok(path) if str::from_utf8(name).is_ok() || self.baseline.paths.contains_key(&path) => return Some(path),
+            // A snapshot could not hold the file.
+            Ok(_) => "its name is not valid UTF-8".to_owned(),
+            Err(fault) => fault.to_string(),
+        };
+        self.report_skipped(&bytes, &reason);
+        None
+    }
+
+    /// Adds a warning, once for each path.
+    pub(super) fn report_skipped(&mut self, path: &[u8], reason: &str) {
+        const REPORTED_MAX: usize = 100;
+        if self.reported.len() < REPORTED_MAX && self.reported.insert(path.to_vec()) {
+            let path = String::from_utf8_lossy(path);
+            self.warnings.push(format!("{path:?} was not replicated: {reason}"));
+        }
+    }
+}
+
+/// Passes the files, links and subdirectories of a directory to `visit`. Entries that disappear meanwhile are left out.
+fn list(directory: &OwnedFd, mut visit: impl FnMut(&[u8], Stamp)) -> io::Result<()> {
+    let mut buffer = Vec::with_capacity(32 << 10);
+    let mut reader = RawDir::new(directory, buffer.spare_capacity_mut());
+    loop {
+        let entry = match reader.next() {
+            None | Some(Err(Errno::NOENT)) => return Ok(()),
+            Some(entry) => entry?,
+        };
+        let name = entry.file_name();
+        if name == c"." || name == c".." {
+            continue;
+        }
+        match rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| Stamp::of(&stat)) {
+            Ok(Stamp::Special) | Err(Errno::NOENT) => {}
+            Ok(stamp) => visit(name.to_bytes(), stamp),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
