@@ -364,7 +364,7 @@ pub(crate) fn check_visibility_not_wider(
 
 /// Checks that an ID does not clash with another tenant's, which would make one object shadow the other. The ID must
 /// not belong to a global object of another tenant, and a global object's ID must not be used by any other tenant.
-/// Holds an advisory lock on the ID until the transaction ends.
+/// Holds a lock on the ID until the transaction ends.
 pub(crate) async fn reserve_id(
     transaction: &Transaction<'_>,
     resource: Resource,
@@ -373,9 +373,14 @@ pub(crate) async fn reserve_id(
     visibility: Visibility,
 ) -> Result<(), StoreError> {
     let (table, key, is_global) = (resource.table(), resource.key(), visibility.is_global());
-    let lock = "SELECT pg_advisory_xact_lock(hashtextextended($1 || '/' || $2, 0))";
-    let locked = transaction.execute(lock, &[&table, &id]).await;
-    locked.map_err(StoreError::from_read)?;
+    // Another insert of this key waits for this transaction, even though the row is deleted again. Advisory locks
+    // would fill the server's lock table when one request creates thousands of resources.
+    let insert = "INSERT INTO requests.id_locks VALUES (hashtextextended($1 || '/' || $2, 0))";
+    let delete = "DELETE FROM requests.id_locks WHERE key = hashtextextended($1 || '/' || $2, 0)";
+    for sql in [insert, delete] {
+        let locked = transaction.execute(sql, &[&table, &id]).await;
+        locked.map_err(StoreError::from_read)?;
+    }
     // The query joins through the small `tenants` table, because IDs are indexed per tenant.
     let others = format!(
         "SELECT FROM tenants t JOIN {table} x ON x.tenant_name = t.name

@@ -2,13 +2,17 @@
 //! executing it, and costs an extra round trip.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use deadpool_postgres::{ClientWrapper, Hook, HookError, Metrics, Object};
+use futures::FutureExt;
 use serde::de::DeserializeOwned;
+use tokio::sync::MutexGuard;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 
+use crate::request_transaction::RequestTransaction;
 use crate::{JsonText, StoreError};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
@@ -31,11 +35,26 @@ pub(crate) const INSERT_BATCH_SIZE: usize = 500;
 
 type Parameters<'a> = &'a [&'a (dyn ToSql + Sync)];
 
-/// A connection from the pool.
-pub(crate) struct Connection(pub(crate) Object);
+/// A connection from the pool. Inside a request's transaction, its statements become part of that transaction.
+pub(crate) struct Connection {
+    pub(crate) client: Arc<Object>,
+    pub(crate) request: Option<Arc<RequestTransaction>>,
+}
 
-/// A transaction that is rolled back unless it is committed.
-pub(crate) struct Transaction<'c>(deadpool_postgres::Transaction<'c>);
+/// A transaction that is rolled back unless it is committed. Inside a request's transaction, it is a savepoint.
+pub(crate) struct Transaction<'c> {
+    client: &'c Object,
+    /// Only a savepoint has this guard.
+    savepoint_guard: Option<MutexGuard<'c, ()>>,
+    is_open: bool,
+}
+
+/// Sends a statement and discards its response. The server runs it before any later statement, and a lost connection
+/// makes that later statement fail.
+pub(crate) fn send_without_waiting(client: &tokio_postgres::Client, sql: &str) {
+    // The first poll puts the statement into the connection's queue.
+    let _response = client.batch_execute(sql).now_or_never();
+}
 
 /// Builds a struct from a row. Each field gets the column of the same name, unless it has its own expression.
 macro_rules! from_row {
@@ -55,55 +74,143 @@ pub(crate) fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, StoreError> {
     row.get::<_, JsonText>(0).decode()
 }
 
-macro_rules! prepared {
-    () => {
-        prepared!(query -> Vec<Row>, query_one -> Row, query_opt -> Option<Row>, execute -> u64);
-        prepared!(from_read: read = query -> Vec<Row>, read_one = query_one -> Row, read_opt = query_opt -> Option<Row>);
-        prepared!(from_write: write = execute -> u64, write_rows = query -> Vec<Row>);
-        prepared!(from_write: write_one = query_one -> Row, write_opt = query_opt -> Option<Row>);
-    };
-    // A lost connection makes a read unavailable, and gives a write an unknown outcome.
-    ($classify:ident: $($name:ident = $method:ident -> $answer:ty),*) => {
-        $(#[allow(dead_code, reason = "connections and transactions have the same methods")]
-        pub(crate) async fn $name(&self, sql: &str, parameters: Parameters<'_>) -> Result<$answer, StoreError> {
-            self.$method(sql, parameters).await.map_err(StoreError::$classify)
-        })*
-    };
-    ($($method:ident -> $answer:ty),*) => {
-        $(pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$answer, Error> {
-            self.0.$method(&self.0.prepare_cached(sql).await?, parameters).await
-        })*
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StatementKind {
+    Read,
+    Write,
+}
+
+/// Defines the methods that run one cached statement, on a connection and in a transaction. A lost connection makes a
+/// read unavailable, and gives a write an unknown outcome.
+macro_rules! statement_methods {
+    ($result:ty, $method:ident: $default_kind:ident, $($name:ident: $kind:ident $classify:ident),*) => {
+        impl Connection {
+            pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, Error> {
+                let Some(savepoint) = self.statement_savepoint(StatementKind::$default_kind).await? else {
+                    return self.client.$method(&self.client.prepare_cached(sql).await?, parameters).await;
+                };
+                let result = savepoint.client.$method(&savepoint.client.prepare_cached(sql).await?, parameters).await?;
+                savepoint.release();
+                Ok(result)
+            }
+
+            $(#[allow(dead_code, reason = "connections and transactions have the same methods")]
+            pub(crate) async fn $name(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
+                self.begin_request_if_writing(StatementKind::$kind).await.map_err(StoreError::from_read)?;
+                self.$method(sql, parameters).await.map_err(StoreError::$classify)
+            })*
+        }
+
+        impl Transaction<'_> {
+            pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, Error> {
+                self.client.$method(&self.client.prepare_cached(sql).await?, parameters).await
+            }
+
+            $(#[allow(dead_code, reason = "connections and transactions have the same methods")]
+            pub(crate) async fn $name(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
+                self.$method(sql, parameters).await.map_err(StoreError::$classify)
+            })*
+        }
     };
 }
 
-impl Connection {
-    prepared!();
+statement_methods!(Vec<Row>, query: Read, read: Read from_read, write_rows: Write from_write);
+statement_methods!(Row, query_one: Read, read_one: Read from_read, write_one: Write from_write);
+statement_methods!(Option<Row>, query_opt: Read, read_opt: Read from_read, write_opt: Write from_write);
+statement_methods!(u64, execute: Write, write: Write from_write);
 
+impl Connection {
     /// Runs a query without the statement cache, so that it is planned for these parameter values. A cached statement
     /// may switch to a generic plan from its sixth execution on.
     pub(crate) async fn query_uncached(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
-        self.0.query(sql, parameters).await
+        let Some(savepoint) = self.statement_savepoint(StatementKind::Read).await? else {
+            return self.client.query(sql, parameters).await;
+        };
+        let rows = savepoint.client.query(sql, parameters).await?;
+        savepoint.release();
+        Ok(rows)
     }
 
     pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, StoreError> {
-        self.0
-            .transaction()
+        let savepoint = self.statement_savepoint(StatementKind::Write).await;
+        if let Some(savepoint) = savepoint.map_err(StoreError::from_read)? {
+            return Ok(savepoint);
+        }
+        // The value exists before `BEGIN` is sent, so that a cancelled call rolls back.
+        let transaction = Transaction {
+            client: &self.client,
+            savepoint_guard: None,
+            is_open: true,
+        };
+        transaction
+            .batch_execute("BEGIN")
             .await
-            .map(Transaction)
-            .map_err(StoreError::from_read)
+            .map_err(StoreError::from_read)?;
+        Ok(transaction)
+    }
+
+    async fn begin_request_if_writing(&self, kind: StatementKind) -> Result<(), Error> {
+        match &self.request {
+            Some(request) if kind == StatementKind::Write => request.begin(&self.client).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates a savepoint if the next statement is part of a request's transaction.
+    async fn statement_savepoint(&self, kind: StatementKind) -> Result<Option<Transaction<'_>>, Error> {
+        self.begin_request_if_writing(kind).await?;
+        let Some(request) = &self.request else {
+            return Ok(None);
+        };
+        let Some(client) = request.connection() else {
+            return Ok(None);
+        };
+        let guard = request.savepoint_lock.lock().await;
+        send_without_waiting(client, "SAVEPOINT step");
+        Ok(Some(Transaction {
+            client,
+            savepoint_guard: Some(guard),
+            is_open: true,
+        }))
     }
 }
 
 impl Transaction<'_> {
-    prepared!();
-
     pub(crate) async fn commit(self) -> Result<(), StoreError> {
-        self.0.commit().await.map_err(StoreError::from_write)
+        self.end().await.map_err(StoreError::from_write)
     }
 
     /// Ends a transaction that has only read.
     pub(crate) async fn commit_read(self) -> Result<(), StoreError> {
-        self.0.commit().await.map_err(StoreError::from_read)
+        self.end().await.map_err(StoreError::from_read)
+    }
+
+    async fn end(mut self) -> Result<(), Error> {
+        if self.savepoint_guard.is_some() {
+            self.release();
+            return Ok(());
+        }
+        self.is_open = false;
+        self.client.batch_execute("COMMIT").await
+    }
+
+    /// Releases a savepoint. If that fails, the commit of the request fails too.
+    fn release(mut self) {
+        self.is_open = false;
+        send_without_waiting(self.client, "RELEASE step");
+    }
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        if !self.is_open {
+            return;
+        }
+        let rollback = match self.savepoint_guard {
+            Some(_) => "ROLLBACK TO step; RELEASE step",
+            None => "ROLLBACK",
+        };
+        send_without_waiting(self.client, rollback);
     }
 }
 
@@ -111,15 +218,15 @@ impl Deref for Connection {
     type Target = tokio_postgres::Client;
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.client
     }
 }
 
-impl<'c> Deref for Transaction<'c> {
-    type Target = tokio_postgres::Transaction<'c>;
+impl Deref for Transaction<'_> {
+    type Target = tokio_postgres::Client;
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        self.client
     }
 }
 

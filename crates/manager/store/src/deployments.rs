@@ -11,6 +11,7 @@ use crate::connection::{INSERT_BATCH_SIZE, Transaction};
 use crate::dependencies::{NewDependency, insert_dependencies, reject_if_depended_on};
 use crate::deployment_groups::join_default_group;
 use crate::events::insert_system_execution;
+use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
 use crate::schedules::{ScheduleSpec, insert_schedule};
 use crate::sites::assign_site;
 use crate::{Resource, Store, StoreError, Visibility, WritableResource};
@@ -284,6 +285,11 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         .await
         .map_err(describe_conflict)?;
     let deployment_row: i64 = row.get(0);
+    let files = ResourceWithFiles::Deployment {
+        tenant: new.tenant.clone(),
+        id: new.id.clone(),
+    };
+    reject_pending_cleanup(transaction, &files).await?;
     if let Some(site) = &new.site {
         assign_site(transaction, (&new.tenant, &new.id, visibility), new.creator, Some(site)).await?;
     }

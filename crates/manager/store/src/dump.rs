@@ -127,7 +127,7 @@ async fn file_owners(client: &tokio_postgres::Client) -> Result<Vec<FileOwner>, 
 /// Reads the database as it was when the reader was created, regardless of later changes. Dropping the reader closes
 /// its connection.
 pub struct DumpReader {
-    client: ClientWrapper,
+    pub(crate) client: ClientWrapper,
     schema: i32,
 }
 
@@ -138,7 +138,7 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn database_dump(&self) -> Result<DumpReader, StoreError> {
         // The connection is detached from the pool, so that no other caller gets a connection with an open transaction.
-        let client = Object::take(self.client().await?.0);
+        let client = Object::take(self.pooled_client().await?);
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
         client.batch_execute(begin).await.map_err(StoreError::from_read)?;
         // The first query fixes the transaction's snapshot.

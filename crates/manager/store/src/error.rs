@@ -54,7 +54,8 @@ impl StoreError {
 
     /// Classifies the error of a statement or commit that may have changed data.
     pub(crate) fn from_write(error: tokio_postgres::Error) -> Self {
-        Self::classify(error, true)
+        // Inside a request's transaction, nothing has been committed yet, so the outcome is known.
+        Self::classify(error, !crate::request_transaction::is_active())
     }
 
     fn classify(error: tokio_postgres::Error, writes: bool) -> Self {
@@ -72,6 +73,7 @@ impl StoreError {
             SqlState::ADMIN_SHUTDOWN,
             SqlState::CRASH_SHUTDOWN,
             SqlState::CANNOT_CONNECT_NOW,
+            SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
             SqlState::READ_ONLY_SQL_TRANSACTION,
         ];
         if unavailable_codes.contains(code) || code.code().starts_with("08") {
@@ -84,6 +86,9 @@ impl StoreError {
         // PostgreSQL resolved a deadlock by rolling back this whole transaction.
         if *code == SqlState::T_R_DEADLOCK_DETECTED {
             return Self::Unavailable(db.message().to_owned());
+        }
+        if *code == SqlState::LOCK_NOT_AVAILABLE {
+            return Self::Unavailable("timed out waiting for another request that changes the same data".into());
         }
         // This happens in a newly bootstrapped cluster, whose first manager creates the schema just after the database.
         if *code == SqlState::UNDEFINED_TABLE {

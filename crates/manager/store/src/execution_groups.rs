@@ -89,8 +89,11 @@ impl Store {
                 ],
             )
             .await?;
-        insert_group_executions(&transaction, executions).await?;
-        promote(&transaction).await?;
+        // Promotion locks other groups, which must not wait while a request fills an empty group.
+        if !executions.is_empty() {
+            insert_group_executions(&transaction, executions).await?;
+            promote(&transaction).await?;
+        }
         transaction.commit().await
     }
 

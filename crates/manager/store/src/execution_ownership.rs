@@ -81,6 +81,8 @@ pub struct ClaimableExecution {
     pub owner_epoch: i64,
     /// The last manager that claimed the execution, unless it was released since.
     pub owner: Option<String>,
+    /// A node that has a lease on the deployment's directories.
+    pub holder: Option<String>,
 }
 
 /// SQL for the blueprint that a deployment had before execution `e` started to update it.
@@ -127,14 +129,16 @@ impl Store {
     ) -> Result<Vec<ClaimableExecution>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT e.id, e.owner_epoch, e.owner FROM executions e
+            "SELECT e.id, e.owner_epoch, e.owner,
+                (SELECT min(node) FROM directories.leases WHERE deployment = e.deployment_row_id) AS holder
+            FROM executions e
             WHERE {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
                 AND NOT EXISTS (SELECT FROM restoration) ORDER BY e.created_at"
         );
         let rows = client.read(&sql, &[&excluded_owners]).await?;
         let claimable = |row: tokio_postgres::Row| {
             from_row! { row => ClaimableExecution,
-                owner_epoch, owner, id: ExecutionId(row.get("id"))
+                owner_epoch, owner, holder, id: ExecutionId(row.get("id"))
             }
         };
         Ok(rows.into_iter().map(claimable).collect())
@@ -221,23 +225,6 @@ impl Store {
         let sql = "SELECT status FROM executions WHERE id = $1 AND owner_epoch = $2";
         let row = client.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
         status(row.ok_or(StoreError::Fenced(claim.id))?.get(0))
-    }
-
-    /// Returns whether a claim is still valid. Call it before causing a side effect outside the database.
-    ///
-    /// A deposed primary may still serve a plain read. The row lock turns this query into a commit, which needs the
-    /// quorum.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
-    pub async fn execution_confirm_owned(&self, claim: &ClaimedExecution) -> Result<bool, StoreError> {
-        let sql = "SELECT FROM executions WHERE id = $1 AND owner_epoch = $2 FOR KEY SHARE";
-        let locked = self
-            .client()
-            .await?
-            .execute(sql, &[&claim.id.0, &claim.owner_epoch])
-            .await;
-        Ok(locked.map_err(StoreError::from_read)? > 0)
     }
 
     /// Returns a workflow of a deployment, as its plan declares it.

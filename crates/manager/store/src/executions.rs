@@ -170,7 +170,9 @@ impl Store {
             UPDATE executions SET finished_operations = finished_operations - (
                 SELECT count(*) FROM reset WHERE type = 'RemoteWorkflowTask' AND state = 'failed') WHERE id = $1";
         transaction.write(reset, &[&id.0, &states]).await?;
-        let clear_tasks_sql = "WITH anew AS (DELETE FROM remote_tasks WHERE execution_id = $1)
+        // Attempts from before the resume belong to no owner epoch, so the new attempts wait for their end.
+        let clear_tasks_sql = "WITH cleared AS (DELETE FROM remote_tasks WHERE execution_id = $1),
+            replaced AS (UPDATE directories.leases SET owner_epoch = -1 WHERE execution_id = $1)
             UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
         transaction.write(clear_tasks_sql, &[&id.0]).await?;
         restart_if_rolled_back(&transaction, id).await?;
@@ -211,10 +213,12 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
              To execute this workflow anyway, pass \"force=true\" as a query parameter to this request"
         )));
     }
+    // `now()` would give all executions of a request the same time, and their order would be lost.
     let insert =
         "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, created_by,
-            is_dry_run, allow_custom_parameters, wait_after_fail, token_hash, scheduled_for, is_forced, execution_group_id)
-        VALUES ($1, $2, $3, $4, $5, $11, $6, $7, $8, $9, $10, $12, $13, $14)";
+            is_dry_run, allow_custom_parameters, wait_after_fail, token_hash, scheduled_for, is_forced,
+            execution_group_id, created_at)
+        VALUES ($1, $2, $3, $4, $5, $11, $6, $7, $8, $9, $10, $12, $13, $14, statement_timestamp())";
     transaction
         .write(
             insert,

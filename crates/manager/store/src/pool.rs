@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use conclave_runtime::Backoff;
 use deadpool::managed::QueueMode;
-use deadpool_postgres::{Manager, Pool, Runtime};
+use deadpool_postgres::{Manager, Object, Pool, Runtime};
+use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::{Config, NoTls};
 
 use crate::connection::{self, Connection};
 use crate::list::TotalsCache;
+use crate::request_transaction::RequestTransaction;
+use crate::sessions::APPLICATION_NAME;
 use crate::{Coalescer, RequestPreconditions, StoreError};
 
 mod embedded {
@@ -36,7 +39,7 @@ pub struct StoreOptions {
     pub user: String,
     pub password: String,
     pub database: String,
-    /// Maximum number of connections in the pool.
+    /// Maximum number of connections in both pools together.
     pub connections: usize,
     /// Timeout for getting a connection while there is no primary.
     pub timeout: Duration,
@@ -49,11 +52,27 @@ pub struct StoreOptions {
 #[derive(Clone)]
 pub struct Store {
     pool: Pool,
+    /// Write requests can hold a connection for a long time, and must leave some for workflows and reads.
+    request_pool: Pool,
     config: Arc<Config>,
     timeout: Duration,
     pause: watch::Receiver<bool>,
     pub(crate) totals: Arc<TotalsCache>,
     pub(crate) preconditions: Arc<Coalescer<RequestPreconditions>>,
+}
+
+fn build_pool(config: &Config, size: usize, timeout: Duration) -> Result<Pool, StoreError> {
+    Pool::builder(Manager::new(config.clone(), NoTls))
+        // LIFO order reuses the most recent connection, which has cached plans.
+        .queue_mode(QueueMode::Lifo)
+        .post_create(connection::post_create_hook())
+        .pre_recycle(connection::pre_recycle_hook())
+        .max_size(size)
+        .runtime(Runtime::Tokio1)
+        .wait_timeout(Some(timeout))
+        .create_timeout(Some(CONNECT_TIMEOUT))
+        .build()
+        .map_err(|error| StoreError::Internal(error.to_string()))
 }
 
 impl Store {
@@ -62,6 +81,18 @@ impl Store {
     /// # Errors
     /// Fails if the options are inconsistent.
     pub fn open(options: &StoreOptions) -> Result<Self, StoreError> {
+        Self::open_as(options, APPLICATION_NAME)
+    }
+
+    /// Creates the store of a node's manager, whose sessions [`Self::sessions_terminate`] can find.
+    ///
+    /// # Errors
+    /// Fails if the options are inconsistent.
+    pub fn open_for_node(options: &StoreOptions, node: &str) -> Result<Self, StoreError> {
+        Self::open_as(options, &format!("{APPLICATION_NAME} {node}"))
+    }
+
+    fn open_as(options: &StoreOptions, application_name: &str) -> Result<Self, StoreError> {
         let mut config = Config::new();
         config
             .host(&options.host)
@@ -69,22 +100,14 @@ impl Store {
             .user(&options.user)
             .password(&options.password)
             .dbname(&options.database)
-            .application_name("conclave manager")
+            .application_name(application_name)
             .connect_timeout(CONNECT_TIMEOUT)
             .keepalives_idle(Duration::from_secs(5));
-        let pool = Pool::builder(Manager::new(config.clone(), NoTls))
-            // LIFO order reuses the most recent connection, which has cached plans.
-            .queue_mode(QueueMode::Lifo)
-            .post_create(connection::post_create_hook())
-            .pre_recycle(connection::pre_recycle_hook())
-            .max_size(options.connections)
-            .runtime(Runtime::Tokio1)
-            .wait_timeout(Some(options.timeout))
-            .create_timeout(Some(CONNECT_TIMEOUT))
-            .build()
-            .map_err(|error| StoreError::Internal(error.to_string()))?;
+        let request_connections = options.connections.div_ceil(3);
+        let other_connections = options.connections - request_connections;
         Ok(Self {
-            pool,
+            pool: build_pool(&config, other_connections.max(1), options.timeout)?,
+            request_pool: build_pool(&config, request_connections, options.timeout)?,
             config: config.into(),
             timeout: options.timeout,
             pause: options.pause.clone(),
@@ -93,8 +116,22 @@ impl Store {
         })
     }
 
-    /// Returns a pooled connection. During a failover, it retries with backoff until the store's timeout expires.
+    /// Returns the connection of the current request's transaction if that has begun, and otherwise a pooled one.
     pub(crate) async fn client(&self) -> Result<Connection, StoreError> {
+        let request = RequestTransaction::current();
+        let client = match request.as_deref().and_then(RequestTransaction::connection) {
+            Some(client) => Arc::clone(client),
+            None => Arc::new(self.pooled_client().boxed().await?),
+        };
+        Ok(Connection { client, request })
+    }
+
+    /// Returns a pooled connection. During a failover, it retries with backoff until the store's timeout expires.
+    pub(crate) async fn pooled_client(&self) -> Result<Object, StoreError> {
+        let pool = match RequestTransaction::current() {
+            Some(_) => &self.request_pool,
+            None => &self.pool,
+        };
         let deadline = Instant::now() + self.timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
         loop {
@@ -105,11 +142,11 @@ impl Store {
                     "a failover or switchover is in progress".into(),
                 ));
             }
-            let error = match tokio::time::timeout_at(deadline, self.pool.get()).await {
+            let error = match tokio::time::timeout_at(deadline, pool.get()).await {
                 // The pause began while the connection was being opened, and this process may have been reported as
                 // idle since.
                 Ok(Ok(_)) if *pause.borrow() && pause.has_changed().is_ok() => continue,
-                Ok(Ok(client)) => return Ok(Connection(client)),
+                Ok(Ok(client)) => return Ok(client),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => return Err(StoreError::Unavailable("timed out connecting".into())),
             };
@@ -127,8 +164,8 @@ impl Store {
 
     /// Returns whether no pooled connection is currently in use.
     pub fn is_idle(&self) -> bool {
-        let status = self.pool.status();
-        status.size == status.available
+        let statuses = [self.pool.status(), self.request_pool.status()];
+        statuses.iter().all(|status| status.size == status.available)
     }
 
     /// Returns whether the database responds right now. It does not retry.
@@ -160,12 +197,16 @@ impl Store {
     /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] if a newer version of the program
     /// has migrated the schema.
     pub async fn migrate(&self) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.pooled_client().await?;
         client
             .execute("SELECT pg_advisory_lock($1)", &[&MIGRATION_LOCK])
             .await
             .map_err(StoreError::from_read)?;
-        let outcome = embedded::migrations::runner().run_async(&mut **client.0).await;
+        let outcome = embedded::migrations::runner().run_async(&mut **client).await;
+        let client = Connection {
+            client: Arc::new(client),
+            request: None,
+        };
         let views = match outcome {
             Ok(_) => crate::views::update(&client).await,
             Err(_) => Ok(()),

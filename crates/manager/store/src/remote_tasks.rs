@@ -42,6 +42,12 @@ pub struct RemoteTask {
 pub(crate) const SHOULD_RUN: &str = "NOT t.is_cancelled AND EXISTS (
     SELECT FROM executions e WHERE e.id = t.execution_id AND e.status NOT IN ('terminated', 'failed', 'cancelled'))";
 
+/// Stores the reply `$3` of worker `$1` to the task with the token hash `$2`.
+pub(crate) const STORE_REPLY: &str = "WITH replied AS (
+        UPDATE remote_tasks SET reply = $3 WHERE worker = $1 AND token_hash = $2 AND reply IS NULL RETURNING id)
+    UPDATE operations o SET agent_name = a.name, manager_name = CASE WHEN a.name IS NULL THEN $1 ELSE o.manager_name END
+    FROM replied LEFT JOIN agents a ON a.queue = $1 WHERE o.id = replied.id";
+
 impl Store {
     async fn remote_tasks(&self, condition: &str, value: &(dyn ToSql + Sync)) -> Result<Vec<RemoteTask>, StoreError> {
         let sql = format!(
@@ -75,16 +81,6 @@ impl Store {
             .remote_tasks("token_hash = $1 AND reply IS NULL", &token_hash)
             .await?
             .pop())
-    }
-
-    /// Returns whether the task with this token is still open, as [`Self::execution_confirm_owned`] does for a claim.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
-    pub async fn remote_task_confirm_open(&self, token_hash: &str) -> Result<bool, StoreError> {
-        let sql = "SELECT FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL FOR KEY SHARE";
-        let locked = self.client().await?.execute(sql, &[&token_hash]).await;
-        Ok(locked.map_err(StoreError::from_read)? > 0)
     }
 
     /// Returns the tasks that an agent or manager has not replied to, except those that have a lease.
@@ -140,7 +136,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn remote_task_withdraw(&self, claim: &ClaimedExecution, task: &RemoteTask) -> Result<bool, StoreError> {
-        let sql = "DELETE FROM remote_tasks WHERE id = $1 AND reply IS NOT DISTINCT FROM $2 AND renewals IS NOT DISTINCT FROM $3";
+        let sql = "DELETE FROM remote_tasks
+            WHERE id = $1 AND reply IS NOT DISTINCT FROM $2 AND renewals IS NOT DISTINCT FROM $3";
         self.execute_fenced(claim, sql, &[&task.offer.id.0, &task.reply, &task.renewals])
             .await
     }
@@ -202,12 +199,9 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn remote_task_reply(&self, worker: &str, token_hash: &str, reply: &str) -> Result<(), StoreError> {
-        let sql = "WITH replied AS (UPDATE remote_tasks SET reply = $3 WHERE worker = $1 AND token_hash = $2 AND reply IS NULL RETURNING id)
-            UPDATE operations o SET agent_name = a.name, manager_name = CASE WHEN a.name IS NULL THEN $1 ELSE o.manager_name END
-            FROM replied LEFT JOIN agents a ON a.queue = $1 WHERE o.id = replied.id";
         self.client()
             .await?
-            .write(sql, &[&worker, &token_hash, &reply])
+            .write(STORE_REPLY, &[&worker, &token_hash, &reply])
             .await
             .map(drop)
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_runtime::Backoff;
 
-use crate::StoreError;
+use crate::{StoreError, request_transaction};
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -27,7 +27,8 @@ impl Transient for StoreError {
 /// The request must be idempotent, because a write may have committed before its connection was lost.
 ///
 /// # Errors
-/// Returns the first error that is not transient.
+/// Returns the first error that is not transient. Nothing is retried inside a [`request_transaction`], because that
+/// transaction is lost with its connection.
 pub async fn retry_on_unavailable<T, E, F>(request: impl Fn() -> F) -> Result<T, E>
 where
     E: Transient,
@@ -36,7 +37,7 @@ where
     let mut backoff = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         match request().await {
-            Err(error) if error.is_transient() => {}
+            Err(error) if error.is_transient() && !request_transaction::is_active() => {}
             result => return result,
         }
         tokio::time::sleep(backoff.next_delay()).await;

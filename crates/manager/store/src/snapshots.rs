@@ -117,18 +117,13 @@ impl Store {
         transaction.commit().await
     }
 
-    /// Marks a snapshot as uploaded or, if its archive could not be stored, deletes its row.
+    /// Marks a snapshot as uploaded.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn snapshot_upload_finish(&self, id: &str, is_stored: bool) -> Result<(), StoreError> {
-        let action = if is_stored {
-            "UPDATE snapshots SET status = 'uploaded'"
-        } else {
-            "DELETE FROM snapshots"
-        };
-        let sql = format!("{action} WHERE id = $1 AND status = 'creating' AND execution_id IS NULL");
-        self.client().await?.write(&sql, &[&id]).await.map(drop)
+    pub async fn snapshot_upload_finish(&self, id: &str) -> Result<(), StoreError> {
+        let sql = "UPDATE snapshots SET status = 'uploaded' WHERE id = $1";
+        self.client().await?.write(sql, &[&id]).await.map(drop)
     }
 
     /// Sets the status and error message of a snapshot.

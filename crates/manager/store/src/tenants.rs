@@ -1,5 +1,6 @@
 //! Tenants, and the roles of users and groups in them.
 
+use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
 use crate::{Store, StoreError};
 
 /// A user or group that has a role in a tenant, identified by name.
@@ -47,9 +48,13 @@ impl Store {
     /// # Errors
     /// [`StoreError::Conflict`] if the name is taken.
     pub async fn tenant_create(&self, name: &str) -> Result<(), StoreError> {
-        let client = self.client().await?;
-        client.write("INSERT INTO tenants (name) VALUES ($1)", &[&name]).await?;
-        Ok(())
+        let mut client = self.client().await?;
+        let transaction = client.transaction().await?;
+        transaction
+            .write("INSERT INTO tenants (name) VALUES ($1)", &[&name])
+            .await?;
+        reject_pending_cleanup(&transaction, &ResourceWithFiles::Tenant { id: name.to_owned() }).await?;
+        transaction.commit().await
     }
 
     /// Deletes an empty tenant.

@@ -58,14 +58,27 @@ impl Store {
         Ok(taken > 0)
     }
 
-    /// Renews the leases of the tasks that may continue, and returns their token hashes.
+    /// Deletes a task whose operation has not started, so that the owner decides again where it runs.
+    ///
+    /// # Errors
+    /// When the database cannot be written.
+    pub async fn lease_abandon(&self, token_hash: &str) -> Result<(), StoreError> {
+        let sql = "WITH released AS (DELETE FROM directories.leases WHERE token_hash = $1)
+            DELETE FROM remote_tasks WHERE token_hash = $1";
+        self.client().await?.write(sql, &[&token_hash]).await.map(drop)
+    }
+
+    /// Renews the leases of the tasks that may continue, and returns their token hashes. Cancelled tasks keep only their
+    /// leases on the directories.
     ///
     /// # Errors
     /// When the database cannot be written.
     pub async fn leases_renew(&self, token_hashes: &[String]) -> Result<Vec<String>, StoreError> {
+        self.directory_renew(token_hashes).await?;
         let sql = format!(
-            "UPDATE remote_tasks t SET renewals = renewals + 1
-            WHERE token_hash = ANY($1) AND reply IS NULL AND {SHOULD_RUN} RETURNING token_hash"
+            "UPDATE remote_tasks SET renewals = renewals + 1 WHERE id IN (SELECT id FROM remote_tasks t
+                WHERE token_hash = ANY($1) AND reply IS NULL AND {SHOULD_RUN} ORDER BY id FOR UPDATE)
+            RETURNING token_hash"
         );
         let rows = self.client().await?.write_rows(&sql, &[&token_hashes]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())

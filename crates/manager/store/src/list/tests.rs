@@ -1,4 +1,4 @@
-//! Checks that no list query scans a whole table, using 100,000 rows per resource and PostgreSQL's buffer counts.
+//! Checks that no list query scans a whole table, using large tables and PostgreSQL's counts of pages and rows.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::*;
 use crate::StoreOptions;
 
-/// Maximum number of 8 KiB pages that a list of ten items may read. The smallest table has more than a thousand.
+/// Maximum number of 8 KiB pages that a list of ten items may read. A table of 100,000 rows has more than 1,000.
 const MAX_PAGES_READ: i64 = 700;
 
 async fn empty_store(server: &TestPostgres) -> Store {
@@ -28,13 +28,14 @@ async fn empty_store(server: &TestPostgres) -> Store {
     store
 }
 
-async fn populated_store(server: &TestPostgres) -> Store {
+async fn populated_store(server: &TestPostgres, rows: u32) -> Store {
     let store = empty_store(server).await;
     let client = store.client().await.unwrap();
     // Autovacuum would update the statistics in the middle of the test.
     for statement in ["ALTER SYSTEM SET autovacuum = off", "SELECT pg_reload_conf()"] {
         client.batch_execute(statement).await.unwrap();
     }
+    client.batch_execute(&format!("SET test.rows = {rows}")).await.unwrap();
     client.batch_execute(include_str!("tests/rows.sql")).await.unwrap();
     store
 }
@@ -97,10 +98,28 @@ fn narrowed(all: &ListQuery, entry: &str) -> Vec<ListQuery> {
     }
 }
 
+/// Returns the largest number of rows that one step of a plan has read.
+fn max_rows_read(plan: &Value) -> f64 {
+    let count = |key: &str| plan[key].as_f64().unwrap_or_default();
+    let own = count("Actual Rows") + count("Rows Removed by Filter");
+    let children = plan["Plans"].as_array().into_iter().flatten();
+    children.map(max_rows_read).fold(own, f64::max)
+}
+
 #[tokio::test]
 async fn no_list_reads_all_rows() {
+    check_list_costs(10_000).await;
+}
+
+#[tokio::test]
+#[ignore = "extended suite `full`; the test above has smaller tables"]
+async fn no_list_reads_all_of_a_hundred_thousand_rows() {
+    check_list_costs(100_000).await;
+}
+
+async fn check_list_costs(rows: u32) {
     let server = TestPostgres::start().await;
-    let store = populated_store(&server).await;
+    let store = populated_store(&server, rows).await;
     let client = store.client().await.unwrap();
     let row = client
         .query_one(
@@ -219,7 +238,8 @@ async fn no_list_reads_all_rows() {
             let filtered = entries.split(' ').flat_map(|entry| narrowed(&all, entry));
             for query in std::iter::once(all.clone()).chain(filtered) {
                 let (pages, plan) = cost(&store, resource, &query).await;
-                if pages > MAX_PAGES_READ {
+                let rows_read = max_rows_read(&serde_json::from_str(&plan).unwrap());
+                if pages > MAX_PAGES_READ || rows_read > f64::from(rows / 2) {
                     too_expensive.push(format!("{pages} pages for {} {query:?}\n{plan}", resource.name()));
                 }
             }
@@ -241,13 +261,13 @@ async fn level_filter_is_replanned_each_time(store: &Store) {
     // Holding this connection leaves the pool with only one.
     let _other = store.client().await.unwrap();
     for (field, value, cached_statements) in [("level", "error", 0), ("node_instance_id", "rare", 1)] {
-        store.client().await.unwrap().0.statement_cache.clear();
+        store.client().await.unwrap().client.statement_cache.clear();
         let page = store
             .list::<Value>(Resource::EVENTS, &ten_from(0).with(field, value))
             .await;
         assert_eq!(page.unwrap().total, 1);
         assert_eq!(
-            store.client().await.unwrap().0.statement_cache.size(),
+            store.client().await.unwrap().client.statement_cache.size(),
             cached_statements,
             "{field}"
         );

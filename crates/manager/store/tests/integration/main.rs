@@ -6,6 +6,7 @@ mod changes;
 mod database;
 mod filters;
 mod pause;
+mod request_transactions;
 mod snapshots;
 mod visibility;
 mod waiting;

@@ -163,7 +163,7 @@ async fn database_restore_is_atomic() {
         creator: "admin".into(),
     };
     store.snapshot_create(&new, None).await.unwrap();
-    store.snapshot_upload_finish(&new.id, true).await.unwrap();
+    store.snapshot_upload_finish(&new.id).await.unwrap();
     let rejected = |outcome: Result<(), StoreError>, reason: &str| match outcome {
         Err(StoreError::Illegal(text)) => assert!(text.contains(reason), "{text}"),
         other => panic!("{reason}: {other:?}"),

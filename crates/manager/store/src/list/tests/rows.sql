@@ -1,4 +1,5 @@
--- Creates 100,000 rows of each resource. Foreign key checks are disabled, because the references are known to be valid.
+-- Creates 100,000 nodes, instances, executions, operations and events, and `test.rows` rows of most other resources.
+-- Foreign key checks are disabled, because the references are known to be valid.
 SET session_replication_role = replica;
 INSERT INTO users (id, username, password_hash, role) VALUES (7, 'ada', '-', 'default'), (8, 'ben', '-', 'default');
 INSERT INTO tenants (name) VALUES ('other');
@@ -8,7 +9,7 @@ INSERT INTO blueprints (tenant_name, id, created_by, created_at, plan, state, la
 SELECT CASE WHEN n % 10 = 5 THEN 'other' ELSE 'default_tenant' END, 'bp' || n, 7, now() - n * interval '1 minute', '{}', 'uploaded',
     jsonb_build_array(jsonb_build_object('key', 'number', 'value', n::text)),
     CASE WHEN n % 1000 = 1 THEN 'private' ELSE 'tenant' END
-FROM generate_series(1, 100000) n;
+FROM generate_series(1, current_setting('test.rows')::int) n;
 
 INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, created_by, created_at, labels)
 SELECT tenant_name, 'dep' || row_id, 'dep' || row_id, row_id, 7, created_at, labels FROM blueprints;

@@ -207,6 +207,7 @@ async fn deposed_owner_cannot_write() {
     );
     let claimable_excluding = async |name: &str| store.executions_claimable(&[name.to_owned()]).await.unwrap();
     let claimable = |owner_epoch, owner: Option<&str>| ClaimableExecution {
+        holder: None,
         id,
         owner_epoch,
         owner: owner.map(str::to_owned),
@@ -259,8 +260,6 @@ async fn deposed_owner_cannot_write() {
     };
     let late = store.progress_commit(&first, graph, &step("late")).await;
     assert!(matches!(late, Err(StoreError::Fenced(_))));
-    assert!(!store.execution_confirm_owned(&first).await.unwrap());
-    assert!(store.execution_confirm_owned(&next).await.unwrap());
     assert_eq!(
         store.graph_get(id, "install").await.unwrap().unwrap().operations,
         vec![task.clone()],

@@ -1,0 +1,11 @@
+//! The directories of deployments: their versions, the leases on them, and the objects that they consist of.
+//!
+//! Transactions lock rows in this order: remote task, lease, head, state.
+
+mod heads;
+mod leases;
+mod objects;
+
+pub use heads::{DirectoryCommit, DirectoryHead, DirectoryMirror};
+pub use leases::{DirectoryLease, DirectoryRequest};
+pub use objects::StoredObject;

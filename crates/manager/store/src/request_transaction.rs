@@ -1,0 +1,190 @@
+//! One database transaction for a whole request (docs/decisions/0070-one-transaction-for-each-request.md).
+//!
+//! Inside [`run`], all calls to the [`Store`](crate::Store) share one transaction, which begins with the first write.
+//! Each call has its own savepoint, so a caller can handle its error and continue. The transaction is task-local: work
+//! in another task takes part only through [`inherit`].
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use conclave_runtime::FailureTimeout;
+use deadpool_postgres::Object;
+use futures::future::BoxFuture;
+
+use crate::StoreError;
+use crate::connection::send_without_waiting;
+
+/// PostgreSQL rolls back the transaction of a manager that is silent for this long, which releases its locks.
+const IDLE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum time that a request waits for a lock. It occupies a pooled connection while it waits.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+tokio::task_local! {
+    static CURRENT: Option<Arc<RequestTransaction>>;
+}
+
+/// How a request's transaction ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Committed,
+    RolledBack,
+    /// The connection was lost during the commit.
+    Unknown,
+}
+
+type Callback = Box<dyn FnOnce(Outcome) -> BoxFuture<'static, ()> + Send>;
+
+/// The transaction of one request. Dropping it rolls it back.
+#[derive(Default)]
+pub(crate) struct RequestTransaction {
+    connection: OnceLock<Arc<Object>>,
+    /// Serializes the request's concurrent calls, whose savepoints must not overlap.
+    pub(crate) savepoint_lock: tokio::sync::Mutex<()>,
+    callbacks: Mutex<Vec<Callback>>,
+}
+
+impl RequestTransaction {
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        CURRENT.try_with(Clone::clone).ok().flatten()
+    }
+
+    /// Returns the transaction's connection, if the request has started to write.
+    pub(crate) fn connection(&self) -> Option<&Arc<Object>> {
+        self.connection.get()
+    }
+
+    /// Begins the transaction on `connection`, unless it has already begun.
+    pub(crate) async fn begin(&self, connection: &Arc<Object>) -> Result<(), tokio_postgres::Error> {
+        let _guard = self.savepoint_lock.lock().await;
+        if self.connection.set(Arc::clone(connection)).is_err() {
+            return Ok(());
+        }
+        let begin = format!(
+            "BEGIN; SET LOCAL idle_in_transaction_session_timeout = {}; SET LOCAL lock_timeout = {}",
+            IDLE_TIMEOUT.get().as_millis(),
+            LOCK_TIMEOUT.as_millis()
+        );
+        connection.batch_execute(&begin).await
+    }
+
+    async fn send_heartbeats(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            if let Some(connection) = self.connection() {
+                send_without_waiting(connection, "SELECT");
+            }
+        }
+    }
+
+    async fn commit(&mut self) -> Result<(), StoreError> {
+        if let Some(connection) = self.connection() {
+            // In an aborted transaction, `COMMIT` alone would roll back and report no error.
+            let committed = connection.batch_execute("SELECT; COMMIT").await;
+            committed.map_err(StoreError::from_write)?;
+        }
+        self.connection.take();
+        Ok(())
+    }
+
+    async fn roll_back(&mut self) {
+        let Some(connection) = self.connection.take() else {
+            return;
+        };
+        let rolled_back = tokio::time::timeout(ROLLBACK_TIMEOUT, connection.batch_execute("ROLLBACK")).await;
+        if !matches!(rolled_back, Ok(Ok(()))) {
+            // Closing the connection also rolls back, and keeps the pool from giving a broken one to the next caller.
+            drop(Arc::into_inner(connection).map(Object::take));
+        }
+    }
+
+    /// Rolls back unless the transaction has committed, releases the connection, and runs the callbacks.
+    async fn finish(mut self, outcome: Outcome) {
+        let callbacks = std::mem::take(self.callbacks.get_mut().unwrap_or_else(PoisonError::into_inner));
+        self.roll_back().await;
+        for callback in callbacks {
+            callback(outcome).await;
+        }
+    }
+}
+
+impl Drop for RequestTransaction {
+    fn drop(&mut self) {
+        if let Some(connection) = self.connection() {
+            send_without_waiting(connection, "ROLLBACK");
+        }
+    }
+}
+
+/// Runs `work` in one transaction, which commits if `work` succeeds. It is rolled back if `work` fails or is dropped.
+/// A nested call is part of the outer transaction, and only the outer result decides whether it commits.
+///
+/// # Errors
+/// Returns the error of `work` or of the commit. Nothing was written, except after [`StoreError::UnknownOutcome`].
+pub async fn run<T, E: From<StoreError>>(work: BoxFuture<'_, Result<T, E>>) -> Result<T, E> {
+    if is_active() {
+        return work.await;
+    }
+    let shared = Arc::new(RequestTransaction::default());
+    let result = tokio::select! {
+        result = CURRENT.scope(Some(Arc::clone(&shared)), work) => result,
+        never = shared.send_heartbeats() => match never {},
+    };
+    let Some(mut transaction) = Arc::into_inner(shared) else {
+        return Err(StoreError::Internal("a task outlived the request whose transaction it uses".into()).into());
+    };
+    if result.is_err() {
+        transaction.finish(Outcome::RolledBack).await;
+        return result;
+    }
+    let committed = transaction.commit().await;
+    let outcome = match committed {
+        Ok(()) => Outcome::Committed,
+        Err(StoreError::UnknownOutcome) => Outcome::Unknown,
+        Err(_) => Outcome::RolledBack,
+    };
+    transaction.finish(outcome).await;
+    committed?;
+    result
+}
+
+/// Returns whether the caller is inside [`run`].
+pub fn is_active() -> bool {
+    RequestTransaction::current().is_some()
+}
+
+/// Makes `work` use the caller's transaction, even if another task or thread runs it. The caller must await it.
+pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(RequestTransaction::current(), Box::pin(work))
+}
+
+/// Runs `work` outside the caller's transaction. It sees only committed data, and its writes commit immediately.
+pub fn outside<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(None, Box::pin(work))
+}
+
+/// Runs `callback` when the caller's transaction has ended, or immediately if there is none. The callback is lost if
+/// the manager dies or [`run`] is dropped.
+pub async fn after_end<F>(callback: impl FnOnce(Outcome) -> F + Send + 'static)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let callback: Callback = Box::new(|outcome| Box::pin(callback(outcome)));
+    let Some(transaction) = RequestTransaction::current() else {
+        return callback(Outcome::Committed).await;
+    };
+    let mut callbacks = transaction.callbacks.lock().unwrap_or_else(PoisonError::into_inner);
+    callbacks.push(callback);
+}
+
+/// Like [`after_end`], but runs `effect` only if the transaction has committed.
+pub async fn after_commit(effect: impl Future<Output = ()> + Send + 'static) {
+    let if_committed = |outcome| async move {
+        if outcome == Outcome::Committed {
+            effect.await;
+        }
+    };
+    after_end(if_committed).await;
+}

@@ -1,0 +1,105 @@
+//! Tests the transaction that spans all store calls of a request.
+
+use std::time::Duration;
+
+use conclave_store::request_transaction::{self, Outcome};
+use conclave_store::{NewSecret, StoreError, Visibility};
+use conclave_testkit::TestDatabase;
+use tokio::sync::oneshot;
+
+#[tokio::test]
+async fn failed_request_rolls_back_nested_requests() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let (sender, outcome) = oneshot::channel();
+    let request = async {
+        request_transaction::run(Box::pin(store.tenant_create("first"))).await?;
+        request_transaction::after_end(|outcome| async move { sender.send(outcome).unwrap() }).await;
+        assert!(store.tenant_exists("first").await?);
+        assert!(!request_transaction::outside(store.tenant_exists("first")).await?);
+        store.tenant_create("first").await
+    };
+    let result = request_transaction::run(Box::pin(request)).await;
+    assert!(matches!(result, Err(StoreError::Conflict(_))), "{result:?}");
+    assert_eq!(outcome.await, Ok(Outcome::RolledBack));
+    assert!(!store.tenant_exists("first").await.unwrap());
+}
+
+#[tokio::test]
+async fn dropped_request_rolls_back_and_releases_its_connection() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let (sender, written) = oneshot::channel();
+    let request = async {
+        store.tenant_create("first").await?;
+        sender.send(()).unwrap();
+        std::future::pending::<Result<(), StoreError>>().await
+    };
+    tokio::select! {
+        result = request_transaction::run(Box::pin(request)) => panic!("the request ended: {result:?}"),
+        written = written => written.unwrap(),
+    }
+    assert!(store.is_idle());
+    store.tenant_create("first").await.unwrap();
+}
+
+#[tokio::test]
+#[allow(clippy::disallowed_methods, reason = "the test has no principal")]
+async fn uncommitted_global_resource_reserves_its_id_in_other_tenants() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    store.admin_bootstrap("hash").await.unwrap();
+    store.tenant_create("other").await.unwrap();
+    let secret = |tenant: &str, visibility| NewSecret {
+        tenant: tenant.to_owned(),
+        key: "key".to_owned(),
+        value: Some(vec![1]),
+        visibility,
+        ..NewSecret::default()
+    };
+    let local = secret("other", Visibility::TENANT);
+    let mut competitor = Box::pin(request_transaction::outside(store.secret_create(&local)));
+    let request = async {
+        store
+            .secret_create(&secret("default_tenant", Visibility::global()))
+            .await?;
+        let waited = tokio::time::timeout(Duration::from_millis(300), &mut competitor).await;
+        assert!(waited.is_err(), "{waited:?}");
+        Ok::<_, StoreError>(())
+    };
+    request_transaction::run(Box::pin(request)).await.unwrap();
+    assert!(matches!(competitor.await, Err(StoreError::Conflict(_))));
+}
+
+#[tokio::test]
+async fn blocked_requests_leave_connections_for_other_work() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let written = tokio::sync::Notify::new();
+    let request = || async {
+        store.tenant_create("first").await?;
+        written.notify_one();
+        std::future::pending::<Result<(), StoreError>>().await
+    };
+    let requests = (0..20).map(|_| request_transaction::run(Box::pin(request())));
+    let other_work = async {
+        written.notified().await;
+        store.tenant_create("second").await
+    };
+    tokio::select! {
+        result = futures::future::try_join_all(requests) => panic!("a request ended: {result:?}"),
+        result = other_work => result.unwrap(),
+    }
+}
+
+#[tokio::test]
+async fn name_is_not_reused_before_its_files_are_removed() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let files = conclave_store::ResourceWithFiles::Tenant { id: "first".to_owned() };
+    let cleanup = store.file_cleanup_create(files, Duration::ZERO).await.unwrap();
+    let rejected = store.tenant_create("first").await;
+    assert!(matches!(rejected, Err(StoreError::Unavailable(_))), "{rejected:?}");
+    store.file_cleanup_delete(cleanup.id).await.unwrap();
+    store.tenant_create("first").await.unwrap();
+}
