@@ -511,6 +511,9 @@ pub struct Operations {
     pub workdir_size: u64,
     /// Limit on the number of files, links and subdirectories in each of these two directories.
     pub workdir_files: usize,
+    /// Disk space for this node's copies of deployments' directories, in MB. The least recently used copies are deleted
+    /// beyond it, and restored when an operation needs them.
+    pub workdir_cache: u64,
 }
 
 impl Default for Operations {
@@ -527,7 +530,8 @@ impl Default for Operations {
             tenant_disk: None,
             tenant_log: 1024,
             workdir_size: 5120,
-            workdir_files: 100_000,
+            workdir_files: 1_000_000,
+            workdir_cache: 10_240,
         }
     }
 }

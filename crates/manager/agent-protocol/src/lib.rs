@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use conclave_operations::{Origin, Outcome};
 use serde::{Deserialize, Serialize};
@@ -17,10 +16,6 @@ pub const SETUP_TOKEN_PREFIX: &str = "setup.";
 pub const STOP_OPERATION: &str = "cloudify_agent.operations.stop";
 /// The request header with the management worker's secret. Responses of the worker's routes have it too.
 pub const WORKER_HEADER: &str = "conclave-worker";
-/// A management worker suspends an operation whose lease it has not renewed for this long.
-pub const LEASE_DURATION: Duration = Duration::from_secs(6);
-/// The owner of an execution repeats an operation whose lease has not been renewed for this long.
-pub const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings that an agent receives during setup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

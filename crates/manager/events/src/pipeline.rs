@@ -44,7 +44,7 @@ pub struct PipelineOptions {
 }
 
 /// The pipeline's state for the status API. Counters start at zero when the manager starts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct PipelineStatus {
     /// Whether the consumer is connected to the broker.
     pub consuming: bool,

@@ -16,7 +16,6 @@ use serde_json::json;
 use tokio::sync::{oneshot, watch};
 
 use crate::admission::Permit;
-use crate::file_owner;
 use crate::handle::Executor;
 use crate::operation::{Attempt, AttemptResult, Receipt};
 use crate::remote::{FollowResult, failed};
@@ -117,17 +116,23 @@ impl Attempt {
 impl Supervision {
     async fn run(mut self, requester: Requester, permit: Permit) {
         let (attempt, cancel) = (self.attempt.clone(), self.cancel.clone());
-        let leasing = async { (self.create_lease(&requester).await, Instant::now()) };
+        // The lease counts from the request, because this manager may be paused before it reads the response.
+        let leased_at = Instant::now();
+        let leasing = self.create_lease(&requester);
         let preparing = async { tokio::join!(leasing, retry_on_unavailable(|| attempt.call())) };
-        let Some(((leased, leased_at), call)) = cancel.run_until(preparing).await else {
+        let Some((leased, call)) = cancel.run_until(preparing).await else {
             return;
         };
         let owner = match requester {
             Requester::Owner(owner) => Some(owner),
             Requester::Peer(_) => None,
         };
+        let leased = match leased {
+            Ok(true) if call.is_ok() => self.acquire_directories().await,
+            leased => leased,
+        };
         let outcome = match (leased, call) {
-            // The operation already has another task, which the owner follows instead.
+            // The operation has another task, or the directories are in use elsewhere. The owner finds out which.
             (Ok(false), _) => return,
             (Ok(true), Ok(call)) => self.run_call(call, leased_at).await,
             (Ok(true), Err(error)) => Outcome::Failed(error.into()),
@@ -172,6 +177,18 @@ impl Supervision {
         retry_on_unavailable(|| store.lease_create(&attempt.claim, &task)).await
     }
 
+    /// Acquires the directories after the task was created, so that revoking their lease always closes the task.
+    async fn acquire_directories(&self) -> Result<bool, StoreError> {
+        let executor = &self.attempt.executor;
+        let token_hash = secret_hash(&self.attempt.token);
+        let request = executor.directory_request(&self.attempt.claim, &token_hash);
+        let is_granted = retry_on_unavailable(|| executor.store().directory_acquire(&request)).await?;
+        if !is_granted {
+            retry_on_unavailable(|| executor.store().lease_abandon(&token_hash)).await?;
+        }
+        Ok(is_granted)
+    }
+
     async fn run_call(&mut self, call: OperationCall, leased_at: Instant) -> Outcome {
         let Self {
             attempt,
@@ -182,11 +199,9 @@ impl Supervision {
         } = self;
         let (options, token_hash) = (&attempt.executor.inner.options, [secret_hash(&attempt.token)]);
         let (context, services) = (call.context.clone(), attempt.services());
-        let mut owner = file_owner::of_remote_task(&options.store, Some(&attempt.claim), token_hash[0].clone());
-        // The earlier attempt may still be about to commit its files.
-        if attempt.is_resumed {
-            owner.takeover = Some(uuid::Uuid::new_v4().to_string());
-        }
+        let lease = options
+            .workdirs
+            .hold(attempt.executor.task_lease(token_hash[0].clone()));
         let operation = async {
             if leased_at.elapsed() > MAX_LEASE_AGE_AT_START {
                 match cancel
@@ -210,7 +225,7 @@ impl Supervision {
         };
         options
             .workdirs
-            .run(&context, &owner, &services, cancel, operation)
+            .run(&context, lease, &services, cancel, operation)
             .await
     }
 }
@@ -218,11 +233,9 @@ impl Supervision {
 impl Executor {
     /// Supervises an operation that an earlier manager process of this node started.
     pub(crate) fn inherit(&self, task: WorkerTask) {
-        let (inner, info) = (&self.inner, task.info());
-        let owner = file_owner::of_remote_task(self.store(), None, secret_hash(&info.token));
-        let workdirs = &inner.options.workdirs;
-        let directories = match workdirs.inherit(&info.tenant, &info.deployment, info.deployment_number, &owner.writer)
-        {
+        let inner = &self.inner;
+        let lease = self.task_lease(secret_hash(&task.info().token));
+        let directories = match inner.options.workdirs.inherit(task.info(), lease) {
             Ok(directories) => directories,
             Err(error) => return tracing::error!(%error, "failed to open the directories of a running operation"),
         };
@@ -246,6 +259,9 @@ impl Executor {
         let Some(row) = retry_on_unavailable(|| self.store().remote_task_find(&token_hash)).await? else {
             return Ok(());
         };
+        if task.info().directories.is_none() {
+            retry_on_unavailable(|| self.store().directory_adopt(&token_hash)).await?;
+        }
         let attempt = retry_on_unavailable(|| self.attempt_of(&row, &token)).await?;
         retry_on_unavailable(|| attempt.data()).await?;
         tracing::info!(execution = %row.execution, operation = %row.offer.id, "continuing an operation of the management worker");
@@ -255,7 +271,7 @@ impl Executor {
                 .await
                 .unwrap_or_else(|lost| lost.outcome())
         };
-        let outcome = directories.run(&services, &never, operation).await;
+        let outcome = directories.run(&services, operation).await;
         self.store_outcome(&token, &outcome).await;
         task.release().await;
         Ok(())

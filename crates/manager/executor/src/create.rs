@@ -3,7 +3,7 @@
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{EvaluationContext, contains_calls, redact_secrets};
-use conclave_store::{NewExecution, TenantUser};
+use conclave_store::{NewExecution, TenantUser, request_transaction};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
@@ -161,7 +161,9 @@ impl Executor {
             .execution_status_change(id, &waiting, ExecutionStatus::Cancelled)
             .await?
         {
-            self.fire_hook(crate::hooks::Transition::Ended, id);
+            let executor = self.clone();
+            let fire_hook = async move { executor.fire_hook(crate::hooks::Transition::Ended, id) };
+            request_transaction::after_commit(fire_hook).await;
             return Ok(());
         }
         if !self.store().execution_status_change(id, from, to).await? {

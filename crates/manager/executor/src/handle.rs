@@ -13,7 +13,6 @@ use tokio::sync::{Notify, watch};
 
 use crate::admission::Admission;
 use crate::in_flight::InFlight;
-use crate::resources::Resources;
 use crate::workflow_recorder::WorkflowRecorder;
 
 /// Configuration and dependencies of the executor.
@@ -33,12 +32,10 @@ pub struct ExecutorOptions {
     pub secrets: Secrets,
     /// Runs central operations and the code of custom workflows.
     pub worker: ManagementWorker,
-    /// Replicates the directories that operations run in.
+    /// Replicates the directories that operations run in, and provides scripts and other resource files.
     pub workdirs: conclave_workdirs::Workdirs,
     /// Sink for log lines.
     pub logs: EventSink,
-    /// Source of scripts and other resource files.
-    pub resources: Arc<dyn Resources>,
     /// Finds the resources that workflow parameters name.
     pub lookup: Arc<dyn crate::ResourceLookup>,
     /// The file that defines event hooks. It is read for each event.

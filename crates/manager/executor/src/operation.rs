@@ -7,12 +7,12 @@ use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::Shutdown;
 use conclave_store::{ClaimedExecution, retry_on_unavailable};
 use conclave_types::OperationId;
-use conclave_workdirs::Owner;
 use conclave_workflow::{OperationTask, Placement};
 use serde_json::Value;
 use tokio::sync::{OnceCell, oneshot};
 
 use crate::data::{DataError, DeploymentData};
+use crate::directory_lease::LocalWork;
 use crate::handle::Executor;
 use crate::secret_mask::SecretMask;
 use crate::services::Services;
@@ -100,16 +100,13 @@ impl Attempt {
             AgentLifecycleStep::from_function(&self.task.function),
         ) {
             (Placement::Host(host), _) => Box::pin(self.run_on_host(host, &stop)).await.into(),
-            (Placement::Central, Some(step)) => {
-                let owner = crate::file_owner::of_execution(self.executor.store(), &self.claim);
-                Box::pin(self.run_agent_step(step, owner, &stop)).await.into()
-            }
+            (Placement::Central, Some(step)) => Box::pin(self.run_agent_step(step, &stop)).await.into(),
             (Placement::Central, None) => self.run_central(&stop).await,
         }
     }
 
     /// Installs, starts or removes a host's agent. These steps are safe to repeat, and run in the manager.
-    pub(crate) async fn run_agent_step(&self, step: AgentLifecycleStep, owner: Owner, stop: &Shutdown) -> Outcome {
+    pub(crate) async fn run_agent_step(&self, step: AgentLifecycleStep, stop: &Shutdown) -> Outcome {
         let inner = &self.executor.inner;
         let Some(permit) = stop
             .run_until(inner.admission.acquire(&self.claim.tenant, self.claim.id))
@@ -140,9 +137,15 @@ impl Attempt {
                 Some(Ok(())) => Outcome::Succeeded(Value::Null),
             }
         };
-        options
-            .workdirs
-            .run(&call.context, &owner, &services, stop, operation)
+        self.executor
+            .run_in_directories(
+                LocalWork::AgentStep,
+                &self.claim,
+                &call.context,
+                &services,
+                stop,
+                operation,
+            )
             .await
     }
 

@@ -1,7 +1,7 @@
 //! Assigns executions to managers by consistent hashing.
 
+use conclave_attempts::claimant;
 use conclave_store::ClaimableExecution;
-use conclave_types::ExecutionId;
 use hashring::HashRing;
 
 /// Number of virtual nodes per manager, which evens out the shares. `HashRing` has no virtual nodes built in.
@@ -12,12 +12,8 @@ const VIRTUAL_NODES: u32 = 128;
 /// The execution may already name `me` as its owner, after a restart or after a claim whose response was lost. In that
 /// case `me` must claim it, because the other managers assume that it is running.
 pub(crate) fn should_claim(free: &ClaimableExecution, me: &str, live: &[String]) -> bool {
-    free.owner.as_deref() == Some(me) || is_assigned_to(free.id, me, live)
-}
-
-/// Whether `me` is the ring's choice for `id` among `live`.
-fn is_assigned_to(id: ExecutionId, me: &str, live: &[String]) -> bool {
-    Ring::of(live).owner_of(&id.0.as_u128()) == Some(me)
+    let assigned = Ring::of(live).owner_of(&free.id.0.as_u128());
+    free.owner.as_deref() == Some(me) || claimant(free.holder.as_deref(), assigned, live) == Some(me)
 }
 
 /// Consistent hash ring of managers. When a manager leaves, only its own keys move.
@@ -44,9 +40,23 @@ impl<'m> Ring<'m> {
 
 #[cfg(test)]
 mod tests {
+    use conclave_types::ExecutionId;
     use uuid::Uuid;
 
     use super::*;
+
+    fn is_assigned_to(id: ExecutionId, me: &str, live: &[String]) -> bool {
+        should_claim(
+            &ClaimableExecution {
+                id,
+                owner_epoch: 0,
+                owner: None,
+                holder: None,
+            },
+            me,
+            live,
+        )
+    }
 
     #[test]
     fn every_execution_has_one_owner_and_shares_are_even() {
@@ -86,6 +96,7 @@ mod tests {
                 id: ExecutionId(Uuid::from_u128(n * 7919)),
                 owner_epoch: 1,
                 owner: Some("node2".into()),
+                holder: None,
             };
             assert!(should_claim(&free, "node2", &live));
             free.owner = Some("node4".into());

@@ -19,12 +19,10 @@ use uuid::Uuid;
 
 use crate::data::{DataError, DeploymentData};
 use crate::handle::Executor;
-use crate::resources::Resources;
 
 pub(crate) struct Services {
     store: Store,
     logs: EventSink,
-    resources: Arc<dyn Resources>,
     workdirs: Workdirs,
     /// Cached deployment data. It is already loaded if the operation's call was built from it.
     data: Arc<OnceCell<DeploymentData>>,
@@ -51,7 +49,6 @@ impl Services {
         Self {
             store: options.store.clone(),
             logs: options.logs.clone(),
-            resources: Arc::clone(&options.resources),
             workdirs: options.workdirs.clone(),
             data,
             claim: claim.clone(),
@@ -63,10 +60,9 @@ impl Services {
 
     async fn read_first_existing(&self, paths: Vec<String>) -> Result<Option<Bytes>, ServiceError> {
         for path in paths {
-            match self.resources.read(&path).await {
-                Ok(content) => return Ok(Some(content)),
-                Err(ServiceError::NotFound(_)) => {}
-                Err(error) => return Err(error),
+            let content = self.workdirs.tree().read(&path).await;
+            if let Some(content) = content.map_err(|error| ServiceError::Failed(error.to_string()))? {
+                return Ok(Some(content));
             }
         }
         Ok(None)

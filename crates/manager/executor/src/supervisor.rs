@@ -46,6 +46,11 @@ impl Executor {
         );
         tasks.spawn_critical("schedules", executor.clone().run_schedules(tasks.shutdown()));
         tasks.spawn_critical("execution supervisor", executor.clone().supervise(tasks.clone()));
+        let watcher = executor.clone();
+        let shutdown = tasks.shutdown();
+        tasks.spawn_critical("transactions of hung managers", async move {
+            shutdown.run_until(watcher.end_hung_transactions()).await;
+        });
         executor
     }
 

@@ -10,11 +10,13 @@ use conclave_runtime::Tasks;
 use conclave_secrets::Secrets;
 use conclave_store::{ClaimedExecution, InstanceChange, Progress, Store, StoreError, StoredOperation, Transition};
 use conclave_types::{ExecutionStatus, GraphId, OperationId, OperationState};
+use conclave_workdirs::Workdirs;
 use conclave_workflow::Settings;
 use uuid::Uuid;
 
 use crate::events::task_event;
 use crate::library_tasks::{self, OperationUpdate};
+use crate::run::Run;
 
 /// Timeout for stopping operations. They get 5 s to exit, plus some time to report their outcome.
 const OPERATION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,6 +26,7 @@ const OPERATION_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct WorkflowRecorder {
     store: Store,
     secrets: Secrets,
+    workdirs: Workdirs,
     claim: ClaimedExecution,
     settings: Settings,
     logs: EventSink,
@@ -48,22 +51,16 @@ pub enum RecordError {
 }
 
 impl WorkflowRecorder {
-    pub(crate) fn new(
-        store: &Store,
-        secrets: &Secrets,
-        claim: &ClaimedExecution,
-        settings: Settings,
-        logs: &EventSink,
-        manager: &str,
-        operations: &Tasks,
-    ) -> Self {
+    pub(crate) fn new(run: &Run, operations: &Tasks) -> Self {
+        let options = &run.executor.inner.options;
         Self {
-            store: store.clone(),
-            secrets: secrets.clone(),
-            claim: claim.clone(),
-            settings,
-            logs: logs.clone(),
-            manager: manager.to_owned(),
+            store: options.store.clone(),
+            secrets: options.secrets.clone(),
+            workdirs: options.workdirs.clone(),
+            claim: run.claim.clone(),
+            settings: run.settings(),
+            logs: options.logs.clone(),
+            manager: options.manager_name.clone(),
             operations: operations.clone(),
         }
     }
@@ -159,7 +156,7 @@ impl WorkflowRecorder {
     }
 
     /// Sets the execution's status as the Python library requests. Before it stores a final status, it stops the
-    /// operations and flushes their log lines. The library has already sent the event for that status.
+    /// operations, and stores all files and log lines. The library has already sent the event for that status.
     ///
     /// # Errors
     /// [`RecordError::Status`] if the transition from the current status is invalid.
@@ -176,6 +173,11 @@ impl WorkflowRecorder {
         }
         if to.is_final() {
             self.operations.stop(OPERATION_STOP_TIMEOUT).await;
+            let stored = self.workdirs.commit_workflow(&self.claim).await;
+            let (to, error) = match &stored {
+                Err(reason) if to == ExecutionStatus::Terminated => (ExecutionStatus::Failed, Some(reason.as_str())),
+                _ => (to, error),
+            };
             self.logs.flush().await;
             let error = crate::secret_mask::masked(&self.store, &self.secrets, self.claim.id, error).await?;
             self.store

@@ -1,17 +1,16 @@
 //! Serves a directory, either as a recursive listing with modification times or as an archive.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::Write;
 
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use conclave_filesync::{Entry, FilePath, FileReader, FileSync, FileSyncError, Listing, Modified};
+use conclave_filesync::{FilePath, Listing, Modified};
+use conclave_workdirs::ResourceTree;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures::TryStreamExt;
 use http::header;
-use tokio::runtime::Handle;
 use tokio_util::io::{ReaderStream, SyncIoBridge};
 
 use crate::FileServer;
@@ -24,12 +23,12 @@ const PIPE_BYTES: usize = 256 << 10;
 const INDEX_FILE_NAME: &str = ".cloudify-index.json";
 
 /// Lists the files under a directory, with their relative paths and modification times.
-pub(crate) fn list(
+pub(crate) async fn list(
     server: &FileServer,
     dir: &FilePath,
     filter: &VisibilityFilter,
 ) -> Result<Response, FileServerError> {
-    Ok(Json(index(dir, &list_recursively(&server.files, dir, filter)?)).into_response())
+    Ok(Json(index(dir, &list_recursively(server, dir, filter).await?)).into_response())
 }
 
 /// Returns the files under a directory as a gzipped tar that includes the index. The archive is built while it is sent.
@@ -38,17 +37,18 @@ pub(crate) async fn archive(
     dir: &FilePath,
     filter: &VisibilityFilter,
 ) -> Result<Response, FileServerError> {
-    let listings = list_recursively(&server.files, dir, filter)?;
+    let listings = list_recursively(server, dir, filter).await?;
     let index = serde_json::to_vec(&index(dir, &listings)).map_err(|error| FileServerError::System {
         action: "write an archive's index",
         source: error.into(),
     })?;
     let (sink, source) = tokio::io::duplex(PIPE_BYTES);
-    let (files, dir, handle) = (server.files.clone(), dir.clone(), Handle::current());
+    let files = server.workdirs.tree().clone();
+    let dir = dir.clone();
     // The task ends when the archive is complete, or when the client disconnects and the pipe closes.
     let _packing = tokio::task::spawn_blocking(move || {
-        let sink = SyncIoBridge::new_with_handle(sink, handle.clone());
-        if let Err(error) = pack(&files, &dir, &listings, &index, &handle, sink) {
+        let sink = SyncIoBridge::new(sink);
+        if let Err(error) = pack(&files, &dir, &listings, &index, sink) {
             // A truncated archive fails to unpack, so the client notices the error.
             tracing::warn!(%dir, %error, "failed to finish a directory archive");
         }
@@ -57,25 +57,17 @@ pub(crate) async fn archive(
     Ok((content_type, Body::from_stream(ReaderStream::new(source))).into_response())
 }
 
-fn list_recursively(
-    files: &FileSync,
+async fn list_recursively(
+    server: &FileServer,
     root: &FilePath,
     filter: &VisibilityFilter,
 ) -> Result<Vec<Listing>, FileServerError> {
-    let mut found = Vec::new();
-    let mut pending = vec![root.clone()];
-    while let Some(dir) = pending.pop() {
-        // A directory that was deleted in the meantime is treated as empty.
-        let mut children = files.list(&dir).unwrap_or_default();
-        children.retain(|child| dir != *root || filter.allows(&child.path));
-        for child in children {
-            match child.entry {
-                Entry::Directory { .. } => pending.push(child.path),
-                Entry::File(_) => found.push(child),
-                Entry::Symlink { .. } => {}
-            }
-        }
-    }
+    let mut found = server
+        .workdirs
+        .tree()
+        .descendants(root, |child| filter.allows(child))
+        .await?;
+    found.retain(|listing| listing.entry.file().is_some());
     found.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(found)
 }
@@ -106,11 +98,10 @@ fn format_time(modified: Modified) -> String {
 }
 
 fn pack(
-    files: &FileSync,
+    files: &ResourceTree,
     dir: &FilePath,
     listings: &[Listing],
     index: &[u8],
-    handle: &Handle,
     sink: impl Write,
 ) -> Result<(), FileServerError> {
     let failed = || FileServerError::system("pack an archive");
@@ -121,22 +112,16 @@ fn pack(
     archive
         .append_data(&mut tar_header, INDEX_FILE_NAME, index)
         .map_err(failed())?;
-    for file in listings {
-        let reader = match handle.block_on(files.open(&file.path)) {
-            Ok(reader) => reader,
-            // The file was removed after it was listed.
-            Err(FileSyncError::NotFound(_)) => continue,
-            Err(error) => return Err(error.into()),
-        };
+    files.read_each(listings, |listing, file, content| {
         let mut tar_header = tar::Header::new_gnu();
-        tar_header.set_size(reader.size());
-        tar_header.set_mode(reader.mode());
-        tar_header.set_mtime(u64::try_from(reader.modified().seconds).unwrap_or_default());
-        let name = relative_path(dir, &file.path);
+        tar_header.set_size(file.size);
+        tar_header.set_mode(file.mode);
+        tar_header.set_mtime(u64::try_from(file.modified.seconds).unwrap_or_default());
+        let name = relative_path(dir, &listing.path);
         archive
-            .append_data(&mut tar_header, as_path(&name), blocking_reader(reader, handle))
-            .map_err(failed())?;
-    }
+            .append_data(&mut tar_header, as_path(&name), content)
+            .map_err(failed())
+    })?;
     let mut sink = archive.into_inner().and_then(GzEncoder::finish).map_err(failed())?;
     sink.flush().map_err(failed())
 }
@@ -144,10 +129,4 @@ fn pack(
 fn as_path(name: &[u8]) -> &std::path::Path {
     use std::os::unix::ffi::OsStrExt;
     std::path::Path::new(std::ffi::OsStr::from_bytes(name))
-}
-
-/// Returns a blocking reader for the contents of a file.
-fn blocking_reader(reader: FileReader, handle: &Handle) -> impl io::Read {
-    let chunks = Box::pin(reader.read_all().map_err(io::Error::other));
-    SyncIoBridge::new_with_handle(tokio_util::io::StreamReader::new(chunks), handle.clone())
 }

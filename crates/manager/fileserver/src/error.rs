@@ -79,6 +79,7 @@ impl FileServerError {
                 | FileSyncError::Consensus(_)
                 | FileSyncError::ContentMissing(_)
                 | FileSyncError::DiskFull { .. }
+                | FileSyncError::Unavailable(_)
                 | FileSyncError::Interrupted => UNAVAILABLE,
                 _ => INTERNAL,
             },

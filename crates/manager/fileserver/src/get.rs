@@ -7,7 +7,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse, Redirect, Response};
-use conclave_filesync::{Entry, FilePath, FileReader};
+use conclave_filesync::{Entry, FilePath, FileReader, Listing, Namespace};
 use futures::TryStreamExt;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use serde::Deserialize;
@@ -43,24 +43,27 @@ pub(crate) async fn download(
     let missing = || FileServerError::NotFound(target.path.to_string());
     // Agents request a deployment's directory before it contains any files.
     let empty = || {
-        target
-            .is_deployment_root()
-            .then(|| (target.path.clone(), Entry::Directory { mode: 0o755 }))
+        target.is_deployment_root().then(|| Listing {
+            path: target.path.clone(),
+            entry: Entry::Directory { mode: 0o755 },
+            version: 0,
+        })
     };
-    let (path, found) = resolve(&server, &target)
+    let found = resolve(&server, &target)
+        .await?
         .or_else(|| empty().filter(|_| filter.exists_in_database))
         .ok_or_else(missing)?;
-    match (found, target.is_dir) {
-        (Entry::Directory { .. }, true) if params.archive => directory::archive(&server, &path, &filter).await,
-        (Entry::Directory { .. }, true) => directory::list(&server, &path, &filter),
+    match (&found.entry, target.is_dir) {
+        (Entry::Directory { .. }, true) if params.archive => directory::archive(&server, &found.path, &filter).await,
+        (Entry::Directory { .. }, true) => directory::list(&server, &found.path, &filter).await,
         // `ctx.download_directory` asks for the index without a trailing slash.
         (Entry::Directory { .. }, false) => {
             let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
             Ok(Redirect::temporary(&format!("{}/{query}", uri.path())).into_response())
         }
         (Entry::File(_), false) => {
-            let reader = server.files.open(&path).await?;
-            Ok(file_response(&path, reader, &headers))
+            let reader = server.workdirs.tree().open_listed(&found).await?;
+            Ok(file_response(&found.path, reader, &headers))
         }
         _ => Err(missing()),
     }
@@ -68,19 +71,20 @@ pub(crate) async fn download(
 
 /// Resolves a path, following symbolic links. A link is only followed if its target has the same access rule, so that
 /// it cannot expose files that the caller may not read.
-fn resolve(server: &FileServer, requested: &ResourcePath) -> Option<(FilePath, Entry)> {
+async fn resolve(server: &FileServer, requested: &ResourcePath) -> Result<Option<Listing>, FileServerError> {
     let mut path = requested.path.clone();
     for _ in 0..LINKS_MAX {
-        let found = server.files.entry(&path)?;
-        let Entry::Symlink { target } = &found.entry else {
-            return Some((path, found.entry));
+        let found = server.workdirs.tree().entry(&path).await?;
+        let Some(Entry::Symlink { target }) = found.as_ref().map(|found| &found.entry) else {
+            return Ok(found);
         };
-        path = resolve_link(&path, target.as_bytes())?;
-        if ResourcePath::from_path(path.clone(), false)?.read_access != requested.read_access {
-            return None;
+        let linked = resolve_link(&path, target.as_bytes()).and_then(|path| ResourcePath::from_path(path, false));
+        match linked {
+            Some(linked) if linked.read_access == requested.read_access => path = linked.path,
+            _ => break,
         }
     }
-    None
+    Ok(None)
 }
 
 /// Resolves a link's target lexically, relative to the directory of the link.

@@ -171,7 +171,8 @@ mod tests {
         assert_eq!(read_access("snapshots/s/s.zip"), Some(ReadAccess::Administrators));
         assert_eq!(read_access("cloudify_agent/x"), Some(ReadAccess::Public));
         assert_eq!(read_access("passwords"), None);
-        assert_eq!(read_access(&conclave_workdirs::stored_path("t", "d", 1)), None);
+        assert_eq!(read_access("workdirs/t/d/1"), None);
+        assert_eq!(read_access("directory-packs/0-a"), None);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use axum::extract::{FromRequest, Multipart, Query, Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use conclave_archive::Limits;
-use conclave_filesync::{Expected, FilePath, Modified};
+use conclave_filesync::{Expected, FilePath, Modified, Namespace, NewFile};
 use conclave_runtime::TempWorkDir;
 use http::{HeaderMap, Uri, header};
 use serde::Deserialize;
@@ -59,7 +59,7 @@ pub(crate) async fn put(
         });
         // `upload` keeps the temporary directory alive until its files have been stored.
         let (upload, files) = unpacking.await?;
-        let stored = server.files.put_trees(files).await;
+        let stored = server.workdirs.tree().put_local(&target.path, files).await;
         // Removing thousands of files takes seconds, so it runs on the blocking pool.
         run_blocking(move || {
             drop(upload);
@@ -73,9 +73,18 @@ pub(crate) async fn put(
         server
             .files
             .check_file_space(file.metadata().map_err(failed())?.len())?;
+        let modified = upload
+            .modified
+            .unwrap_or_else(|| modified_at(conclave_runtime::clock::now()));
+        let file = NewFile {
+            content: Box::new(file),
+            mode: FILE_MODE,
+            modified,
+        };
         server
-            .files
-            .put_file(&target.path, file, FILE_MODE, upload.modified, Expected::Anything)
+            .workdirs
+            .tree()
+            .put(&target.path, file, Expected::Anything)
             .await?;
     }
     server.sync_with_operations(&target).await;
@@ -97,10 +106,10 @@ pub(crate) async fn delete(
         return Err(FileServerError::ReadOnly(target.path.to_string()));
     }
     server.sync_with_operations(&target).await;
-    if server.files.entry(&target.path).is_none() {
+    if server.workdirs.tree().entry(&target.path).await?.is_none() {
         return Err(FileServerError::NotFound(target.path.to_string()));
     }
-    server.files.remove(&target.path).await?;
+    server.workdirs.tree().remove(&target.path, Expected::Anything).await?;
     server.sync_with_operations(&target).await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -169,17 +178,18 @@ fn parse_mtime(text: &str) -> Result<Modified, FileServerError> {
     };
     let timestamp =
         timestamp.ok_or_else(|| FileServerError::BadUpload(format!("mtime {trimmed:?} is not a valid time")))?;
-    Ok(Modified {
-        seconds: timestamp.as_second(),
-        nanoseconds: u32::try_from(timestamp.subsec_nanosecond()).unwrap_or_default(),
-    })
+    Ok(modified_at(timestamp))
 }
 
-/// A file to store, in the form that [`conclave_filesync::FileSync::put_trees`] takes.
-type FileToStore = (Vec<u8>, PathBuf, Expected);
+fn modified_at(timestamp: jiff::Timestamp) -> Modified {
+    Modified {
+        seconds: timestamp.as_second(),
+        nanoseconds: u32::try_from(timestamp.subsec_nanosecond()).unwrap_or_default(),
+    }
+}
 
 /// Unpacks an upload and pairs each file with its destination path. This function blocks.
-fn unpack_upload(upload: &Upload, to: &FilePath) -> Result<Vec<FileToStore>, FileServerError> {
+fn unpack_upload(upload: &Upload, to: &FilePath) -> Result<Vec<(FilePath, PathBuf)>, FileServerError> {
     use std::os::unix::ffi::OsStrExt;
     let failed = || FileServerError::system("read an unpacked upload");
     let dir = upload.dir.path().join("unpacked");
@@ -196,7 +206,7 @@ fn unpack_upload(upload: &Upload, to: &FilePath) -> Result<Vec<FileToStore>, Fil
             if child.file_type().map_err(failed())?.is_dir() {
                 pending.push((child.path(), destination));
             } else {
-                files.push((destination.as_bytes().to_vec(), child.path(), Expected::Anything));
+                files.push((destination, child.path()));
             }
         }
     }

@@ -149,6 +149,13 @@ pub enum ContextError {
 }
 
 impl OperationContext {
+    /// Returns whether the operation belongs to an uninstall, which no quota may block.
+    pub fn is_uninstall(&self) -> bool {
+        self.fields
+            .get("workflow_id")
+            .is_some_and(|workflow| workflow == "uninstall")
+    }
+
     /// Parses and validates the context. Unknown fields are kept.
     ///
     /// # Errors

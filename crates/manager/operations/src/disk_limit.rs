@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use crate::directories::Area;
 use crate::outcome::OperationError;
 
+/// The space that an operation of an uninstall may still add once its tenant is over the limit.
+const UNINSTALL_ALLOWANCE_BYTES: u64 = 1 << 30;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A measurement is cached for this multiple of the time that it took.
 const CACHE_TTL_FACTOR: u32 = 20;
@@ -34,10 +36,11 @@ impl DiskLimit {
         }
     }
 
-    /// Fails if the tenant is over its limit.
-    pub(crate) async fn check(&self, tenant: &str) -> Result<(), OperationError> {
+    /// Fails if the tenant is over its limit, and has more than `allowed` bytes.
+    pub(crate) async fn check(&self, tenant: &str, allowed: u64) -> Result<(), OperationError> {
         match self.excess(tenant).await {
             Ok(None) => Ok(()),
+            Ok(Some((size, _))) if size <= allowed => Ok(()),
             Ok(Some((size, limit))) => Err(OperationError::non_recoverable(format!(
                 "the directories of tenant {tenant} take {} MB on this node, and the limit is {} MB: delete unused \
                  deployments, or raise `operations.tenant_disk`",
@@ -52,10 +55,15 @@ impl DiskLimit {
     }
 
     /// Resolves when the tenant is over its limit.
-    pub(crate) async fn exceeded(&self, tenant: &str) -> OperationError {
+    pub(crate) async fn exceeded(&self, tenant: &str, is_uninstall: bool) -> OperationError {
+        let mut allowed = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(error) = self.check(tenant).await {
+            if is_uninstall && allowed.is_none() {
+                // Until a measurement succeeds and finds the tenant over its limit, there is nothing to enforce.
+                let excess = self.excess(tenant).await.unwrap_or_default();
+                allowed = excess.map(|(size, _)| size + UNINSTALL_ALLOWANCE_BYTES);
+            } else if let Err(error) = self.check(tenant, allowed.unwrap_or(0)).await {
                 return error;
             }
         }

@@ -63,7 +63,8 @@ impl Dispatcher {
     /// Runs one attempt at an operation until it finishes, times out or is cancelled through `shutdown`.
     pub async fn run(&self, call: OperationCall, services: Arc<dyn OperationServices>, shutdown: Shutdown) -> Outcome {
         let name = DirectoryName::of_deployment(&call.context);
-        self.run_with_disk_limit(name.tenant(), &shutdown, |shutdown| {
+        let is_uninstall = call.context.is_uninstall();
+        self.run_with_disk_limit(name.tenant(), is_uninstall, &shutdown, |shutdown| {
             self.dispatch(call, services, shutdown)
         })
         .await
@@ -73,6 +74,7 @@ impl Dispatcher {
     async fn run_with_disk_limit<F: Future<Output = Outcome>>(
         &self,
         tenant: &str,
+        is_uninstall: bool,
         shutdown: &Shutdown,
         work: impl FnOnce(Shutdown) -> F,
     ) -> Outcome {
@@ -82,14 +84,14 @@ impl Dispatcher {
         let Some(limit) = &self.disk_limit else {
             return work(shutdown.clone()).await;
         };
-        if let Err(error) = limit.check(tenant).await {
+        if !is_uninstall && let Err(error) = limit.check(tenant, 0).await {
             return Outcome::Failed(error);
         }
         let stop = shutdown.child();
         let mut running = std::pin::pin!(work(stop.signal()));
         tokio::select! {
             outcome = &mut running => outcome,
-            error = limit.exceeded(tenant) => {
+            error = limit.exceeded(tenant, is_uninstall) => {
                 stop.fire();
                 running.await;
                 Outcome::Failed(error)
@@ -124,8 +126,10 @@ impl Dispatcher {
         shutdown: Shutdown,
     ) -> Outcome {
         let name = DirectoryName::of_deployment(&call.context);
+        let is_uninstall = call.context.is_uninstall();
         let run = |shutdown| self.python.run_workflow(call, services, channels, shutdown);
-        self.run_with_disk_limit(name.tenant(), &shutdown, run).await
+        self.run_with_disk_limit(name.tenant(), is_uninstall, &shutdown, run)
+            .await
     }
 
     /// Selects the runner. Plugin functions and Python scripts that use Cloudify's library go to the Python runner.

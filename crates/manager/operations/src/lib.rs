@@ -63,3 +63,4 @@ pub use outcome::{ErrorCause, ErrorKind, OperationError, Outcome};
 pub use python::{PythonOptions, SubmittedOperation, Worker, WorkflowChannels, WorkflowMessage};
 pub use sandbox::{HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TenantAccounts};
 pub use services::{OperationServices, Origin, ServiceError};
+pub use suspension::{OperationProcesses, Suspension, thread_states};

@@ -69,8 +69,8 @@ pub trait OperationServices: Send + Sync {
         None
     }
 
-    /// Returns the signal that is true while the operation's processes must not run, if they can be suspended.
-    fn suspension(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
+    /// Returns the handle through which the operation's processes are suspended, if they can be.
+    fn processes(&self) -> Option<&crate::OperationProcesses> {
         None
     }
 }

@@ -2,11 +2,13 @@
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::io::Read;
 use std::pin::pin;
 use std::time::Duration;
 
-use conclave_filesync::{Entry, FileSyncError, Listing};
+use conclave_filesync::{Entry, FileSync, FileSyncError, Listing};
 use conclave_store::{DumpReader, FileOwner, SnapshotJob};
+use conclave_workdirs::ResourceTree;
 use futures::TryStreamExt;
 
 use crate::archive::{ArchiveWriter, DATABASE_DIR, FILES_DIR, METADATA_FILE, Metadata};
@@ -21,20 +23,48 @@ const FILE_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const FILE_MODE: u32 = 0o600;
 
 /// An archive writer that periodically checks the free disk space.
-struct SpaceCheckedWriter<'i> {
-    inner: &'i Inner,
+struct SpaceCheckedWriter {
+    files: FileSync,
     writer: ArchiveWriter,
     unchecked_bytes: u64,
 }
 
-impl SpaceCheckedWriter<'_> {
+impl SpaceCheckedWriter {
+    fn add_entries(&mut self, tree: &ResourceTree, listings: &[Listing]) -> Result<(), SnapshotError> {
+        for listing in listings {
+            let name = archive_name(listing)?;
+            match &listing.entry {
+                Entry::Directory { mode } => self.writer.add_dir(&name, *mode)?,
+                Entry::Symlink { target } => self.writer.add_symlink(&name, as_text(listing, target.as_bytes())?)?,
+                Entry::File(_) => {}
+            }
+        }
+        tree.read_each(listings, |listing, file, content| {
+            self.add_file(&archive_name(listing)?, file.mode, content)
+        })
+    }
+
+    fn add_file(&mut self, name: &str, mode: u32, content: &mut dyn Read) -> Result<(), SnapshotError> {
+        let is_compressed = [".zip", ".gz", ".bz2", ".wgn", ".tgz"]
+            .iter()
+            .any(|extension| name.ends_with(extension));
+        self.writer.file(name, mode, is_compressed)?;
+        let mut buffer = vec![0; 64 << 10];
+        loop {
+            match content.read(&mut buffer).map_err(FileSyncError::system("read", name))? {
+                0 => return Ok(()),
+                length => self.write(&buffer[..length])?,
+            }
+        }
+    }
+
     fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.writer.write(bytes)?;
         self.unchecked_bytes += bytes.len() as u64;
         if self.unchecked_bytes > SPACE_CHECK_INTERVAL_BYTES {
             self.unchecked_bytes = 0;
             // The finished archive needs more space, because it is copied to the resource tree and the chunk store.
-            self.inner.files.check_file_space(self.writer.size()?)?;
+            self.files.check_file_space(self.writer.size()?)?;
         }
         Ok(())
     }
@@ -63,10 +93,11 @@ impl Inner {
 
     async fn build_archive(&self, job: &SnapshotJob) -> Result<File, SnapshotError> {
         let contents = SnapshotContents::from_parameters(&job.parameters);
+        self.tree.prepare_dump().await?;
         let database = self.store.database_dump().await?;
         let listings = self.list_files(&database).await?;
         let mut output = SpaceCheckedWriter {
-            inner: self,
+            files: self.files.clone(),
             writer: ArchiveWriter::new(&self.work_dir)?,
             unchecked_bytes: 0,
         };
@@ -84,15 +115,21 @@ impl Inner {
                 output.write(&chunk)?;
             }
         }
+        let deployments = self.tree.dumped(&database).await?;
         drop(database);
         // This entry tells a restore that the snapshot includes working directories, even if there are none.
         output
             .writer
             .add_dir(&format!("{FILES_DIR}/{}", conclave_workdirs::AREA), 0o755)?;
-        for listing in &listings {
-            self.add_entry(&mut output, listing).await?;
-        }
-        output.writer.finish()
+        let tree = self.tree.clone();
+        let add_files = move || {
+            output.add_entries(&tree, &listings)?;
+            for listings in deployments.listings() {
+                output.add_entries(&tree, &listings?)?;
+            }
+            output.writer.finish()
+        };
+        conclave_filesync::run_blocking(|| Ok(add_files())).await?
     }
 
     /// Lists the files of all resources in the database, and the tenant and global resource files. Files that are
@@ -127,30 +164,13 @@ impl Inner {
             listings.push(listing);
         }
     }
+}
 
-    async fn add_entry(&self, output: &mut SpaceCheckedWriter<'_>, listing: &Listing) -> Result<(), SnapshotError> {
-        let to_utf8 = |bytes: &[u8]| {
-            String::from_utf8(bytes.to_vec()).map_err(|_| {
-                let reason = "its name or link target is not valid UTF-8, which snapshots require: rename it";
-                FileSyncError::Rejected(listing.path.to_string(), reason)
-            })
-        };
-        let name = format!("{FILES_DIR}/{}", to_utf8(listing.path.as_bytes())?);
-        match &listing.entry {
-            Entry::Directory { mode } => output.writer.add_dir(&name, *mode),
-            Entry::Symlink { target } => output.writer.add_symlink(&name, &to_utf8(target.as_bytes())?),
-            Entry::File(file) => {
-                let reader = self.files.open_entry(&listing.path, file, listing.version).await?;
-                let is_compressed = [".zip", ".gz", ".bz2", ".wgn", ".tgz"]
-                    .iter()
-                    .any(|extension| name.ends_with(extension));
-                output.writer.file(&name, file.mode, is_compressed)?;
-                let mut chunks = pin!(reader.read_all());
-                while let Some(chunk) = chunks.try_next().await? {
-                    output.write(&chunk)?;
-                }
-                Ok(())
-            }
-        }
-    }
+fn as_text<'a>(listing: &Listing, bytes: &'a [u8]) -> Result<&'a str, FileSyncError> {
+    let reason = "its name or link target is not valid UTF-8, which snapshots require: rename it";
+    str::from_utf8(bytes).map_err(|_| FileSyncError::Rejected(listing.path.to_string(), reason))
+}
+
+fn archive_name(listing: &Listing) -> Result<String, FileSyncError> {
+    Ok(format!("{FILES_DIR}/{}", as_text(listing, listing.path.as_bytes())?))
 }

@@ -3,12 +3,10 @@
 use conclave_filesync::{Expected, FileSync};
 use conclave_store::FileOwner;
 
-/// The top-level directories that a snapshot contains in full.
-pub(crate) const ROOTS: [&str; 7] = [
+/// The top-level directories of the manifest that a snapshot contains in full.
+pub(crate) const ROOTS: [&str; 5] = [
     "blueprints",
     "uploaded-blueprints",
-    "deployments",
-    conclave_workdirs::AREA,
     "plugins",
     "tenant-resources",
     "global-resources",
@@ -26,7 +24,7 @@ pub(crate) fn archive_path(id: &str) -> String {
     format!("snapshots/{id}/{id}.zip")
 }
 
-/// Returns the directories that hold a resource's files.
+/// Returns the directories of the manifest that hold a resource's files.
 pub(crate) fn resource_dirs(resource: &FileOwner) -> Vec<String> {
     let FileOwner { kind, tenant, id, .. } = resource;
     match kind.as_str() {
@@ -35,11 +33,7 @@ pub(crate) fn resource_dirs(resource: &FileOwner) -> Vec<String> {
             format!("blueprints/{tenant}/{id}"),
             format!("uploaded-blueprints/{tenant}/{id}"),
         ],
-        "deployments" => vec![
-            format!("deployments/{tenant}/{id}"),
-            conclave_workdirs::stored_path(tenant, id, resource.row_id),
-        ],
-        _ => vec![format!("{kind}/{tenant}/{id}")],
+        _ => Vec::new(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Restores a snapshot: first the database in one transaction, then the files in one atomic change.
+//! Restores a snapshot: first the database in one transaction, then the files.
 //!
 //! A failure before the database commit changes nothing. After the commit, the restore can only roll forward. The
 //! archive is on all nodes, so any manager can restore the files, and requests are rejected until one has done so.
@@ -112,18 +112,12 @@ impl Inner {
             std::fs::create_dir_all(&dir).map_err(SnapshotError::system("create", &dir))?;
             Ok((root.into(), dir, paths::expect_current_version(&self.files, root)))
         };
-        // Snapshots from earlier releases have no working directories, and restoring one must not delete the existing
-        // ones.
-        let is_included = |root: &&str| *root != conclave_workdirs::AREA || from.join(root).exists();
-        let trees = paths::ROOTS
-            .into_iter()
-            .filter(is_included)
-            .map(tree)
-            .collect::<Result<Vec<_>, _>>()?;
+        let trees = paths::ROOTS.into_iter().map(tree).collect::<Result<Vec<_>, _>>()?;
         // The versions are read before this ownership check, so a manager that has lost the job cannot overwrite
         // changes made after the next owner finished it.
         self.store.snapshot_job_status(job).await?;
         self.files.put_trees(trees).await?;
+        self.tree.restore_deployments(job.clone(), from.to_owned()).await?;
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use conclave_filesync::{FileReader, FileSync, FileSyncError};
 use conclave_runtime::{Tasks, compute};
 use conclave_secrets::Secrets;
-use conclave_store::{NewSnapshot, NewSnapshotJob, Store, WritableResource};
+use conclave_store::{NewSnapshot, NewSnapshotJob, Store, request_transaction};
 use conclave_types::ExecutionId;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -25,6 +25,8 @@ pub struct SnapshotOptions {
     pub store: Store,
     /// The replicated resource files.
     pub files: FileSync,
+    /// The same files, together with the directories of deployments.
+    pub tree: conclave_workdirs::ResourceTree,
     /// The secrets service, which checks whether restored secrets can be decrypted.
     pub secrets: Secrets,
     /// The directory in which archives are built and unpacked.
@@ -69,12 +71,12 @@ pub(crate) struct Inner {
     pub(crate) node_name: String,
     pub(crate) store: Store,
     pub(crate) files: FileSync,
+    pub(crate) tree: conclave_workdirs::ResourceTree,
     pub(crate) secrets: Secrets,
     pub(crate) work_dir: PathBuf,
     pub(crate) live: watch::Receiver<Vec<String>>,
     /// Wakes the worker when a job has been created.
     pub(crate) job_created: Notify,
-    tasks: Tasks,
 }
 
 impl Snapshots {
@@ -85,11 +87,11 @@ impl Snapshots {
                 node_name: options.node_name,
                 store: options.store,
                 files: options.files,
+                tree: options.tree,
                 secrets: options.secrets,
                 work_dir: options.work_dir,
                 live: options.live,
                 job_created: Notify::new(),
-                tasks: tasks.clone(),
             }),
         };
         tasks.spawn_critical("snapshots", Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()));
@@ -110,11 +112,12 @@ impl Snapshots {
             json!({"snapshot_id": new.id, "include_logs": contents.logs, "include_events": contents.events});
         let job = new_job(creator, parameters);
         self.inner.store.snapshot_create(new, Some(&job)).await?;
-        self.inner.job_created.notify_one();
+        self.wake_worker_after_commit().await;
         Ok(job.execution)
     }
 
-    /// Stores an uploaded archive as a snapshot.
+    /// Stores an uploaded archive as a snapshot. The caller must be in a request's transaction, whose rollback frees
+    /// the ID if the upload fails.
     ///
     /// # Errors
     /// Fails if the snapshot ID is already in use or the file is not a snapshot.
@@ -122,9 +125,23 @@ impl Snapshots {
         let open = || std::fs::File::open(zip_path).map_err(SnapshotError::system("read", zip_path));
         let (to_check, archive) = (open()?, open()?);
         compute(move || archive::open(to_check).map(drop)).await??;
-        // The task outlives a client that disconnects, which would otherwise leave the snapshot in status `creating`.
-        let storing = Arc::clone(&self.inner).store_archive(new.clone(), archive);
-        self.inner.tasks.spawn("snapshot upload", storing).join().await?
+        let Inner { store, files, .. } = &*self.inner;
+        // The uncommitted row makes a concurrent upload wait, so that it cannot replace the archive.
+        store.snapshot_create(new, None).await?;
+        let path = paths::archive_path(&new.id);
+        let expected = paths::expect_current_version(files, &path);
+        files.put_file(&path, archive, 0o600, None, expected).await?;
+        Ok(store.snapshot_upload_finish(&new.id).await?)
+    }
+
+    /// Returns the path of a snapshot's archive in the replicated files.
+    pub fn archive_path(id: &str) -> String {
+        paths::archive_path(id)
+    }
+
+    /// Returns the directory that contains a snapshot's archive.
+    pub fn directory(id: &str) -> String {
+        paths::snapshot_dir(id)
     }
 
     /// Opens the archive of a snapshot.
@@ -141,19 +158,6 @@ impl Snapshots {
         Ok(files.open(&path).await?)
     }
 
-    /// Deletes a snapshot.
-    ///
-    /// # Errors
-    /// Fails while the snapshot is being created or restored.
-    pub async fn delete(&self, own: &WritableResource) -> Result<(), SnapshotError> {
-        self.inner.store.snapshot_delete(own).await?;
-        if let Err(error) = self.inner.files.remove(paths::snapshot_dir(own.id())).await {
-            // The next snapshot with this ID overwrites the leftover archive.
-            tracing::warn!(snapshot = own.id(), %error, "failed to remove the archive of a deleted snapshot");
-        }
-        Ok(())
-    }
-
     /// Queues the restore of a snapshot and returns the ID of its execution. `creator` is the user's row ID.
     ///
     /// # Errors
@@ -161,20 +165,13 @@ impl Snapshots {
     pub async fn restore(&self, id: &str, force: bool, creator: i32) -> Result<ExecutionId, SnapshotError> {
         let job = new_job(creator, json!({"snapshot_id": id, "force": force}));
         self.inner.store.snapshot_restore(id, force, &job).await?;
-        self.inner.job_created.notify_one();
+        self.wake_worker_after_commit().await;
         Ok(job.execution)
     }
-}
 
-impl Inner {
-    async fn store_archive(self: Arc<Self>, new: NewSnapshot, archive: std::fs::File) -> Result<(), SnapshotError> {
-        // The row reserves the ID, so that a concurrent upload cannot replace the archive.
-        self.store.snapshot_create(&new, None).await?;
-        let path = paths::archive_path(&new.id);
-        let expected = paths::expect_current_version(&self.files, &path);
-        let stored = self.files.put_file(&path, archive, 0o600, None, expected).await;
-        self.store.snapshot_upload_finish(&new.id, stored.is_ok()).await?;
-        Ok(stored.map(drop)?)
+    async fn wake_worker_after_commit(&self) {
+        let inner = Arc::clone(&self.inner);
+        request_transaction::after_commit(async move { inner.job_created.notify_one() }).await;
     }
 }
 

@@ -2,16 +2,24 @@
 
 use std::sync::Arc;
 
-use conclave_filesync::{FileSyncError, OnConflict, WorkingCopy};
+use conclave_filesync::{FileSyncError, parse_path};
 use conclave_operations::{Area, DirectoryName, OperationContext};
+use conclave_trees::{OnConflict, WorkingCopy};
 use tokio::sync::Mutex;
 
-use crate::{Workdirs, blocking, io_error, parse_path};
+use crate::Workdirs;
+use crate::storage::{ManifestChunks, Storage, manifest_entries};
 
 pub(crate) struct Blueprint {
     /// The blueprint's path in the file store. A global blueprint may belong to another tenant.
     source: String,
-    copy: Arc<Mutex<WorkingCopy>>,
+    copy: Arc<Mutex<BlueprintCopy>>,
+}
+
+struct BlueprintCopy {
+    files: WorkingCopy,
+    /// The manifest version that the copy has.
+    version: Option<u64>,
 }
 
 impl Workdirs {
@@ -28,28 +36,36 @@ impl Workdirs {
             DirectoryName::of_blueprint(context),
             format!("blueprints/{tenant}/{id}"),
         );
+        let root = parse_path(&source)?;
+        let directories = Arc::clone(&self.shared.directories);
         let create = || {
-            let root = parse_path(source.clone())?;
-            let copy = self.shared.working_copy(Area::Blueprints, &name, root, None)?;
+            let files = self
+                .shared
+                .node
+                .working_copy(&directories, Area::Blueprints, &name, root.clone())?;
             Ok::<_, FileSyncError>(Blueprint {
                 source: source.clone(),
-                copy: Arc::new(Mutex::new(copy)),
+                copy: Arc::new(Mutex::new(BlueprintCopy { files, version: None })),
             })
         };
         let blueprint = self.blueprints.open(&name, |open| open.source == source, create)?;
         let mut copy = Arc::clone(&blueprint.copy).lock_owned().await;
-        if !copy.is_up_to_date() {
-            let directories = Arc::clone(&self.shared.directories);
-            let pull = move || {
-                let error = io_error("create", &directories.path(Area::Blueprints, &name));
+        let manifest = self.shared.files.manifest();
+        if copy.version != Some(manifest.version()) {
+            let pull = move |storage: &Storage| {
+                let error = FileSyncError::system("create", directories.path(Area::Blueprints, &name));
                 directories.create_blueprint(&name).map_err(error)?;
-                let pulled = copy.pull(OnConflict::RenameLocal);
-                for warning in copy.take_warnings() {
+                let entries = manifest_entries(&manifest, &root)?;
+                let pulled = copy
+                    .files
+                    .pull(&entries, &ManifestChunks(storage), OnConflict::RenameLocal);
+                for warning in copy.files.take_warnings() {
                     tracing::warn!(blueprint = name.id(), warning, "the copy of a blueprint was modified");
                 }
-                pulled
+                copy.version = pulled?.then_some(manifest.version());
+                Ok(())
             };
-            blocking(pull).await?;
+            self.storage.run(pull).await?;
         }
         Ok(Some(blueprint))
     }

@@ -1,212 +1,255 @@
-//! The two working copies of one deployment, and the sessions in which operations use them.
+//! The checkout of one deployment, and the sessions in which operations use it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use conclave_filesync::{ChangingFiles, Fence, FilePath, FileSyncError, OnConflict, SyncError, WorkingCopy, Writer};
+use conclave_filesync::{FileSyncError, parse_path, run_blocking};
 use conclave_operations::{Area, DirectoryName};
-use tokio::runtime::Handle;
+use conclave_trees::{Checkout, CommitReport, Purpose};
+use tokio::time::Instant;
 
-use crate::operation::Owner;
+use crate::conclusion::Committed;
 use crate::state_dir::StateDir;
-use crate::{Workdirs, WorkdirsOptions, blocking, io_error, parse_path, stored_path};
+use crate::storage::{DeploymentKey, RESOURCES, Storage, StoredDirectories};
+use crate::{Lease, Result, Workdirs, WorkdirsOptions};
 
 pub(crate) struct Deployment {
     shared: Arc<WorkdirsOptions>,
+    storage: Storage,
+    key: DeploymentKey,
     name: DirectoryName,
-    number: i64,
-    fence_path: FilePath,
     state: StateDir,
-    copies: Arc<tokio::sync::Mutex<Copies>>,
-    /// The writers of the open sessions. A session is added only while `copies` is locked, or before any
-    /// operation has started.
-    writers: Mutex<Vec<Arc<dyn Writer>>>,
-    /// After a restart, the node's manifest may be older than the directories, and must not be compared with them.
-    has_caught_up: AtomicBool,
-}
-
-struct Copies {
-    work: WorkingCopy,
-    resources: WorkingCopy,
-    /// The last takeover for which this node advanced the fence.
-    takeover: Option<String>,
-    warnings: Vec<String>,
+    checkout: Arc<tokio::sync::Mutex<Checkout>>,
+    /// The writers of the open sessions. A session is added only while `checkout` is locked, or before any operation
+    /// has started.
+    writers: Mutex<Vec<Arc<StoredDirectories>>>,
+    /// The last generation in which all open sessions had their leases.
+    generation: AtomicI64,
+    next_checkpoint: tokio::sync::Mutex<Instant>,
 }
 
 /// One operation's use of a deployment's directories.
 pub(crate) struct Session {
     deployment: Arc<Deployment>,
-    fence: Fence,
+    writer: Arc<StoredDirectories>,
 }
 
 impl Workdirs {
-    pub(crate) fn open_deployment(
-        &self,
-        tenant: &str,
-        id: &str,
-        number: i64,
-    ) -> Result<Arc<Deployment>, FileSyncError> {
-        let name = DirectoryName::new(tenant, id);
+    pub(crate) fn open_deployment(&self, key: &DeploymentKey) -> Result<Arc<Deployment>> {
+        let name = DirectoryName::new(&key.tenant, &key.id);
+        let directories = &self.shared.directories;
         let create = || {
-            let stored = stored_path(tenant, id, number);
-            let fence_path = parse_path(format!("{stored}/fence"))?;
-            let copy = |area, root| self.shared.working_copy(area, &name, root, Some(fence_path.clone()));
-            let copies = Copies {
-                work: copy(Area::Work, parse_path(format!("{stored}/files"))?)?,
-                resources: copy(Area::Resources, parse_path(format!("deployments/{tenant}/{id}"))?)?,
-                takeover: None,
-                warnings: Vec::new(),
-            };
             Ok(Deployment {
                 shared: Arc::clone(&self.shared),
+                storage: self.storage.clone(),
+                key: key.clone(),
                 name: name.clone(),
-                number,
-                fence_path,
-                state: StateDir::of(&self.shared.directories, Area::Work, &name),
-                copies: Arc::new(tokio::sync::Mutex::new(copies)),
+                state: StateDir::of(directories, Area::Work, &name),
+                checkout: Arc::new(self.shared.node.checkout(directories, key)?.into()),
                 writers: Mutex::default(),
-                has_caught_up: AtomicBool::new(false),
+                generation: AtomicI64::new(-1),
+                next_checkpoint: Instant::now().into(),
             })
         };
-        self.deployments.open(&name, |open| open.number == number, create)
+        self.deployments.open(&name, |open| open.key == *key, create)
     }
 }
 
 impl Deployment {
     /// Brings the directories up to date, and opens a session. Also returns warnings for the operation's log.
-    pub(crate) async fn begin(self: &Arc<Self>, owner: &Owner) -> Result<(Session, Vec<String>), SyncError> {
-        self.catch_up().await?;
-        let (fence, takeover) = (self.fence(&owner.writer), owner.takeover.clone());
-        self.locked(move |deployment, copies| {
-            deployment.prepare(copies, &fence, takeover)?;
-            deployment.writers().push(Arc::clone(&fence.writer));
-            let deployment = Arc::clone(deployment);
-            Ok((Session { deployment, fence }, copies.take_warnings()))
+    pub(crate) async fn begin(self: &Arc<Self>, lease: Option<Lease>) -> Result<(Session, Vec<String>)> {
+        self.locked(move |deployment, checkout| {
+            let others = deployment.writers().clone();
+            let session = deployment.open_session(lease);
+            deployment.prepare(checkout, &session.writer, &others)?;
+            Ok((session, checkout.take_warnings()))
         })
         .await
     }
 
-    /// Opens a session for an operation that is already running, and leaves the directories as they are.
-    pub(crate) fn inherit(self: &Arc<Self>, writer: &Arc<dyn Writer>) -> Session {
-        self.writers().push(Arc::clone(writer));
+    /// Opens a session, and leaves the directories as they are.
+    pub(crate) fn open_session(self: &Arc<Self>, lease: Option<Lease>) -> Session {
+        let writer = Arc::new(StoredDirectories {
+            storage: self.storage.clone(),
+            key: self.key.clone(),
+            node: self.shared.node.name.clone(),
+            lease,
+        });
+        self.writers().push(Arc::clone(&writer));
         Session {
             deployment: Arc::clone(self),
-            fence: self.fence(writer),
+            writer,
         }
     }
 
-    async fn catch_up(&self) -> Result<(), FileSyncError> {
-        self.shared.files.catch_up().await?;
-        self.has_caught_up.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    fn prepare(&self, copies: &mut Copies, fence: &Fence, takeover: Option<String>) -> Result<(), SyncError> {
+    fn prepare(
+        &self,
+        checkout: &mut Checkout,
+        writer: &StoredDirectories,
+        others: &[Arc<StoredDirectories>],
+    ) -> Result<()> {
         let directories = &self.shared.directories;
-        directories
-            .create_deployment(&self.name, Some(self.number))
-            .map_err(io_error("create", &directories.path(Area::Work, &self.name)))?;
-        let oldest = self.writers().first().cloned();
-        let is_idle = oldest.is_none();
-        if self.has_superseded_changes(fence)? {
-            match oldest {
-                None => copies.reject_local_changes(&self.shared.node_name)?,
-                Some(writer) => require_current(&*writer)?,
-            }
-        }
-        if takeover.is_some() && takeover != copies.takeover {
-            Handle::current().block_on(fence.advance())?;
-            copies.takeover = takeover;
-        }
-        let on_conflict = if is_idle {
-            OnConflict::RenameLocal
+        let created = directories.create_deployment(&self.name, Some(self.key.number));
+        created.map_err(FileSyncError::system(
+            "create",
+            directories.path(Area::Work, &self.name),
+        ))?;
+        let failed = |action| FileSyncError::system(action, self.state.path());
+        let generation = if others.is_empty() {
+            let interrupted_in = self.state.uncommitted_since().map_err(failed("read"))?;
+            let head = checkout.prepare(writer, interrupted_in.filter(|_| !self.state.is_legacy()))?;
+            self.state
+                .mark_uncommitted(head.generation)
+                .map_err(failed("write to"))?;
+            head.generation
         } else {
-            OnConflict::KeepLocal
+            let head = checkout.pull(writer)?;
+            if head.generation != self.generation.load(Ordering::Relaxed) {
+                self.require_leases(others)?;
+            }
+            head.generation
         };
-        copies.work.pull(on_conflict)?;
-        copies.resources.pull(on_conflict)?;
-        if is_idle {
-            let version = fence.state().map_or(0, |state| state.version);
-            let error = io_error("write to", self.state.path());
-            self.state.mark_uncommitted(version).map_err(error)?;
-        }
+        self.generation.store(generation, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Returns whether operations on this node may have uncommitted changes, and another node has written since they started.
-    fn has_superseded_changes(&self, fence: &Fence) -> Result<bool, FileSyncError> {
-        let since = self.state.uncommitted_since();
-        let Some(since) = since.map_err(io_error("read", self.state.path()))? else {
-            return Ok(false);
-        };
-        let is_superseded = fence.state().is_some_and(|last| last.version > since && !last.is_own);
-        Ok(is_superseded && !self.state.is_legacy())
+    /// Keeps a new operation from sharing the directory with a replaced one, whose changes it would commit as its own.
+    fn require_leases(&self, writers: &[Arc<StoredDirectories>]) -> Result<()> {
+        let leases = writers.iter().filter_map(|writer| writer.lease.as_ref());
+        let token_hashes: Vec<String> = leases.map(|lease| lease.token_hash.clone()).collect();
+        if self
+            .storage
+            .query(|| self.storage.store.directory_renew(&token_hashes))?
+            < token_hashes.len()
+        {
+            return Err(FileSyncError::Unavailable(
+                "a replaced operation has not stopped yet".into(),
+            ));
+        }
+        Ok(())
     }
 
     /// Synchronizes the resource directory on behalf of the newest session, if there is one.
-    pub(crate) async fn sync_resources(self: &Arc<Self>) -> Result<(), SyncError> {
-        let Some(writer) = self.writers().last().cloned() else {
+    pub(crate) async fn sync_resources(self: &Arc<Self>) -> Result<()> {
+        if self.writers().is_empty() {
             return Ok(());
-        };
-        let fence = self.fence(&writer);
-        self.locked(move |deployment, copies| {
-            let quota = deployment.shared.quota;
-            copies.resources.push(&fence, quota, ChangingFiles::Include)?;
-            Ok(copies.resources.pull(OnConflict::KeepLocal)?)
+        }
+        self.locked(|deployment, checkout| {
+            let has_changes = checkout.has_changes(Some(&parse_path(RESOURCES)?))?;
+            deployment.exchange(checkout, has_changes)
         })
         .await
     }
 
-    fn fence(&self, writer: &Arc<dyn Writer>) -> Fence {
-        Fence {
-            files: self.shared.files.clone(),
-            path: self.fence_path.clone(),
-            writer: Arc::clone(writer),
-        }
+    /// Commits on behalf of the newest session without a task, which stays open.
+    pub(crate) async fn commit_for_workflow(self: &Arc<Self>) -> Result<CommitReport> {
+        self.locked(|deployment, checkout| {
+            let has_no_task =
+                |writer: &&Arc<StoredDirectories>| writer.lease.as_ref().is_some_and(|lease| !lease.has_task);
+            let writer = deployment.writers().iter().rfind(has_no_task).cloned();
+            match writer {
+                Some(writer) => deployment
+                    .shared
+                    .node
+                    .commit(&deployment.key, checkout, &*writer, Purpose::Final),
+                None => Ok(CommitReport::default()),
+            }
+        })
+        .await
     }
 
-    fn writers(&self) -> MutexGuard<'_, Vec<Arc<dyn Writer>>> {
+    /// Commits a checkpoint if `should_commit` is set, and then applies the changes of others.
+    fn exchange(&self, checkout: &mut Checkout, should_commit: bool) -> Result<()> {
+        let Some(writer) = self.writers().last().cloned() else {
+            return Ok(());
+        };
+        if should_commit
+            && self
+                .shared
+                .node
+                .commit(&self.key, checkout, &*writer, Purpose::Checkpoint)?
+                .is_fenced
+        {
+            return Ok(());
+        }
+        checkout.pull(&*writer).map(drop)
+    }
+
+    /// Deletes the local directories, unless they are in use or hold something that exists only here.
+    pub(crate) async fn evict(self: &Arc<Self>) -> Result<bool> {
+        self.locked(|deployment, checkout| {
+            let Self {
+                shared,
+                name,
+                key,
+                state,
+                ..
+            } = &**deployment;
+            if !deployment.writers().is_empty() || state.is_legacy() {
+                return Ok(false);
+            }
+            let failed = FileSyncError::system("remove", shared.directories.path(Area::Work, name));
+            checkout.evict(|| {
+                shared
+                    .directories
+                    .remove_deployment(name, Some(key.number))
+                    .map_err(failed)
+            })
+        })
+        .await
+    }
+
+    /// Removes a session's writer. Returns whether no session remains.
+    fn close(&self, writer: &Arc<StoredDirectories>) -> bool {
+        let mut writers = self.writers();
+        writers.retain(|other| !Arc::ptr_eq(other, writer));
+        writers.is_empty()
+    }
+
+    fn writers(&self) -> MutexGuard<'_, Vec<Arc<StoredDirectories>>> {
         self.writers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Runs `work` on a blocking thread. It completes even if the caller is dropped.
     async fn locked<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&Arc<Self>, &mut Copies) -> Result<T, SyncError> + Send + 'static,
-    ) -> Result<T, SyncError> {
-        if !self.has_caught_up.load(Ordering::Relaxed) {
-            self.catch_up().await?;
-        }
-        let (deployment, mut copies) = (Arc::clone(self), Arc::clone(&self.copies).lock_owned().await);
-        blocking(move || work(&deployment, &mut copies)).await
+        work: impl FnOnce(&Arc<Self>, &mut Checkout) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let deployment = Arc::clone(self);
+        let mut checkout = Arc::clone(&self.checkout).lock_owned().await;
+        run_blocking(move || work(&deployment, &mut checkout)).await
     }
 }
 
 impl Session {
-    /// Exchanges changes with the store while the operation runs.
-    pub(crate) async fn sync(&self) -> Result<(), SyncError> {
-        let fence = self.fence.clone();
-        let sync = move |deployment: &Arc<Deployment>, copies: &mut Copies| {
-            for copy in [&mut copies.work, &mut copies.resources] {
-                copy.push(&fence, deployment.shared.quota, ChangingFiles::Skip)?;
-                copy.pull(OnConflict::KeepLocal)?;
-            }
-            Ok(())
-        };
-        self.deployment.locked(sync).await
+    pub(crate) fn next_checkpoint(&self) -> &tokio::sync::Mutex<Instant> {
+        &self.deployment.next_checkpoint
     }
 
-    /// Commits all changes after the operation has ended, and closes the session. Returns warnings for its log.
-    pub(crate) async fn commit(&self) -> Result<Vec<String>, SyncError> {
-        let fence = self.fence.clone();
-        let commit = move |deployment: &Arc<Deployment>, copies: &mut Copies| {
-            for copy in [&mut copies.work, &mut copies.resources] {
-                copy.push(&fence, deployment.shared.quota, ChangingFiles::Include)?;
+    /// Exchanges changes with the store while the operation runs.
+    pub(crate) async fn checkpoint(&self) -> Result<()> {
+        self.deployment
+            .locked(|deployment, checkout| deployment.exchange(checkout, true))
+            .await
+    }
+
+    /// Commits all changes after the operation has ended, and closes the session.
+    pub(crate) async fn commit(&self, purpose: Purpose) -> Result<Committed> {
+        let writer = Arc::clone(&self.writer);
+        let commit = move |deployment: &Arc<Deployment>, checkout: &mut Checkout| {
+            let report = deployment
+                .shared
+                .node
+                .commit(&deployment.key, checkout, &*writer, purpose)?;
+            let is_complete = !report.is_fenced && report.exceeded.is_none();
+            if deployment.close(&writer)
+                && is_complete
+                && let Err(error) = deployment.state.mark_committed()
+            {
+                // The files are stored, so the operation must not fail.
+                tracing::warn!(%error, "failed to mark a deployment's directories as committed");
             }
-            if close(deployment, &fence.writer) {
-                let error = io_error("write to", deployment.state.path());
-                deployment.state.mark_committed().map_err(error)?;
-            }
-            Ok(copies.take_warnings())
+            Ok((report, checkout.take_warnings()))
         };
         self.deployment.locked(commit).await
     }
@@ -214,52 +257,6 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        close(&self.deployment, &self.fence.writer);
-    }
-}
-
-/// Keeps a new operation from sharing the directory with a replaced one, whose changes it would commit as its own.
-fn require_current(running: &dyn Writer) -> Result<(), SyncError> {
-    match Handle::current().block_on(running.is_current()) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(SyncError::OwnerUnknown(
-            "a replaced operation has not stopped yet".into(),
-        )),
-        Err(error) => Err(SyncError::OwnerUnknown(error)),
-    }
-}
-
-/// Removes a session's writer. Returns whether no session remains.
-fn close(deployment: &Deployment, writer: &Arc<dyn Writer>) -> bool {
-    let mut writers = deployment.writers();
-    writers.retain(|other| !Arc::ptr_eq(other, writer));
-    writers.is_empty()
-}
-
-impl Copies {
-    fn reject_local_changes(&mut self, node: &str) -> Result<(), SyncError> {
-        for copy in [&mut self.work, &mut self.resources] {
-            if let Some(rejected) = copy.reject_local_changes()? {
-                self.warnings.push(format!(
-                    "an earlier operation on {node} ended before its files were replicated, and another node has used \
-                     the directory since; its files were moved to {} on {node}",
-                    rejected.display()
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    fn take_warnings(&mut self) -> Vec<String> {
-        const WARNINGS_MAX: usize = 20;
-        let mut all = std::mem::take(&mut self.warnings);
-        all.extend(self.work.take_warnings());
-        all.extend(self.resources.take_warnings());
-        if all.len() > WARNINGS_MAX {
-            let omitted = all.len() - WARNINGS_MAX;
-            all.truncate(WARNINGS_MAX);
-            all.push(format!("{omitted} more warnings were omitted"));
-        }
-        all
+        self.deployment.close(&self.writer);
     }
 }

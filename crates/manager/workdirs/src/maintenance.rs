@@ -6,14 +6,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_filesync::{FileSyncError, SyncError, Writer};
+use conclave_filesync::{FileSyncError, run_blocking};
 use conclave_operations::{Area, Directories, DirectoryName};
 use conclave_runtime::Backoff;
-use conclave_store::{FileOwner, Resource, Store, TenantScope};
-use futures::future::BoxFuture;
+use conclave_store::FileOwner;
+use conclave_trees::Purpose;
 
+use crate::Workdirs;
 use crate::state_dir::StateDir;
-use crate::{Owner, Workdirs, blocking, io_error};
+use crate::storage::{DeploymentKey, database_error};
 
 /// The longest pause between two passes, and the time for which an unused working copy stays in memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -34,25 +35,6 @@ struct Inventory {
     deployments: Vec<LocalDirectory>,
     blueprints: Vec<DirectoryName>,
     recorded: Vec<FileOwner>,
-}
-
-/// The writer for the adoption of a legacy directory. It may commit as long as its deployment exists.
-struct Adopter {
-    store: Store,
-    deployment: FileOwner,
-}
-
-impl Writer for Adopter {
-    fn is_current(&self) -> BoxFuture<'_, Result<bool, String>> {
-        Box::pin(async {
-            let FileOwner { tenant, id, .. } = &self.deployment;
-            let found = self
-                .store
-                .visibility_by_id(Resource::DEPLOYMENTS, &TenantScope::All, Some(tenant), Some(id))
-                .await;
-            Ok(found.map_err(|error| error.to_string())?.contains_key(id))
-        })
-    }
 }
 
 impl Workdirs {
@@ -88,13 +70,14 @@ impl Workdirs {
     }
 
     /// Reads the database after the disk, so that every directory of an existing deployment is found there.
-    async fn inventory(&self) -> Result<Inventory, SyncError> {
+    async fn inventory(&self) -> Result<Inventory, FileSyncError> {
         let directories = Arc::clone(&self.shared.directories);
-        let mut inventory = blocking(move || list(&directories).map_err(io_error("list", directories.root()))).await?;
+        let mut inventory =
+            run_blocking(move || list(&directories).map_err(FileSyncError::system("list", directories.root()))).await?;
         if !inventory.deployments.is_empty() || !inventory.blueprints.is_empty() {
             self.shared.files.catch_up().await?;
             let recorded = self.shared.store.file_owners_list().await;
-            inventory.recorded = recorded.map_err(|error| SyncError::OwnerUnknown(error.to_string()))?;
+            inventory.recorded = recorded.map_err(database_error)?;
         }
         Ok(inventory)
     }
@@ -113,7 +96,7 @@ impl Workdirs {
                 Some(deployment) if local.is_legacy => self.adopt(deployment).await,
                 Some(_) => Ok(()),
                 None if name.is_system() => self.remove_if_tenant_is_deleted(local).await,
-                None => self.remove_deployment(local).await.map_err(SyncError::from),
+                None => self.remove_deployment(local).await,
             };
             if let Err(error) = result {
                 is_complete = false;
@@ -138,23 +121,20 @@ impl Workdirs {
     }
 
     /// Merges a directory that an earlier release left on this node into the store.
-    async fn adopt(&self, deployment: &FileOwner) -> Result<(), SyncError> {
+    async fn adopt(&self, deployment: &FileOwner) -> Result<(), FileSyncError> {
         let FileOwner {
             tenant,
             id,
             row_id: number,
             ..
         } = deployment;
-        let adopter = Adopter {
-            store: self.shared.store.clone(),
-            deployment: deployment.clone(),
-        };
-        let owner = Owner {
-            writer: Arc::new(adopter),
-            takeover: None,
-        };
-        let (session, mut warnings) = self.open_deployment(tenant, id, *number)?.begin(&owner).await?;
-        let committed = session.commit().await.map(|more| warnings.extend(more));
+        let key = DeploymentKey::new(tenant, id, *number);
+        let (session, mut warnings) = self.open_deployment(&key)?.begin(None).await?;
+        let committed = session.commit(Purpose::Final).await.and_then(|(report, more)| {
+            warnings.extend(more);
+            let too_large = FileSyncError::Rejected(id.clone(), "the directory exceeds its quota");
+            report.exceeded.map_or(Ok(()), |_| Err(too_large))
+        });
         for warning in warnings {
             tracing::warn!(
                 tenant,
@@ -167,9 +147,9 @@ impl Workdirs {
     }
 
     /// Hooks use the system directory without opening a working copy, so it may be in use whenever its tenant exists.
-    async fn remove_if_tenant_is_deleted(&self, local: LocalDirectory) -> Result<(), SyncError> {
+    async fn remove_if_tenant_is_deleted(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
         let exists = self.shared.store.tenant_exists(local.name.tenant()).await;
-        if !exists.map_err(|error| SyncError::OwnerUnknown(error.to_string()))? {
+        if !exists.map_err(database_error)? {
             self.remove_deployment(local).await?;
         }
         Ok(())
@@ -178,7 +158,7 @@ impl Workdirs {
     /// Keeps a legacy directory that has files, because it is their only copy.
     async fn remove_deployment(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
         let workdirs = self.clone();
-        blocking(move || {
+        run_blocking(move || {
             let (directories, name) = (&workdirs.shared.directories, &local.name);
             let path = directories.path(Area::Work, name);
             let remove = || {
@@ -192,14 +172,16 @@ impl Workdirs {
                 Ok(())
             };
             let removed = workdirs.deployments.close(name, remove);
-            removed.unwrap_or(Ok(())).map_err(io_error("remove", &path))
+            removed
+                .unwrap_or(Ok(()))
+                .map_err(FileSyncError::system("remove", &path))
         })
         .await
     }
 
     async fn remove_blueprint(&self, name: DirectoryName) -> Result<(), FileSyncError> {
         let workdirs = self.clone();
-        blocking(move || {
+        run_blocking(move || {
             let directories = &workdirs.shared.directories;
             let remove = || {
                 StateDir::of(directories, Area::Blueprints, &name).remove()?;
@@ -207,7 +189,9 @@ impl Workdirs {
             };
             let removed = workdirs.blueprints.close(&name, remove);
             let path = directories.path(Area::Blueprints, &name);
-            removed.unwrap_or(Ok(())).map_err(io_error("remove", &path))
+            removed
+                .unwrap_or(Ok(()))
+                .map_err(FileSyncError::system("remove", &path))
         })
         .await
     }

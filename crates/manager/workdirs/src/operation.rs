@@ -1,66 +1,53 @@
 //! Synchronizes an operation's directories before, during and after the operation.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_filesync::{FileSyncError, SyncError, Writer};
-use conclave_operations::{OperationContext, OperationError, OperationServices, Outcome};
-use conclave_runtime::{Backoff, Shutdown};
+use conclave_attempts::{Delivery, delivery};
+use conclave_operations::{DirectoryName, OperationContext, OperationError, OperationServices, Outcome};
+use conclave_runtime::Shutdown;
+use conclave_store::{ClaimedExecution, retry_on_unavailable};
+use conclave_trees::Purpose;
+use conclave_worker::TaskInfo;
+use serde_json::json;
 use tokio::time::Instant;
 
-use crate::Workdirs;
+use crate::conclusion::{Retries, assess, conclude, is_outage, log_warnings};
 use crate::deployment::Session;
+use crate::leases::RenewedLease;
+use crate::storage::DeploymentKey;
+use crate::{Lease, Result, Workdirs};
 
-/// How often the changes of a running operation are committed.
-const SYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// The wait after which a retry is reported in the operation's log. A normal failover takes less time.
-const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
-
-/// How long a commit is still retried after a stop request. It outlasts the leader change of a rolling restart.
-const STOP_GRACE: Duration = Duration::from_secs(4);
-
-/// The right of one operation to commit files.
-pub struct Owner {
-    /// Checks that the operation has not been taken over. Each operation needs its own value.
-    pub writer: Arc<dyn Writer>,
-    /// Identifies the takeover, if an earlier owner may still be running the execution or the operation.
-    pub takeover: Option<String>,
-}
+/// The shortest time between two checkpoints of a running operation.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+/// After a slow checkpoint, the next one waits for this multiple of its duration, up to the maximum.
+const CHECKPOINT_PAUSE_FACTOR: u32 = 3;
+const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+const WORKFLOW_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Workdirs {
-    /// Runs `operation` with up-to-date directories, and returns its outcome once its changes are on a majority.
+    /// Starts renewing a lease.
+    pub fn hold(&self, lease: Lease) -> RenewedLease {
+        self.leases.hold(lease)
+    }
+
+    /// Runs `operation` with up-to-date directories. Returns its outcome once its changes are stored and its lease has
+    /// ended. `stop` interrupts only the preparation.
     ///
-    /// The outcome is [`Outcome::Cancelled`] if another node has taken over, or if `stop` is requested while the
-    /// changes cannot be committed. The operation then runs again when its execution continues.
+    /// The outcome is [`Outcome::Cancelled`] if the lease had already ended. The task's row then has the real one.
     pub async fn run(
         &self,
         context: &OperationContext,
-        owner: &Owner,
+        renewed: RenewedLease,
         services: &dyn OperationServices,
         stop: &Shutdown,
         operation: impl Future<Output = Outcome>,
     ) -> Outcome {
-        let (Some(tenant), Some(id), Some(number)) =
-            (&context.tenant, &context.deployment_id, context.deployment_number)
-        else {
-            return operation.await;
-        };
-        if let Err(error) = self.shared.directories.accounts().load(tenant).await {
-            return Outcome::Failed(OperationError::recoverable(error.to_string()));
-        }
-        let begin = || async { self.open_deployment(tenant, id, number)?.begin(owner).await };
-        let session = match stop.run_until(retry(begin, is_outage, services, stop)).await {
-            None | Some(Err(SyncError::Fenced)) => return Outcome::Cancelled,
-            Some(Err(_)) if stop.is_requested() => return Outcome::Cancelled,
-            Some(Err(error)) => {
-                let message = format!("failed to update the deployment's directories on this node: {error}");
-                return Outcome::Failed(OperationError::recoverable(message));
-            }
-            Some(Ok((session, warnings))) => {
-                log_warnings(services, warnings).await;
-                session
-            }
+        let lease = &renewed.lease;
+        let session = match stop.run_until(Box::pin(self.begin(context, lease, services))).await {
+            Some(Ok(session)) => session,
+            Some(Err(error)) => return self.release(lease, Outcome::Failed(error)).await,
+            None => return self.release(lease, Outcome::Cancelled).await,
         };
         let _blueprint = match stop.run_until(self.pull_blueprint(context)).await {
             None => None,
@@ -72,7 +59,8 @@ impl Workdirs {
                 None
             }
         };
-        finish(&session, services, stop, operation).await
+        let outcome = with_checkpoints(&session, operation).await;
+        Box::pin(self.finish(session, lease, outcome, context.is_uninstall(), services)).await
     }
 
     /// Protects the changes of an operation that an earlier manager process started. Call this before any new operation
@@ -80,128 +68,160 @@ impl Workdirs {
     ///
     /// # Errors
     /// Returns an error if the names are not valid in the file store.
-    pub fn inherit(
+    pub fn inherit(&self, task: &TaskInfo, lease: Lease) -> Result<Inherited> {
+        let key = DeploymentKey::new(&task.tenant, &task.deployment, task.deployment_number);
+        Ok(Inherited {
+            workdirs: self.clone(),
+            session: self.open_deployment(&key)?.open_session(Some(lease.clone())),
+            renewed: self.leases.hold(lease),
+            is_uninstall: task.directories.unwrap_or_default().is_uninstall,
+        })
+    }
+
+    /// Stores the files of a running custom workflow, before its final status is recorded.
+    ///
+    /// # Errors
+    /// Returns the reason why the workflow must not succeed.
+    pub async fn commit_workflow(&self, claim: &ClaimedExecution) -> std::result::Result<(), String> {
+        let Some(deployment) = self
+            .deployments
+            .get(&DirectoryName::new(&claim.tenant, &claim.deployment))
+        else {
+            return Ok(());
+        };
+        loop {
+            let (files, problem) = assess(&deployment.commit_for_workflow().await, claim.workflow == "uninstall");
+            match (delivery(files), problem) {
+                (Delivery::Record, _) => return Ok(()),
+                (Delivery::Wait, _) => tokio::time::sleep(WORKFLOW_RETRY_DELAY).await,
+                (_, Some(error)) => return Err(error.message),
+                (_, None) => return Err("another node took the directories before the files were stored".into()),
+            }
+        }
+    }
+
+    async fn begin(
         &self,
-        tenant: &str,
-        id: &str,
-        number: i64,
-        writer: &Arc<dyn Writer>,
-    ) -> Result<Inherited, FileSyncError> {
-        Ok(Inherited(self.open_deployment(tenant, id, number)?.inherit(writer)))
+        context: &OperationContext,
+        lease: &Lease,
+        services: &dyn OperationServices,
+    ) -> std::result::Result<Session, OperationError> {
+        let (Some(tenant), Some(id), Some(number)) =
+            (&context.tenant, &context.deployment_id, context.deployment_number)
+        else {
+            return Err(OperationError::non_recoverable("the operation has no deployment"));
+        };
+        let loaded = self.shared.directories.accounts().load(tenant).await;
+        loaded.map_err(|error| OperationError::recoverable(error.to_string()))?;
+        let key = DeploymentKey::new(tenant, id, number);
+        let mut retries = Retries::new();
+        loop {
+            let beginning = async {
+                // The operation's blueprint may have been uploaded through another node.
+                self.shared.files.catch_up().await?;
+                self.open_deployment(&key)?.begin(Some(lease.clone())).await
+            };
+            match beginning.await {
+                Ok((session, warnings)) => {
+                    log_warnings(services, warnings).await;
+                    return Ok(session);
+                }
+                Err(error) if is_outage(&error) => retries.wait(&error.to_string(), services).await,
+                Err(error) => {
+                    let message = format!("failed to update the deployment's directories on this node: {error}");
+                    return Err(OperationError::recoverable(message));
+                }
+            }
+        }
+    }
+
+    async fn finish(
+        &self,
+        session: Session,
+        lease: &Lease,
+        outcome: Outcome,
+        is_uninstall: bool,
+        services: &dyn OperationServices,
+    ) -> Outcome {
+        let purpose = match lease.has_task {
+            true => Purpose::Result(json!(outcome).to_string()),
+            false => Purpose::Final,
+        };
+        let conclusion = conclude(|| session.commit(purpose.clone()), outcome, is_uninstall, services).await;
+        drop(session);
+        self.used.notify_one();
+        let Some(step) = conclusion.remaining else {
+            return conclusion.outcome;
+        };
+        if lease.has_task && step != Delivery::Record {
+            lease.logs.flush().await;
+            let reply = json!(conclusion.outcome).to_string();
+            let store_reply = || {
+                self.shared
+                    .store
+                    .remote_task_reply(&self.shared.node.name, &lease.token_hash, &reply)
+            };
+            if let Err(error) = retry_on_unavailable(store_reply).await {
+                tracing::error!(%error, "failed to store an operation's result");
+            }
+        }
+        match step {
+            Delivery::RecordIfOpen => Outcome::Cancelled,
+            _ => self.release(lease, conclusion.outcome).await,
+        }
+    }
+
+    async fn release(&self, lease: &Lease, outcome: Outcome) -> Outcome {
+        if let Err(error) = retry_on_unavailable(|| self.shared.store.directory_release(&lease.token_hash)).await {
+            tracing::warn!(%error, "failed to release a deployment's directories; the lease will expire");
+        }
+        outcome
     }
 }
 
 /// The directories of an operation that was running before this manager started.
-pub struct Inherited(Session);
+pub struct Inherited {
+    workdirs: Workdirs,
+    session: Session,
+    renewed: RenewedLease,
+    is_uninstall: bool,
+}
 
 impl Inherited {
     /// Continues as [`Workdirs::run`] does after the start of the operation.
-    pub async fn run(
-        self,
-        services: &dyn OperationServices,
-        stop: &Shutdown,
-        operation: impl Future<Output = Outcome>,
-    ) -> Outcome {
-        finish(&self.0, services, stop, operation).await
+    pub async fn run(self, services: &dyn OperationServices, operation: impl Future<Output = Outcome>) -> Outcome {
+        let outcome = with_checkpoints(&self.session, operation).await;
+        self.workdirs
+            .finish(self.session, &self.renewed.lease, outcome, self.is_uninstall, services)
+            .await
     }
 }
 
-async fn finish(
-    session: &Session,
-    services: &dyn OperationServices,
-    stop: &Shutdown,
-    operation: impl Future<Output = Outcome>,
-) -> Outcome {
-    let outcome = tokio::select! {
+async fn with_checkpoints(session: &Session, operation: impl Future<Output = Outcome>) -> Outcome {
+    tokio::select! {
         outcome = operation => outcome,
-        never = sync_periodically(session) => match never {},
-    };
-    // A failed or cancelled operation may have created resources too, which only its files describe.
-    match retry(|| session.commit(), should_wait, services, stop).await {
-        Ok(warnings) => {
-            log_warnings(services, warnings).await;
-            outcome
-        }
-        Err(SyncError::Fenced) => Outcome::Cancelled,
-        Err(error) if should_wait(&error) => {
-            tracing::warn!(%error, "stopping before an operation's files were replicated");
-            Outcome::Cancelled
-        }
-        Err(error) if matches!(outcome, Outcome::Succeeded(_)) => Outcome::Failed(commit_error(&error)),
-        Err(error) => {
-            services.log("error", &commit_error(&error).message).await;
-            outcome
-        }
+        never = checkpoint_periodically(session) => match never {},
     }
 }
 
-async fn sync_periodically(session: &Session) -> Infallible {
+async fn checkpoint_periodically(session: &Session) -> Infallible {
+    let mut due = Instant::now() + CHECKPOINT_INTERVAL;
     loop {
-        tokio::time::sleep(SYNC_INTERVAL).await;
-        // The commit at the end of the operation reports a persistent failure to the user.
-        if let Err(error) = session.sync().await {
-            tracing::debug!(%error, "failed to synchronize the directories of a running operation; retrying");
+        tokio::time::sleep_until(due).await;
+        // The operations of a deployment share its checkpoints.
+        let mut next = session.next_checkpoint().lock().await;
+        let started = Instant::now();
+        if *next <= started {
+            let pause = match session.checkpoint().await {
+                Ok(()) => started.elapsed() * CHECKPOINT_PAUSE_FACTOR,
+                // The commit at the end of the operation reports a persistent failure to the user.
+                Err(error) => {
+                    tracing::info!(%error, "failed to store a checkpoint of a running operation; retrying");
+                    Duration::ZERO
+                }
+            };
+            *next = Instant::now() + pause.clamp(CHECKPOINT_INTERVAL, MAX_CHECKPOINT_INTERVAL);
         }
-    }
-}
-
-/// Runs `attempt` at least once, and retries it after a transient error until shortly after `stop` is requested.
-async fn retry<T, F: Future<Output = Result<T, SyncError>>>(
-    attempt: impl Fn() -> F,
-    is_transient: fn(&SyncError) -> bool,
-    services: &dyn OperationServices,
-    stop: &Shutdown,
-) -> Result<T, SyncError> {
-    let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-    let mut report_at = Some(Instant::now() + REPORT_WAIT_AFTER);
-    let mut give_up_at = None;
-    loop {
-        let error = match attempt().await {
-            Err(error) if is_transient(&error) => error,
-            result => return result,
-        };
-        if report_at.take_if(|at| *at <= Instant::now()).is_some() {
-            let message = format!("failed to synchronize the deployment's directories; retrying: {error}");
-            stop.run_until(services.log("warning", &message)).await;
-        }
-        if stop.is_requested() && *give_up_at.get_or_insert(Instant::now() + STOP_GRACE) <= Instant::now() {
-            return Err(error);
-        }
-        tokio::time::sleep(backoff.next_delay()).await;
-    }
-}
-
-/// Returns whether the cluster is failing over or has no quorum. Such an error must not use up one of the operation's
-/// retries.
-fn is_outage(error: &SyncError) -> bool {
-    use FileSyncError::{Conflict, Consensus, TooFewCopies};
-    matches!(
-        error,
-        SyncError::OwnerUnknown(_) | SyncError::Files(Consensus(_) | TooFewCopies { .. } | Conflict(_))
-    )
-}
-
-/// Returns whether a commit should wait. Waiting for disk space is better than running the operation again.
-fn should_wait(error: &SyncError) -> bool {
-    is_outage(error) || matches!(error, SyncError::Files(FileSyncError::DiskFull { .. }))
-}
-
-fn commit_error(error: &SyncError) -> OperationError {
-    let over_quota = |key: &str| {
-        OperationError::non_recoverable(format!(
-            "the changes to the deployment's directories were not replicated, because {error}: delete files, or raise \
-             `operations.{key}`"
-        ))
-    };
-    match error {
-        SyncError::TooLarge(_) => over_quota("workdir_size"),
-        SyncError::TooManyEntries(_) => over_quota("workdir_files"),
-        _ => OperationError::recoverable(format!("failed to replicate the deployment's directories: {error}")),
-    }
-}
-
-async fn log_warnings(services: &dyn OperationServices, warnings: Vec<String>) {
-    for warning in warnings {
-        services.log("warning", &format!("working directory: {warning}")).await;
+        due = *next;
     }
 }

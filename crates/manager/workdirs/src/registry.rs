@@ -51,6 +51,17 @@ impl<K: Eq + Hash + Clone, V> Registry<K, V> {
             .retain(|_, (value, opened)| Arc::strong_count(value) > 1 || opened.elapsed() < idle);
     }
 
+    /// Evicts the least recently opened values that are not in use, until at most `limit` such values remain. Returns
+    /// them, so that the caller can drop them where that may take time.
+    pub(crate) fn limit_unused(&self, limit: usize) -> Vec<Arc<V>> {
+        let mut entries = self.lock();
+        let unused = entries.iter().filter(|(_, (value, _))| Arc::strong_count(value) == 1);
+        let mut unused: Vec<(Instant, K)> = unused.map(|(key, (_, opened))| (*opened, key.clone())).collect();
+        unused.sort_by_key(|(opened, _)| std::cmp::Reverse(*opened));
+        let evicted = unused.iter().skip(limit).filter_map(|(_, key)| entries.remove(key));
+        evicted.map(|(value, _)| value).collect()
+    }
+
     fn lock(&self) -> MutexGuard<'_, HashMap<K, (Arc<V>, Instant)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -9,9 +9,10 @@ use conclave_operations::{Area, Directories, DirectoryName};
 const ROOT: &str = "sync";
 /// Marks a working directory that an earlier release created, and whose files have not been committed yet.
 const LEGACY: &str = "legacy";
-/// A marker file that exists while operations run, and remains if they end without a commit. It holds the fence's
-/// version at their start.
+/// A marker file that exists while operations run, and remains if they end without a commit. It holds the
+/// generation at their start, after this prefix. Release 3 wrote no prefix, and its markers count as generation 0.
 const UNCOMMITTED: &str = "uncommitted";
+const GENERATION_PREFIX: &str = "generation ";
 
 pub(crate) struct StateDir(PathBuf);
 
@@ -42,17 +43,22 @@ impl StateDir {
         self.0.join(LEGACY).exists()
     }
 
-    /// Returns the fence's version at the start of operations that ended without a commit, if there were any.
-    pub(crate) fn uncommitted_since(&self) -> io::Result<Option<u64>> {
+    /// Returns the generation at the start of operations that ended without a commit, if there were any.
+    pub(crate) fn uncommitted_since(&self) -> io::Result<Option<i64>> {
         match std::fs::read_to_string(self.0.join(UNCOMMITTED)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             // A power failure can leave the file empty.
-            text => Ok(Some(text?.parse().unwrap_or(0))),
+            text => {
+                let generation = text?
+                    .strip_prefix(GENERATION_PREFIX)
+                    .and_then(|number| number.parse().ok());
+                Ok(Some(generation.unwrap_or(0)))
+            }
         }
     }
 
-    pub(crate) fn mark_uncommitted(&self, fence_version: u64) -> io::Result<()> {
-        self.write(UNCOMMITTED, &fence_version.to_string())
+    pub(crate) fn mark_uncommitted(&self, generation: i64) -> io::Result<()> {
+        self.write(UNCOMMITTED, &format!("{GENERATION_PREFIX}{generation}"))
     }
 
     pub(crate) fn mark_committed(&self) -> io::Result<()> {

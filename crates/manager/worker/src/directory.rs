@@ -63,7 +63,11 @@ impl WorkerDirectory {
     /// Returns the directories of all workers of a node, including those that have exited.
     pub(crate) fn list(data_dir: &Path) -> io::Result<Vec<Self>> {
         let mut directories = Vec::new();
-        for entry in std::fs::read_dir(data_dir.join(ROOT))? {
+        let entries = match std::fs::read_dir(data_dir.join(ROOT)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(directories),
+            entries => entries?,
+        };
+        for entry in entries {
             match Self::open(entry?.path()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 opened => directories.push(opened?),

@@ -16,6 +16,7 @@ mod client;
 mod directory;
 mod durable;
 mod manager_client;
+mod pause;
 pub mod process;
 mod protocol;
 mod services;
@@ -24,5 +25,6 @@ pub use client::{LocalServices, ManagementWorker, TaskLost, WorkerOptions, Worke
 pub use directory::{discard_results, worker_processes};
 pub use durable::write_durably;
 pub use manager_client::{ManagerClient, ManagerError, ManagerRequest};
-pub use protocol::TaskInfo;
+pub use pause::while_paused;
+pub use protocol::{DirectoryUse, TaskInfo};
 pub use services::{TaskChannel, TaskServices};

@@ -62,11 +62,16 @@ impl ManagerRequest {
     /// Returns an error if the body cannot be serialized.
     pub fn post(path: &str, body: &impl Serialize) -> Result<Self, ManagerError> {
         let body = serde_json::to_vec(body).map_err(|error| ManagerError::Invalid(error.to_string()))?;
-        Ok(Self {
+        Ok(Self::post_bytes(path, body.into()))
+    }
+
+    /// Creates a POST request with a body that is already encoded.
+    pub fn post_bytes(path: &str, body: Bytes) -> Self {
+        Self {
             method: "POST",
-            body: body.into(),
+            body,
             ..Self::get(path.to_owned())
-        })
+        }
     }
 
     /// Creates a PUT request with a JSON body.
@@ -171,6 +176,16 @@ impl ManagerClient {
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
+    }
+
+    /// Sends a request that must not be repeated to the manager that responded last.
+    ///
+    /// # Errors
+    /// After [`ManagerError::Unreachable`], the outcome is unknown.
+    pub async fn send_once(&self, request: &ManagerRequest) -> Result<Bytes, ManagerError> {
+        let host = self.access.hosts().first().cloned().unwrap_or_default();
+        let response = self.send_to(&host, request).await;
+        response.inspect_err(|_| self.access.deprioritize_host(&host))
     }
 
     /// Sends an idempotent request to each manager in turn without waiting for earlier attempts to fail, and returns

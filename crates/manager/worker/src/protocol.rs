@@ -29,6 +29,16 @@ pub struct TaskInfo {
     pub deployment: String,
     /// Distinguishes the deployment from deleted ones with the same ID.
     pub deployment_number: i64,
+    /// Absent for an operation that release 3 started, which has no lease on its directories yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directories: Option<DirectoryUse>,
+}
+
+/// The terms on which an operation uses its deployment's directories.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryUse {
+    /// Whether the operation belongs to an uninstall, which no quota may block.
+    pub is_uninstall: bool,
 }
 
 impl TaskInfo {
@@ -39,6 +49,9 @@ impl TaskInfo {
             tenant: context.tenant.clone().unwrap_or_default(),
             deployment: context.deployment_id.clone().unwrap_or_default(),
             deployment_number: context.deployment_number.unwrap_or_default(),
+            directories: Some(DirectoryUse {
+                is_uninstall: context.is_uninstall(),
+            }),
         }
     }
 }
@@ -60,6 +73,9 @@ pub(crate) enum OpenRequest {
     List,
     /// Requests [`FromWorker::File`] for a path that is read with an operation's rights.
     ReadFile(Box<OperationContext>, String),
+    /// Suspends the processes of the deployment with this number. The worker responds with [`FromWorker::Paused`], also
+    /// to each [`FromManager::Ping`]. The processes resume when the pings stop.
+    Pause(i64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,6 +91,7 @@ pub(crate) enum FromWorker {
     /// The worker does not hold the operation.
     Unknown,
     Tasks(Vec<TaskInfo>),
+    Paused,
     /// The payload is the file's content.
     File(Result<(), String>),
 }

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use conclave_agent_protocol::{TaskLogLine, TaskRequest};
 use conclave_operations::{
-    Environment, NodeWithInstance, OperationError, OperationServices, Origin, PluginSpec, ServiceError,
+    Environment, NodeWithInstance, OperationError, OperationProcesses, OperationServices, Origin, PluginSpec,
+    ServiceError,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use tokio::sync::watch;
 use uuid::Uuid;
 
 use crate::ManagerError;
@@ -31,8 +31,8 @@ pub trait TaskChannel: Send + Sync {
         None
     }
 
-    /// See [`OperationServices::suspension`].
-    fn suspension(&self) -> Option<watch::Receiver<bool>> {
+    /// See [`OperationServices::processes`].
+    fn processes(&self) -> Option<&OperationProcesses> {
         None
     }
 }
@@ -109,7 +109,7 @@ impl<C: TaskChannel> OperationServices for TaskServices<C> {
         self.0.environment(need).await
     }
 
-    fn suspension(&self) -> Option<watch::Receiver<bool>> {
-        self.0.suspension()
+    fn processes(&self) -> Option<&OperationProcesses> {
+        self.0.processes()
     }
 }

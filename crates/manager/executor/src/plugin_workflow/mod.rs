@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::data::{DataError, DeploymentData};
-use crate::file_owner;
+use crate::directory_lease::LocalWork;
 use crate::handle::Executor;
 use crate::run::{Run, STATUS_POLL_INTERVAL, StopReason};
 use crate::services::Services;
@@ -108,8 +108,8 @@ impl Run {
             &task,
             Arc::clone(&self.data),
         ));
-        let workdirs = self.executor.inner.options.workdirs.clone();
-        let owner = file_owner::of_execution(self.store(), &self.claim);
+        let executor = self.executor.clone();
+        let claim = self.claim.clone();
         process_tasks.spawn("workflow", async move {
             let channels = WorkflowChannels {
                 operations: operation_sender,
@@ -117,7 +117,9 @@ impl Run {
             };
             let context = call.context.clone();
             let workflow = worker.run_workflow(call, &*services, channels, &stop);
-            let outcome = workdirs.run(&context, &owner, &*services, &stop, workflow).await;
+            let outcome = executor
+                .run_in_directories(LocalWork::WorkflowCode, &claim, &context, &*services, &stop, workflow)
+                .await;
             // The receiver is gone if the run has already ended.
             let _receiver_dropped = ended.send(outcome);
         });
@@ -240,6 +242,13 @@ fn object(value: &Value) -> Map<String, Value> {
     value.as_object().cloned().unwrap_or_default()
 }
 
+impl Executor {
+    /// Returns the number of custom workflows whose code would exit with this manager.
+    pub fn custom_workflow_count(&self) -> usize {
+        self.lock_recorders().len()
+    }
+}
+
 /// Guard that registers a workflow's recorder. The workflow can write to the database while the guard is held.
 struct RecorderRegistration {
     executor: Executor,
@@ -248,16 +257,7 @@ struct RecorderRegistration {
 
 impl RecorderRegistration {
     fn new(run: &Run, operations: &Tasks) -> Self {
-        let options = &run.executor.inner.options;
-        let recorder = WorkflowRecorder::new(
-            &options.store,
-            &options.secrets,
-            &run.claim,
-            run.settings(),
-            &options.logs,
-            &options.manager_name,
-            operations,
-        );
+        let recorder = WorkflowRecorder::new(run, operations);
         run.executor.lock_recorders().insert(run.claim.id, recorder);
         Self {
             executor: run.executor.clone(),

@@ -6,7 +6,6 @@
 
 mod follow;
 mod host;
-mod lease;
 mod peers;
 mod serving;
 mod watchdog;

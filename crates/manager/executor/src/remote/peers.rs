@@ -10,7 +10,6 @@ use conclave_store::{RemoteTask, StoreError, retry_on_unavailable};
 
 use super::{POLL_INTERVAL, failed};
 use crate::central::Requester;
-use crate::file_owner;
 use crate::handle::Executor;
 
 /// Interval for deleting the tasks of finished executions. It is also the poll interval while this manager is idle.
@@ -117,7 +116,6 @@ impl Executor {
         if !retry_on_unavailable(|| store.remote_task_take(hash, hash, &self.inner.options.manager_name)).await? {
             return Ok(Some(Outcome::Cancelled));
         }
-        let owner = file_owner::of_remote_task(store, None, hash.clone());
-        Ok(Some(attempt.run_agent_step(step, owner, stop).await))
+        Ok(Some(attempt.run_agent_step(step, stop).await))
     }
 }

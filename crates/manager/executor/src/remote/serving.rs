@@ -12,6 +12,18 @@ use crate::data::DataError;
 use crate::handle::Executor;
 
 impl Executor {
+    /// Handles a request with which a management worker stores the files of the operation with this token hash.
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if the worker should retry.
+    pub async fn serve_directories(&self, token_hash: String, body: Bytes) -> Result<Bytes, StoreError> {
+        self.inner
+            .options
+            .workdirs
+            .serve_worker(self.task_lease(token_hash), body)
+            .await
+    }
+
     /// Handles a request from the agent that presented the task's token, or from a management worker if `agent` is
     /// `None`.
     ///

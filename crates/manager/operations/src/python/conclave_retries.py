@@ -1,11 +1,13 @@
-"""Keeps a retried update of a node instance from conflicting with its own first attempt.
+"""Keeps a retried request from repeating its first attempt or conflicting with it.
 
-Cloudify's client retries a request after a lost connection or a 503 response. If the manager had already stored the
-update, the retry carries an outdated version and gets a 409 response, which would fail the operation.
+Cloudify's client retries a request after a lost connection or a 503 response. If the manager had already started an
+execution, the retry would start another. If it had stored the update of a node instance, the retry carries an outdated
+version and gets a 409 response, which would fail the operation.
 """
 
 import json
 import threading
+import uuid
 from typing import Any
 
 CONFLICT = 409
@@ -19,7 +21,7 @@ def instance_with_values(client: Any, url: str, update: Any) -> Any:
     return instance if all(instance.get(field) == sent[field] for field in sent if field != "version") else None
 
 
-def accept_own_updates(client_class: Any) -> None:
+def make_retries_safe(client_class: Any) -> None:
     """Patches Cloudify's `ClusterHTTPClient`. Versions of the library that retry differently are left unchanged."""
     if not hasattr(client_class, "_should_retry_request"):
         return
@@ -33,6 +35,7 @@ def accept_own_updates(client_class: Any) -> None:
 
     def do_request(self: Any, method: Any, url: str, *args: Any, **kwargs: Any) -> Any:
         request.was_retried = False
+        kwargs["headers"] = {"Idempotency-Key": str(uuid.uuid4()), **(kwargs.get("headers") or {})}
         try:
             return send(self, method, url, *args, **kwargs)
         except Exception as error:

@@ -293,7 +293,7 @@ class Server(object):
                 close_others(self.libc, order['reach'])
             if library is None or order['fresh'] or order['module'] in self.crashed:
                 write_input(order, order['workflow'])
-                program = [os.path.join(FOLDER, 'conclave_workflow.py')] if order['workflow'] else ['-m', 'cloudify.dispatch']
+                program = [os.path.join(FOLDER, 'conclave_workflow.py')] if order['workflow'] else ['-m', 'conclave_failover']
                 command = [sys.executable, '-u'] + program + [order['directory']]
                 order['environment']['PYTHONPATH'] = ':'.join(filter(None, [MODULES, order['environment'].get('PYTHONPATH')]))
                 os.execve(sys.executable, command, order['environment'])
@@ -384,8 +384,8 @@ def main():
     sys.path[0] = MODULES
     keep_order_of_managers()
     trust_missing_resources()
-    from conclave_retries import accept_own_updates
-    accept_own_updates(getattr(sys.modules.get('cloudify.cluster'), 'ClusterHTTPClient', None))
+    import conclave_failover
+    conclave_failover.install()
     gc.disable()
     server = Server(orders, answers)
     server.freeze()

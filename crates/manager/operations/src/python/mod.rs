@@ -20,12 +20,12 @@ use serde_json::Value;
 
 use crate::api::ApiAccess;
 use crate::call::{OperationCall, OperationContext};
+use crate::context;
 use crate::directories::{DirectoryName, TEMP_DIR};
 use crate::environment::Environments;
 use crate::execution_environment::{ExecutionEnvironment, ExecutionEnvironmentError};
 use crate::outcome::{OperationError, Outcome};
 use crate::services::OperationServices;
-use crate::{context, suspension};
 use server::{ForkRequest, ForkServerPool, ForkedProcess, ServerSpec};
 use workflow_link::Link;
 
@@ -110,6 +110,7 @@ impl PythonRunner {
         let modules = options.files.join("modules");
         write_atomically(&modules, "conclave_hook.py", include_str!("conclave_hook.py"))?;
         write_atomically(&modules, "conclave_retries.py", include_str!("conclave_retries.py"))?;
+        write_atomically(&modules, "conclave_failover.py", include_str!("conclave_failover.py"))?;
         for (path, source) in CLOUDIFY_TYPES {
             let (dir, name) = path.rsplit_once('/').unwrap_or_default();
             write_atomically(&options.files.join("modules").join(dir), name, source)?;
@@ -231,6 +232,9 @@ impl Inner {
     ) -> Result<Value, Stopped> {
         let link = Link::open().await.map_err(|error| local_error(&error))?;
         let mut process = self.start(&call, services, Some(&link), shutdown).await?;
+        if let Some(processes) = services.processes() {
+            processes.started(process.id(), process.ids());
+        }
         let serve_link = async {
             link.serve(channels).await;
             std::future::pending().await
@@ -267,7 +271,9 @@ impl Inner {
                 None => std::future::pending().await,
             }
         };
-        let suspending = suspension::apply_suspensions(services, process.id(), process.ids());
+        if let Some(processes) = services.processes() {
+            processes.started(process.id(), process.ids());
+        }
         let stopped = tokio::select! {
             biased;
             () = shutdown.requested() => Stopped::Cancelled,
@@ -276,7 +282,6 @@ impl Inner {
                 return exit_result::parse_result(exit.code, exit.output.as_bytes()).map_err(Stopped::Error);
             }
             () = deadline => OperationError::timed_out(&call.context).into(),
-            never = suspending => match never {},
         };
         process.kill().await;
         Err(stopped)
@@ -311,6 +316,7 @@ impl Inner {
             ("LOCAL_REST_CERT_FILE", text(&self.certificates())),
             ("REST_HOST", api.hosts().join(",")),
             ("REST_PORT", api.port.to_string()),
+            ("CONCLAVE_TIMEOUT_SCALE", conclave_runtime::timeout_scale().to_string()),
             ("AGENT_WORK_DIR", work.clone()),
             ("CFY_RESOURCES_ROOT", resources.clone()),
             ("CFY_EXEC_TEMP", text(&directory.join(TEMP_DIR))),

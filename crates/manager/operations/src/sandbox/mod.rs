@@ -290,13 +290,16 @@ pub(crate) fn with_signal_rights(
 mod tests {
     use std::os::unix::process::{CommandExt, ExitStatusExt};
 
+    use conclave_testkit::{Capability, require};
+
     use super::*;
 
     #[test]
     fn tenant_can_signal_only_its_own_process_group() {
-        let Some((user, group)) = Account::for_children("nobody").unwrap().ids() else {
+        if !require(Capability::Root) {
             return;
-        };
+        }
+        let (user, group) = Account::for_children("nobody").unwrap().ids().unwrap();
         let mut sleep = std::process::Command::new("sleep");
         let mut child = sleep.arg("600").process_group(0).uid(user).gid(group).spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();

@@ -25,7 +25,7 @@ use crate::outcome::{ErrorKind, OperationError, Outcome};
 use crate::proxy::Proxy;
 use crate::services::{OperationServices, Origin, ServiceError};
 use crate::session::Session;
-use crate::{context, files, suspension};
+use crate::{context, files};
 use inputs::{ScriptInputs, ScriptSource};
 use output::{Tail, consume};
 use process::{RunningProcess, ScriptWatcher, Spawner};
@@ -298,6 +298,9 @@ impl Inner {
         shutdown: &Shutdown,
     ) -> Result<(Finished, Option<RunningProcess>), OperationError> {
         let id = process.id();
+        if let Some(processes) = services.processes() {
+            processes.started(id, None);
+        }
         let exited = CancellationToken::new();
         let (log_stdout, log_stderr) = (inputs.process.log_stdout, inputs.process.log_stderr);
         let (stdout, stderr, script) = process.parts();
@@ -306,10 +309,7 @@ impl Inner {
             consume(stderr, &exited, line_logger(services, log_stderr.then_some("<err>"))),
         );
         let watched = async {
-            let exit_reason = tokio::select! {
-                exit_reason = watch(id, script, services, timeout, shutdown) => exit_reason,
-                never = suspension::apply_suspensions(services, id, None) => match never {},
-            };
+            let exit_reason = watch(id, script, services, timeout, shutdown).await;
             exited.cancel();
             exit_reason
         };

@@ -12,9 +12,10 @@ use conclave_operations::{
     ServiceError, Subject,
 };
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
+use conclave_testkit::{Capability, require};
 use serde_json::{Map, Value, json};
 
-use crate::support::{create_test_root, data, execution_environment_options, home, is_root, shared};
+use crate::support::{create_test_root, data, execution_environment_options, home, shared};
 
 /// Plugin functions, one for each way in which an operation can finish.
 const PLUGIN: &str = r#"
@@ -265,8 +266,7 @@ async fn results_and_exceptions_map_to_outcomes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deployments_are_isolated_from_each_other() {
-    if !is_root() {
-        eprintln!("skipped: operations have an account of their own only where the manager is root");
+    if !require(Capability::Root) {
         return;
     }
     let fixture = Fixture::new();

@@ -16,10 +16,11 @@ use conclave_operations::{
 };
 use conclave_runtime::account::Account;
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
+use conclave_testkit::{Capability, require};
 use serde_json::{Map, Value, json};
 
 use crate::support::{
-    create_test_root, data, execution_environment_options, home, is_alive, is_root, kill, read, shared, wait_until,
+    create_test_root, data, execution_environment_options, home, is_alive, kill, read, shared, wait_until,
 };
 
 /// Mock services that serve files from memory and record all other calls.
@@ -508,7 +509,7 @@ async fn scripts_run_as_their_account() {
     );
     assert_eq!(fixture.run(&script).await, Outcome::Succeeded(Value::Null));
     assert!(fixture.recorder.has_line("info <out> by name"));
-    if is_root() {
+    if require(Capability::Root) {
         let home = home(fixture.root.path(), "d1");
         let user = "user conclave-operations groups conclave-operations";
         assert!(
@@ -544,7 +545,7 @@ async fn memory_and_process_limits_are_enforced() {
     assert_eq!(fixture.run(&allocate(100)).await, Outcome::Succeeded(Value::Null));
     let error = failure(fixture.run(&allocate(300)).await);
     assert!(error.message.contains("MemoryError"), "{}", error.message);
-    if is_root() {
+    if require(Capability::Root) {
         let error = failure(fixture.run("for n in $(seq 400); do sleep 2 & done").await);
         // Other processes of the account also count, so the limit may be hit before the script starts.
         let expected = ["fork", "temporarily unavailable"];
@@ -694,10 +695,9 @@ const MANAGER_DIR_VARIABLE: &str = "CONCLAVE_TEST_MANAGER";
 /// The manager process that the next test kills; it is not a test itself. It keeps starting scripts whose children
 /// leave their process group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "another test runs this as its child process"]
 async fn a_manager() {
-    let Ok(dir) = std::env::var(MANAGER_DIR_VARIABLE) else {
-        return;
-    };
+    let dir = std::env::var(MANAGER_DIR_VARIABLE).unwrap();
     let runner = Dispatcher::new(
         execution_environment_options(dir.as_ref(), |_| {}),
         python(dir.as_ref()),
@@ -731,7 +731,7 @@ async fn killing_the_manager_kills_unfinished_operations() {
         // A live supervisor may still start a script that was already requested, and then kills it.
         let supervisors = || count("cmdline", path);
         let mut manager = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "scripts::a_manager"])
+            .args(["--ignored", "--exact", "scripts::a_manager"])
             .env(MANAGER_DIR_VARIABLE, path)
             .stdout(std::process::Stdio::null())
             .spawn()

@@ -6,10 +6,11 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use conclave_operations::{Limits, Outcome};
 use conclave_runtime::Shutdown;
 use conclave_runtime::account::Account;
+use conclave_testkit::{Capability, require};
 use serde_json::{Value, json};
 
 use crate::scripts::{Fixture, Recorder, call, failure};
-use crate::support::{LIMITS, data, is_root};
+use crate::support::{LIMITS, data};
 
 const SUCCEEDED: Outcome = Outcome::Succeeded(Value::Null);
 
@@ -25,14 +26,16 @@ fn limited(limits: Limits) -> Fixture {
 
 #[tokio::test]
 async fn the_processes_of_a_tenant_share_its_memory_and_cpus() {
+    if !require(Capability::Cgroups) {
+        return;
+    }
     let fixture = limited(Limits {
         memory: Some(200 << 20),
         cpus: Some(1),
         ..LIMITS
     });
-    if !is_root() || run(&fixture, "red", "grep -q conclave-tenants /proc/self/cgroup").await != SUCCEEDED {
-        return println!("NOT TESTED: this machine provides no cgroups");
-    }
+    let is_confined = "grep -q conclave-tenants /proc/self/cgroup";
+    assert_eq!(run(&fixture, "red", is_confined).await, SUCCEEDED);
     let allocate = |processes: u32| {
         format!(
             "python3 -c '
@@ -89,7 +92,7 @@ async fn template_stack_overflow_fails_only_that_operation() {
 
 #[tokio::test]
 async fn shared_account_files_are_migrated_to_tenant_account() {
-    if !is_root() {
+    if !require(Capability::Root) {
         return;
     }
     let fixture = limited(LIMITS);

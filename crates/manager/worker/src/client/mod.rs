@@ -1,16 +1,18 @@
 //! The manager's side of the management worker: starts the process and gives it tasks.
 
 mod task;
+mod watchdog;
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_agent_protocol::ClusterEndpoints;
 use conclave_operations::{Environments, OperationCall, OperationContext, OperationError, Outcome, WorkflowChannels};
+use conclave_runtime::process::{Process, StartMonitor};
 use conclave_runtime::{Shutdown, Tasks};
 use futures::FutureExt;
 use tokio::net::UnixStream;
@@ -20,12 +22,11 @@ use crate::TaskInfo;
 use crate::directory::WorkerDirectory;
 use crate::process::{Bootstrap, Started};
 use crate::protocol::{Connection, FromWorker, OpenRequest, invalid};
+pub(crate) use task::PING_INTERVAL;
 pub use task::{LocalServices, TaskLost, WorkerTask};
 
-/// Timeout for starting a worker. It is long because a new worker may have to copy the program for the account that
-/// runs operations.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
-const LIST_TIMEOUT: Duration = Duration::from_secs(15);
+/// A starting worker that makes no progress for this long is killed.
+const START_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The settings of a [`ManagementWorker`].
 pub struct WorkerOptions {
@@ -48,6 +49,7 @@ pub struct WorkerOptions {
 pub struct ManagementWorker {
     options: Arc<WorkerOptions>,
     current: Arc<Mutex<Option<Instance>>>,
+    starts: StartMonitor,
     shutdown: Shutdown,
 }
 
@@ -58,6 +60,23 @@ struct Instance {
 }
 
 impl ManagementWorker {
+    /// Returns a handle that starts its worker when the first task arrives.
+    pub fn unstarted(options: WorkerOptions, tasks: &Tasks) -> Self {
+        let worker = Self {
+            options: Arc::new(options),
+            current: Arc::default(),
+            starts: StartMonitor::default(),
+            shutdown: tasks.shutdown(),
+        };
+        let watched = worker.clone();
+        let shutdown = tasks.shutdown();
+        tasks.spawn("management worker", async move {
+            shutdown.run_until(watched.watch()).await;
+            watched.current.lock().await.take();
+        });
+        worker
+    }
+
     /// Starts a worker, and returns the operations that earlier managers of this node left running or undelivered.
     ///
     /// When `tasks` stop, the worker finishes its operations and exits.
@@ -65,24 +84,20 @@ impl ManagementWorker {
     /// # Errors
     /// Returns an error if the worker cannot start.
     pub async fn start(options: WorkerOptions, tasks: &Tasks) -> io::Result<(Self, Vec<WorkerTask>)> {
-        let worker = Self {
-            options: Arc::new(options),
-            current: Arc::default(),
-            shutdown: tasks.shutdown(),
-        };
+        let worker = Self::unstarted(options, tasks);
         worker.directory().await?;
-        let (current, shutdown) = (Arc::clone(&worker.current), tasks.shutdown());
-        tasks.spawn("management worker", async move {
-            shutdown.requested().await;
-            current.lock().await.take();
-        });
         let mut inherited = Vec::new();
         for directory in WorkerDirectory::list(&worker.options.data_dir)? {
             let directory = Arc::new(directory);
             let adopt = |info| WorkerTask::new(&worker, Arc::clone(&directory), info, None);
-            inherited.extend(list(&directory).await?.into_iter().map(adopt));
+            inherited.extend(watchdog::list_or_kill(&directory).await?.into_iter().map(adopt));
         }
         Ok((worker, inherited))
+    }
+
+    /// Returns the history of the worker's starts and failures.
+    pub fn starts(&self) -> StartMonitor {
+        self.starts.clone()
     }
 
     /// Returns the secret with which workers authenticate.
@@ -179,24 +194,37 @@ impl ManagementWorker {
                 return Ok(Arc::clone(&instance.directory));
             }
             tracing::warn!("the management worker has exited; starting another");
+            self.starts.record_failure("the management worker exited");
+            *current = None;
         }
         if self.shutdown.is_requested() {
             return Err(io::Error::other("this manager is stopping"));
         }
-        let instance = tokio::time::timeout(START_TIMEOUT, self.spawn()).await??;
+        let _starting = self.starts.starting();
+        let started = self.spawn().await;
+        let instance = started.inspect_err(|error| self.starts.record_failure(error))?;
+        self.starts.record_ready();
         Ok(Arc::clone(&current.insert(instance).directory))
     }
 
     async fn spawn(&self) -> io::Result<Instance> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
-        // The worker gets its own session and is not a child, so neither signals nor the manager's exit affect it.
-        let mut command = tokio::process::Command::new("setsid");
-        command.arg("--fork").arg(&self.options.program).arg("worker");
-        command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null());
-        command.status().await?;
-        drop(command);
-        let mut lifeline = Connection::new(UnixStream::from_std(ours)?);
+        let process = spawn_detached(&self.options.program, theirs.into()).await?;
+        let lifeline = Connection::new(UnixStream::from_std(ours)?);
+        match process
+            .while_progressing(START_STALL_TIMEOUT, self.handshake(lifeline))
+            .await
+        {
+            Ok(started) => started,
+            Err(stalled) => {
+                process.kill().await.map_err(io::Error::other)?;
+                Err(io::Error::other(format!("the management worker {stalled}")))
+            }
+        }
+    }
+
+    async fn handshake(&self, mut lifeline: Connection) -> io::Result<Instance> {
         let bootstrap = Bootstrap {
             config: &self.options.config,
             secret: self.options.secret.clone(),
@@ -209,7 +237,22 @@ impl ManagementWorker {
     }
 }
 
-async fn open(directory: &WorkerDirectory, request: &OpenRequest) -> io::Result<Connection> {
+/// Starts a worker that has its own session and is not a child, so neither signals nor the manager's exit affect it.
+async fn spawn_detached(program: &Path, lifeline: OwnedFd) -> io::Result<Process> {
+    const PRINT_PID_AND_EXEC: &str = r#"echo $$; exec "$0" worker >/dev/null"#;
+    let mut command = tokio::process::Command::new("setsid");
+    command
+        .args(["--fork", "/bin/sh", "-c", PRINT_PID_AND_EXEC])
+        .arg(program);
+    command.stdin(lifeline).stdout(Stdio::piped());
+    let launcher = command.spawn()?;
+    let output = tokio::time::timeout(START_STALL_TIMEOUT, launcher.wait_with_output()).await??;
+    let pid = String::from_utf8_lossy(&output.stdout).trim().parse().ok();
+    let process = pid.and_then(Process::running);
+    process.ok_or_else(|| io::Error::other("the management worker exited immediately; see the manager's log"))
+}
+
+pub(crate) async fn open(directory: &WorkerDirectory, request: &OpenRequest) -> io::Result<Connection> {
     let stream = loop {
         match UnixStream::connect(directory.socket()).await {
             // The worker's backlog is full.
@@ -222,25 +265,4 @@ async fn open(directory: &WorkerDirectory, request: &OpenRequest) -> io::Result<
     let mut connection = Connection::new(stream);
     connection.writer.send(request).await?;
     Ok(connection)
-}
-
-/// Returns the operations that a worker holds. A worker that hangs is killed, so that they can run again.
-async fn list(directory: &WorkerDirectory) -> io::Result<Vec<TaskInfo>> {
-    let listing = async { open(directory, &OpenRequest::List).await?.reader.receive().await };
-    match tokio::time::timeout(LIST_TIMEOUT, listing).await {
-        Ok(Ok((FromWorker::Tasks(tasks), _))) => Ok(tasks),
-        Ok(Ok(_)) => Err(invalid("the management worker sent an unexpected response")),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => Err(error),
-        Ok(Err(_exited)) => Ok(Vec::new()),
-        Err(_timeout) => {
-            if let Some(process) = directory.process() {
-                tracing::warn!(
-                    pid = process.pid,
-                    "an earlier management worker is not responding; killing it"
-                );
-                process.kill().await.map_err(io::Error::other)?;
-            }
-            Ok(Vec::new())
-        }
-    }
 }

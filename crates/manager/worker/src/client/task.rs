@@ -24,7 +24,7 @@ use crate::TaskInfo;
 use crate::directory::WorkerDirectory;
 use crate::protocol::{Connection, FromManager, FromWorker, OpenRequest, Query, Reader, Writer};
 
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 const REATTACH_DELAY: Duration = Duration::from_millis(20);
 
 /// The services that a manager provides to a task on its own node.
@@ -194,7 +194,9 @@ impl Session<'_> {
                         }
                     }
                     FromWorker::Finished(outcome) => return Ok(Some(outcome)),
-                    FromWorker::Unknown | FromWorker::Tasks(_) | FromWorker::File(_) => return Ok(None),
+                    FromWorker::Unknown | FromWorker::Tasks(_) | FromWorker::File(_) | FromWorker::Paused => {
+                        return Ok(None);
+                    }
                 }
             }
         };

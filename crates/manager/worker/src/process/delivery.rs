@@ -7,20 +7,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_agent_protocol::TaskRequest;
-use conclave_operations::{OperationServices, Outcome, SubmittedOperation, WorkflowMessage};
+use conclave_operations::{Outcome, SubmittedOperation, WorkflowMessage};
+use conclave_runtime::FailureTimeout;
 use tokio::sync::{mpsc, oneshot};
 
-use super::Worker;
 use super::spool::{self, SpooledResult};
 use super::task::{Response, Task};
+use super::{FinishedOperation, Worker};
 use crate::protocol::{Connection, FromManager, FromWorker, Query, Reader, Writer};
 use crate::{ManagerError, TaskServices};
 
 /// A manager pings every second. After this long without a message, the worker treats it as frozen.
-const PING_TIMEOUT: Duration = Duration::from_secs(4);
-/// The wait after which pending replication is reported in the operation's log. A normal manager restart takes less
-/// time.
-const REPORT_WAIT_AFTER: Duration = Duration::from_secs(20);
+pub(super) const PING_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(4);
 
 type Pending = Mutex<HashMap<u64, oneshot::Sender<Response>>>;
 
@@ -104,7 +102,7 @@ async fn receive(
     let timeout = if workflow_messages.is_some() {
         Duration::MAX
     } else {
-        PING_TIMEOUT
+        PING_TIMEOUT.get()
     };
     loop {
         let (message, payload) = tokio::time::timeout(timeout, reader.receive()).await??;
@@ -177,11 +175,15 @@ impl Worker {
         let replying = async {
             let outcome = task.outcome().await;
             self.spool(task, &outcome).await;
-            if outcome != Outcome::Cancelled {
-                self.wait_for_replication(task).await;
-            }
-            task.output.all_confirmed().await;
-            self.managers.reply(token, outcome).await;
+            let finished = FinishedOperation {
+                task: &task.info,
+                outcome,
+                directories: self.dispatcher.directories(),
+                managers: &self.managers,
+                services: &TaskServices(Arc::clone(task)),
+                flush_log: &|| Box::pin(task.output.all_confirmed()),
+            };
+            self.files.deliver(finished).await;
         };
         tokio::select! {
             () = forwarding => {}
@@ -199,43 +201,6 @@ impl Worker {
         let writing = tokio::task::spawn_blocking(move || spool::write(&path, &result, directories.root()));
         if let Err(error) = writing.await.unwrap_or_else(|panic| Err(panic.into())) {
             tracing::warn!(%error, "failed to save an operation's result; keeping it in memory");
-        }
-    }
-
-    /// Waits while the deployment's directories have changes, which only this node's manager can replicate.
-    async fn wait_for_replication(&self, task: &Arc<Task>) {
-        let (cancel, stop) = (task.cancel.signal(), self.tasks.shutdown());
-        for round in 0_u64.. {
-            let (check, directories, info) = (
-                self.has_unreplicated_changes,
-                self.dispatcher.directories(),
-                task.info.clone(),
-            );
-            let has_changes = tokio::task::spawn_blocking(move || check(&directories, &info)).await;
-            if matches!(has_changes, Ok(false)) {
-                return;
-            }
-            if round == 1 {
-                let message = format!(
-                    "the operation has finished, but its files are only on {}, whose manager is not running. Start that \
-                     manager, or stop the management worker there (process {}) to run the operation again elsewhere",
-                    self.node,
-                    std::process::id()
-                );
-                tracing::warn!(
-                    tenant = task.info.tenant,
-                    deployment = task.info.deployment,
-                    "{message}"
-                );
-                TaskServices(Arc::clone(task)).log("warning", &message).await;
-            }
-            if !cancel.sleep(REPORT_WAIT_AFTER).await {
-                break;
-            }
-        }
-        if stop.is_requested() {
-            // The result stays on disk for the next worker.
-            std::future::pending::<()>().await;
         }
     }
 }

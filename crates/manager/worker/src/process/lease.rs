@@ -3,11 +3,13 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use conclave_agent_protocol::{LEASE_DURATION, LeaseRequest, LeaseResponse};
+use conclave_agent_protocol::{LeaseRequest, LeaseResponse};
+use conclave_attempts::LeaseTimes;
+use conclave_operations::Suspension;
 
 use super::Worker;
 use super::task::Task;
-use crate::{ManagerError, ManagerRequest};
+use crate::{ManagerError, ManagerRequest, TaskInfo};
 
 /// The interval between lease renewals. Operations that finish sooner never renew their lease.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,21 +18,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The time at which an operation was last known to be allowed to run.
 pub(super) struct Lease {
     renewed: Instant,
+    /// Present while the lease is expired.
+    suspension: Option<Suspension>,
 }
 
 impl Lease {
     pub(super) fn new(now: Instant) -> Self {
-        Self { renewed: now }
+        Self {
+            renewed: now,
+            suspension: None,
+        }
     }
 
     fn is_due(&self, now: Instant) -> bool {
         now.duration_since(self.renewed) >= RENEWAL_INTERVAL
-    }
-
-    /// Returns whether the lease has expired. It never does in a single-node cluster, where no other node could repeat
-    /// the operation.
-    fn has_expired(&self, now: Instant, nodes: usize) -> bool {
-        nodes > 1 && now.duration_since(self.renewed) >= LEASE_DURATION
     }
 }
 
@@ -56,11 +57,7 @@ impl Worker {
         let enforcing = async {
             while self.directory.path().exists() {
                 let tasks = self.next_check().await;
-                let (now, nodes) = (Instant::now(), self.managers.access.hosts().len());
-                for task in tasks {
-                    let expired = lease(&task).has_expired(now, nodes);
-                    suspend(&task, expired);
-                }
+                enforce(tasks, self.managers.access.hosts().len()).await;
             }
         };
         tokio::select! {
@@ -81,13 +78,13 @@ impl Worker {
         let request = ManagerRequest::post("/worker/leases", &LeaseRequest { tokens })?;
         // The lease counts from the request, because the response may have been delayed.
         let sent = Instant::now();
-        let body = tokio::time::timeout(LEASE_DURATION, self.managers.send_hedged(&request)).await;
+        let body = tokio::time::timeout(times().duration, self.managers.send_hedged(&request)).await;
         let body = body.map_err(|error| ManagerError::Unreachable(error.to_string()))??;
         let response: LeaseResponse =
             serde_json::from_slice(&body).map_err(|error| ManagerError::Invalid(error.to_string()))?;
         for task in tasks {
             if response.renewed.contains(&task.info.token) {
-                *lease(task) = Lease::new(sent);
+                lease(task).renewed = sent;
             } else {
                 task.cancel.fire();
             }
@@ -97,44 +94,39 @@ impl Worker {
     }
 }
 
-fn suspend(task: &Task, expired: bool) {
+fn times() -> LeaseTimes {
+    LeaseTimes::scaled(conclave_runtime::timeout_scale())
+}
+
+/// Suspends the operations whose leases have expired, and resumes the others.
+async fn enforce(tasks: Vec<Arc<Task>>, nodes: usize) {
+    let mut suspending = Vec::new();
     // A cancelled operation is not renewed, and is killed within seconds.
-    if task.cancel.signal().is_requested() {
-        return;
-    }
-    if task
-        .suspended
-        .send_if_modified(|suspended| std::mem::replace(suspended, expired) != expired)
-    {
-        let (tenant, deployment) = (&task.info.tenant, &task.info.deployment);
-        match expired {
-            true => tracing::warn!(
+    for task in tasks.into_iter().filter(|task| !task.cancel.signal().is_requested()) {
+        let TaskInfo { tenant, deployment, .. } = &task.info;
+        let mut current = lease(&task);
+        if !times().must_suspend(current.renewed.elapsed(), nodes) {
+            if current.suspension.take().is_some() {
+                tracing::info!(
+                    tenant,
+                    deployment,
+                    "renewed an operation's lease; resuming the operation"
+                );
+            }
+        } else if current.suspension.is_none() {
+            tracing::warn!(
                 tenant,
                 deployment,
                 "failed to renew an operation's lease; suspending the operation"
-            ),
-            false => tracing::info!(
-                tenant,
-                deployment,
-                "renewed an operation's lease; resuming the operation"
-            ),
+            );
+            let task = Arc::clone(&task);
+            suspending.push(tokio::task::spawn_blocking(move || {
+                let suspension = Suspension::start(vec![Arc::clone(&task.processes)]);
+                lease(&task).suspension = Some(suspension);
+            }));
         }
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use conclave_agent_protocol::LEASE_TIMEOUT;
-
-    use super::*;
-
-    #[test]
-    fn a_lease_expires_before_the_owner_gives_up_unless_the_node_is_alone() {
-        let start = Instant::now();
-        let lease = Lease::new(start);
-        assert!(!lease.is_due(start) && lease.is_due(start + RENEWAL_INTERVAL));
-        assert!(!lease.has_expired(start + 3 * RENEWAL_INTERVAL, 3));
-        assert!(lease.has_expired(start + LEASE_TIMEOUT - 8 * CHECK_INTERVAL, 3));
-        assert!(!lease.has_expired(start + 1000 * LEASE_TIMEOUT, 1));
+    if let Err(error) = futures::future::try_join_all(suspending).await {
+        tracing::error!(%error, "failed to suspend an operation");
     }
 }

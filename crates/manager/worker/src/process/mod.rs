@@ -7,6 +7,7 @@
 mod delivery;
 mod lease;
 mod output;
+mod pause;
 mod server;
 mod spool;
 mod task;
@@ -22,9 +23,10 @@ use conclave_agent_protocol::ClusterEndpoints;
 use conclave_net::CaBundle;
 use conclave_operations::{
     ApiAccess, Directories, Dispatcher, Environment, Environments, ExecutionEnvironmentOptions, OperationError,
-    OperationServices, PluginSpec, PythonOptions,
+    OperationServices, Outcome, PluginSpec, PythonOptions,
 };
 use conclave_runtime::Tasks;
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
@@ -47,8 +49,26 @@ pub struct Setup {
     pub data_dir: PathBuf,
     /// The working directory and account of operations.
     pub environment_options: ExecutionEnvironmentOptions,
-    /// Returns whether a deployment's directories differ from their replicated state. It may block.
-    pub has_unreplicated_changes: fn(&Directories, &TaskInfo) -> bool,
+    pub files: Box<dyn FileDelivery>,
+}
+
+/// Stores the files of a finished operation through any manager, when this node's manager cannot.
+#[async_trait::async_trait]
+pub trait FileDelivery: Send + Sync {
+    /// Retries until the files and the outcome are stored, or no manager needs them any more.
+    async fn deliver(&self, finished: FinishedOperation<'_>);
+}
+
+/// The input of [`FileDelivery::deliver`].
+pub struct FinishedOperation<'a> {
+    pub task: &'a TaskInfo,
+    pub outcome: Outcome,
+    pub directories: Arc<Directories>,
+    pub managers: &'a ManagerClient,
+    /// Writes to the operation's log.
+    pub services: &'a dyn OperationServices,
+    /// Resolves when all lines that were written to the log are stored.
+    pub flush_log: &'a (dyn Fn() -> BoxFuture<'a, ()> + Sync),
 }
 
 /// The message that a manager sends to a new worker's standard input.
@@ -63,13 +83,13 @@ pub(crate) struct Bootstrap<C> {
 pub(crate) type Started = Result<PathBuf, String>;
 
 struct Worker {
-    node: String,
     directory: WorkerDirectory,
     dispatcher: Dispatcher,
     /// The addresses that operations use, with this node's first.
     api: ApiAccess,
     managers: ManagerClient,
-    has_unreplicated_changes: fn(&Directories, &TaskInfo) -> bool,
+    files: Box<dyn FileDelivery>,
+    pauses: pause::Pauses,
     /// The operations whose results are not stored yet, by token.
     operations: watch::Sender<HashMap<String, Arc<Task>>>,
     /// The number of open connections and undelivered operations.
@@ -167,12 +187,12 @@ impl Worker {
         };
         let listener = UnixListener::bind(directory.socket())?;
         let worker = Arc::new(Self {
-            node: setup.node,
             directory,
             dispatcher: Dispatcher::new(environment_options, python)?,
             api,
             managers: ManagerClient::for_management_worker(access(), secret)?,
-            has_unreplicated_changes: setup.has_unreplicated_changes,
+            files: setup.files,
+            pauses: pause::Pauses::default(),
             operations: watch::Sender::default(),
             busy: watch::Sender::default(),
             tasks,

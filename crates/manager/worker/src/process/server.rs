@@ -71,6 +71,7 @@ impl Worker {
                     task.released.fire();
                 }
             }
+            OpenRequest::Pause(deployment) => self.pauses.serve(deployment, connection).await?,
             OpenRequest::List => {
                 let tasks = self
                     .operations
@@ -115,6 +116,7 @@ impl Worker {
         self.register(&task);
         let attachment = Attachment::new(&task, connection);
         let running = async {
+            let _pausable = self.pauses.register(&task).await;
             let services = Arc::new(TaskServices(Arc::clone(&task)));
             task.finish(self.dispatcher.run(call, services, task.cancel.signal()).await);
         };
@@ -146,6 +148,7 @@ impl Worker {
         let (operations, handed_over) = mpsc::channel(WORKFLOW_QUEUE_CAPACITY);
         let (message_sender, workflow_messages) = mpsc::channel(WORKFLOW_QUEUE_CAPACITY);
         let running = async {
+            let _pausable = self.pauses.register(&task).await;
             let (services, channels) = (
                 Arc::new(TaskServices(Arc::clone(&task))),
                 WorkflowChannels {

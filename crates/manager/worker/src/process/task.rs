@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use conclave_agent_protocol::{TaskLogLine, TaskRequest};
-use conclave_operations::{Environment, OperationError, Outcome, PluginSpec};
+use conclave_operations::{Environment, OperationError, OperationProcesses, Outcome, PluginSpec};
 use conclave_runtime::{Shutdown, ShutdownTrigger, clock};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -24,7 +24,7 @@ pub(super) struct Task {
     pub(super) info: TaskInfo,
     pub(super) output: Output,
     pub(super) lease: Mutex<Lease>,
-    pub(super) suspended: watch::Sender<bool>,
+    pub(super) processes: Arc<OperationProcesses>,
     pub(super) cancel: ShutdownTrigger,
     /// Fires when this node's manager reports that the result is stored.
     pub(super) released: ShutdownTrigger,
@@ -47,7 +47,7 @@ impl Task {
             info,
             output: Output::default(),
             lease: Mutex::new(Lease::new(Instant::now())),
-            suspended: watch::Sender::default(),
+            processes: Arc::default(),
             cancel: stop.child(),
             released: ShutdownTrigger::new(),
             local: watch::Sender::default(),
@@ -134,7 +134,7 @@ impl TaskChannel for Arc<Task> {
         })
     }
 
-    fn suspension(&self) -> Option<watch::Receiver<bool>> {
-        Some(self.suspended.subscribe())
+    fn processes(&self) -> Option<&OperationProcesses> {
+        Some(&self.processes)
     }
 }

@@ -4,15 +4,15 @@ use std::path::Path;
 
 use conclave_operations::{Area, DirectoryName, Outcome};
 use conclave_runtime::Shutdown;
+use conclave_testkit::{Capability, require};
 use serde_json::{Value, json};
 
 use super::{Fixture, Recorder, call, failure};
-use crate::support::{data, home, is_alive, is_root, read, wait_until};
+use crate::support::{data, home, is_alive, read, wait_until};
 
 #[tokio::test]
 async fn deployments_are_isolated_from_each_other_and_the_manager() {
-    if !is_root() {
-        eprintln!("skipped: operations have an account of their own only where the manager is root");
+    if !require(Capability::Root) {
         return;
     }
     let fixture = Fixture::new(Recorder {
@@ -74,8 +74,7 @@ async fn deployments_are_isolated_from_each_other_and_the_manager() {
 
 #[tokio::test]
 async fn the_fixed_paths_show_only_the_operations_own_directories() {
-    if !is_root() {
-        eprintln!("skipped: only root can create a mount namespace");
+    if !require(Capability::Namespaces) {
         return;
     }
     let fixture = Fixture::with(Recorder::default(), |options| {

@@ -19,7 +19,7 @@ pub fn authorities() -> CaBundle {
     CaBundle::new(CertificateAuthority::create("test").unwrap().certificate_pem()).unwrap()
 }
 
-pub fn is_root() -> bool {
+fn is_root() -> bool {
     nix::unistd::Uid::effective().is_root()
 }
 

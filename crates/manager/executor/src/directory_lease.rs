@@ -1,0 +1,163 @@
+//! Acquires a deployment's directories for an attempt, and revokes the leases of lost nodes while it waits.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use conclave_attempts::{Admission, LeaseTimes, LeaseWatch};
+use conclave_auth::new_secret;
+use conclave_operations::{OperationContext, OperationServices, Outcome};
+use conclave_runtime::{Backoff, Shutdown, timeout_scale};
+use conclave_store::{ClaimedExecution, DirectoryRequest, StoreError, retry_on_unavailable};
+use conclave_workdirs::Lease;
+use serde_json::json;
+
+use crate::handle::Executor;
+use crate::remote::failed;
+
+/// The wait after which the attempt's log names the reason.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
+
+/// Work that has no remote task, and so cannot go to the node that holds the directories.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LocalWork {
+    WorkflowCode,
+    AgentStep,
+}
+
+/// One attempt's wait for the directories.
+pub(crate) struct DirectoryWait<'a> {
+    executor: &'a Executor,
+    claim: &'a ClaimedExecution,
+    watches: HashMap<String, LeaseWatch>,
+    read_at: Instant,
+    backoff: Backoff,
+    report_at: Option<Instant>,
+}
+
+impl<'a> DirectoryWait<'a> {
+    pub(crate) fn new(executor: &'a Executor, claim: &'a ClaimedExecution) -> Self {
+        Self {
+            executor,
+            claim,
+            watches: HashMap::new(),
+            read_at: Instant::now(),
+            backoff: Backoff::new(Duration::from_millis(20), Duration::from_secs(1)),
+            report_at: Some(Instant::now() + REPORT_WAIT_AFTER),
+        }
+    }
+
+    /// Returns the response that a request from this node would get, and revokes the leases that have expired.
+    pub(crate) async fn check(&mut self) -> Result<Admission, StoreError> {
+        let store = self.executor.store();
+        let request = self.executor.directory_request(self.claim, "");
+        let (admission, leases) = retry_on_unavailable(|| store.directory_admission(&request)).await?;
+        let gap = std::mem::replace(&mut self.read_at, Instant::now()).elapsed();
+        let mut watches = std::mem::take(&mut self.watches);
+        for lease in leases {
+            let mut watch = watches.remove(&lease.token_hash).unwrap_or_default();
+            if watch.has_expired(lease.renewals, gap, LeaseTimes::scaled(timeout_scale())) {
+                let reply = json!(Outcome::Cancelled).to_string();
+                retry_on_unavailable(|| store.directory_revoke(&lease, &reply)).await?;
+            }
+            self.watches.insert(lease.token_hash, watch);
+        }
+        Ok(admission)
+    }
+
+    /// Waits before the next check.
+    pub(crate) async fn pause(&mut self, admission: &Admission, services: &dyn OperationServices) {
+        if let Admission::HeldBy(node) | Admission::Stopping(node) = admission
+            && self.report_at.take_if(|at| *at <= Instant::now()).is_some()
+        {
+            let text = format!("Waiting until earlier operations on {node} have ended and stored their files");
+            services.log("info", &text).await;
+        }
+        tokio::time::sleep(self.backoff.next_delay()).await;
+    }
+}
+
+impl Executor {
+    pub(crate) fn directory_request<'a>(
+        &'a self,
+        claim: &ClaimedExecution,
+        token_hash: &'a str,
+    ) -> DirectoryRequest<'a> {
+        let options = &self.inner.options;
+        DirectoryRequest {
+            deployment: claim.deployment_row_id,
+            execution: claim.id,
+            token_hash,
+            node: &options.manager_name,
+            owner_epoch: None,
+            is_spread: options.spread_operations,
+        }
+    }
+
+    /// Returns the lease of the remote task with this token hash.
+    pub(crate) fn task_lease(&self, token_hash: String) -> Lease {
+        Lease {
+            token_hash,
+            has_task: true,
+            logs: self.inner.options.logs.clone(),
+        }
+    }
+
+    /// Waits until this node may use the directories, and runs `operation` in them.
+    pub(crate) async fn run_in_directories(
+        &self,
+        work: LocalWork,
+        claim: &ClaimedExecution,
+        context: &OperationContext,
+        services: &dyn OperationServices,
+        stop: &Shutdown,
+        operation: impl Future<Output = Outcome>,
+    ) -> Outcome {
+        let lease = Lease {
+            has_task: false,
+            ..self.task_lease(new_secret(32))
+        };
+        let renewed = self.inner.options.workdirs.hold(lease.clone());
+        match stop
+            .run_until(Box::pin(self.acquire(work, claim, &lease, services)))
+            .await
+        {
+            None | Some(Ok(false)) => Outcome::Cancelled,
+            Some(Err(error)) => failed(error.into()),
+            Some(Ok(true)) => {
+                self.inner
+                    .options
+                    .workdirs
+                    .run(context, renewed, services, stop, operation)
+                    .await
+            }
+        }
+    }
+
+    /// Returns false if the work is no longer wanted.
+    async fn acquire(
+        &self,
+        work: LocalWork,
+        claim: &ClaimedExecution,
+        lease: &Lease,
+        services: &dyn OperationServices,
+    ) -> Result<bool, StoreError> {
+        let store = self.store();
+        let mut request = self.directory_request(claim, &lease.token_hash);
+        // A manager that runs another manager's offer has no epoch.
+        request.owner_epoch = Some(claim.owner_epoch).filter(|epoch| *epoch >= 0);
+        let mut wait = DirectoryWait::new(self, claim);
+        while !retry_on_unavailable(|| store.directory_acquire(&request)).await? {
+            let admission = wait.check().await?;
+            // A workflow handles a cancellation itself, which it cannot do before it has started.
+            let is_cancelled = work == LocalWork::WorkflowCode
+                && retry_on_unavailable(|| store.execution_status_owned(claim))
+                    .await?
+                    .is_cancelling();
+            if is_cancelled || admission == Admission::Ended {
+                return Ok(false);
+            }
+            wait.pause(&admission, services).await;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,123 @@
+//! Bounds the memory and the disk space that the local copies of idle deployments take.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use conclave_filesync::{FileSyncError, run_blocking};
+use conclave_operations::{Area, Directories, DirectoryName};
+use conclave_trees::recorded_usage;
+
+use crate::state_dir::StateDir;
+use crate::storage::DeploymentKey;
+use crate::{Result, Workdirs};
+
+/// The number of idle deployments whose baselines stay in memory.
+const IDLE_IN_MEMORY: usize = 8;
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// A pass is followed by a pause of this multiple of the time that it took to list the copies.
+const PAUSE_FACTOR: u32 = 50;
+
+struct LocalCopy {
+    key: DeploymentKey,
+    bytes: u64,
+    last_used: Option<SystemTime>,
+}
+
+impl Workdirs {
+    pub(crate) async fn limit_cache(&self) {
+        loop {
+            self.used.notified().await;
+            tokio::time::sleep(MIN_PAUSE).await;
+            match self.evict_copies().await {
+                Ok(listing_time) => tokio::time::sleep(listing_time * PAUSE_FACTOR).await,
+                Err(error) => tracing::warn!(%error, "failed to list the local copies of directories"),
+            }
+        }
+    }
+
+    /// Deletes the least recently used copies until the rest fit. Returns the time that it took to list them.
+    async fn evict_copies(&self) -> Result<Duration> {
+        let workdirs = self.clone();
+        let (mut copies, listing_time) = run_blocking(move || {
+            drop(workdirs.deployments.limit_unused(IDLE_IN_MEMORY));
+            let started = Instant::now();
+            let directories = &workdirs.shared.directories;
+            let copies = list(directories).map_err(FileSyncError::system("list", directories.root()))?;
+            Ok((copies, started.elapsed()))
+        })
+        .await?;
+        let mut total: u64 = copies.iter().map(|copy| copy.bytes).sum();
+        if total <= self.shared.cache_bytes {
+            return Ok(listing_time);
+        }
+        let in_use = run_blocking(|| Ok(used_by_processes())).await?;
+        copies.sort_by_key(|copy| copy.last_used);
+        // The last one stays in any case, because its execution probably continues.
+        copies.pop();
+        for LocalCopy { key, bytes, .. } in copies {
+            if total <= self.shared.cache_bytes || in_use.contains(&DirectoryName::new(&key.tenant, &key.id)) {
+                continue;
+            }
+            let evicted = async { self.open_deployment(&key)?.evict().await };
+            match evicted.await {
+                Ok(true) => total -= bytes,
+                Ok(false) => {}
+                Err(error) => tracing::warn!(key.tenant, deployment = key.id, %error, "failed to evict a local copy"),
+            }
+            self.deployments.close(&DirectoryName::new(&key.tenant, &key.id), || ());
+        }
+        Ok(listing_time)
+    }
+}
+
+fn list(directories: &Directories) -> io::Result<Vec<LocalCopy>> {
+    let mut copies = Vec::new();
+    for name in directories.list(Area::Work)? {
+        let [work, resources] = [Area::Work, Area::Resources].map(|area| StateDir::of(directories, area, &name));
+        let bytes = recorded_usage(work.path()) + recorded_usage(resources.path());
+        if let Some(number) = directories.number(&name)?.filter(|_| bytes > 0) {
+            copies.push(LocalCopy {
+                key: DeploymentKey::new(name.tenant(), name.id(), number),
+                bytes,
+                // Each operation creates and removes a marker in this directory.
+                last_used: work.path().metadata().and_then(|metadata| metadata.modified()).ok(),
+            });
+        }
+    }
+    Ok(copies)
+}
+
+/// Returns the deployments in whose directories a process has its home, its current directory, its program or an open
+/// file. An operation may have left such a process running as a service.
+fn used_by_processes() -> HashSet<DirectoryName> {
+    let mut used = HashSet::new();
+    for process in conclave_runtime::process::find(|_| true) {
+        // Reading fails for processes that have exited, and for those of other accounts if the manager is not root.
+        let root = PathBuf::from(format!("/proc/{}", process.pid));
+        let descriptors = root.join("fd").read_dir().into_iter().flatten().flatten();
+        let links = descriptors
+            .map(|entry| entry.path())
+            .chain([root.join("cwd"), root.join("exe")]);
+        let mut paths: Vec<PathBuf> = links.filter_map(|link| link.read_link().ok()).collect();
+        let environment = std::fs::read(root.join("environ")).unwrap_or_default();
+        let environment = String::from_utf8_lossy(&environment);
+        paths.extend(
+            environment
+                .split('\0')
+                .find_map(|variable| variable.strip_prefix("HOME="))
+                .map(PathBuf::from),
+        );
+        used.extend(paths.iter().flat_map(|path| deployments_in(path)));
+    }
+    used
+}
+
+/// Finds `deployments/TENANT/ID` anywhere in a path, because operations see their directories under other prefixes.
+fn deployments_in(path: &Path) -> Vec<DirectoryName> {
+    let path = path.to_string_lossy();
+    let components: Vec<&str> = path.split('/').collect();
+    let matches = components.windows(3).filter(|window| window[0] == "deployments");
+    matches.map(|window| DirectoryName::new(window[1], window[2])).collect()
+}

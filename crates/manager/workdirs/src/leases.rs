@@ -1,0 +1,92 @@
+//! Renews the leases of the attempts that this manager supervises. A worker renews them too, but only while it has
+//! the operation, and not while the directories are being pulled.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use conclave_events::EventSink;
+use conclave_store::{Store, StoreError};
+
+/// Attempts that finish sooner never renew their lease.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(1500);
+
+/// A lease on a deployment's directories that the database has granted.
+#[derive(Clone)]
+pub struct Lease {
+    pub token_hash: String,
+    /// Whether the attempt has a remote task, and so continues in its worker without this manager.
+    pub has_task: bool,
+    /// The attempt's log, which is flushed before its result is stored.
+    pub logs: EventSink,
+}
+
+#[derive(Clone, Copy)]
+enum LeaseState {
+    HeldSince(Instant),
+    /// The attempt was dropped, and no other process will release its lease.
+    Abandoned,
+}
+
+#[derive(Default)]
+pub(crate) struct LeaseRenewal(Mutex<HashMap<String, LeaseState>>);
+
+/// Keeps a lease renewed until it is dropped.
+pub struct RenewedLease {
+    renewal: Arc<LeaseRenewal>,
+    pub(crate) lease: Lease,
+}
+
+impl Drop for RenewedLease {
+    fn drop(&mut self) {
+        let mut leases = self.renewal.lock();
+        match self.lease.has_task {
+            true => leases.remove(&self.lease.token_hash),
+            false => leases.insert(self.lease.token_hash.clone(), LeaseState::Abandoned),
+        };
+    }
+}
+
+impl LeaseRenewal {
+    pub(crate) fn hold(self: &Arc<Self>, lease: Lease) -> RenewedLease {
+        self.lock()
+            .insert(lease.token_hash.clone(), LeaseState::HeldSince(Instant::now()));
+        RenewedLease {
+            renewal: Arc::clone(self),
+            lease,
+        }
+    }
+
+    pub(crate) async fn run(&self, store: &Store) {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            if let Err(error) = self.renew(store).await {
+                tracing::debug!(%error, "failed to renew the leases on directories; retrying");
+            }
+        }
+    }
+
+    async fn renew(&self, store: &Store) -> Result<(), StoreError> {
+        let mut due = Vec::new();
+        let mut abandoned = Vec::new();
+        for (token_hash, state) in self.lock().iter() {
+            match state {
+                LeaseState::HeldSince(start) if start.elapsed() < RENEWAL_INTERVAL => {}
+                LeaseState::HeldSince(_) => due.push(token_hash.clone()),
+                LeaseState::Abandoned => abandoned.push(token_hash.clone()),
+            }
+        }
+        if !due.is_empty() {
+            store.leases_renew(&due).await?;
+        }
+        for token_hash in abandoned {
+            store.directory_release(&token_hash).await?;
+            self.lock().remove(&token_hash);
+        }
+        Ok(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, LeaseState>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

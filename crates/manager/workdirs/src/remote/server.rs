@@ -1,0 +1,45 @@
+//! The manager's side of a worker's requests.
+
+use bytes::Bytes;
+use conclave_store::StoreError;
+use conclave_trees::{ObjectReader, ObjectStore, Repository};
+
+use super::{Action, Request, decode, encode};
+use crate::conclusion::should_wait;
+use crate::storage::{Storage, StoredDirectories};
+use crate::{Lease, Result, Workdirs};
+
+impl Workdirs {
+    /// Handles a request from the worker of any node, and returns the response's body.
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if the worker should retry, possibly with another manager.
+    pub async fn serve_worker(&self, lease: Lease, body: Bytes) -> std::result::Result<Bytes, StoreError> {
+        let served = self.storage.run(move |storage| serve(storage, &lease, &body)).await;
+        served.map_err(|error| match should_wait(&error) {
+            true => StoreError::Unavailable(error.to_string()),
+            false => StoreError::Illegal(error.to_string()),
+        })
+    }
+}
+
+fn serve(storage: &Storage, lease: &Lease, body: &Bytes) -> Result<Bytes> {
+    let (request, objects) = decode::<Request>(body)?;
+    let repository = StoredDirectories {
+        storage: storage.clone(),
+        key: request.deployment,
+        node: request.node,
+        lease: Some(lease.clone()),
+    };
+    match request.action {
+        Action::Head => return encode(&repository.head()?, &[]),
+        Action::Settle => return encode(&repository.settle()?, &[]),
+        Action::Read(hashes) => return encode(&(), &repository.read(&hashes)?),
+        Action::Reserve(hashes) => return encode(&repository.reserve(&hashes)?, &[]),
+        Action::Commit(proposal) => return encode(&repository.commit(proposal)?, &[]),
+        Action::Write => repository.write(objects)?,
+        Action::AdoptLease => storage.query(|| storage.store.directory_adopt(&lease.token_hash))?,
+        Action::ReleaseLease => storage.query(|| storage.store.directory_release(&lease.token_hash))?,
+    }
+    encode(&(), &[])
+}

@@ -1,0 +1,192 @@
+//! Stores trees in the cluster: roots and the object index in the database, and packs in the file store.
+//!
+//! The functions block unless they are `async`, and need a Tokio runtime.
+
+mod collection;
+mod manifest;
+mod objects;
+mod repository;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use conclave_filesync::{FilePath, FileSync, FileSyncError, parse_path, run_blocking};
+use conclave_runtime::{Backoff, Shutdown};
+use conclave_store::{DirectoryHead, Store, StoreError, Transient, retry_on_unavailable};
+use conclave_trees::Tree;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use crate::{AREA, Result};
+pub(crate) use manifest::{ManifestChunks, manifest_entries};
+pub(crate) use repository::StoredDirectories;
+
+/// The top-level directory under which clients see resource directories.
+pub(crate) const RESOURCES_AREA: &str = "deployments";
+/// The names of the two directories in a deployment's tree.
+pub(crate) const WORK: &str = "files";
+pub(crate) const RESOURCES: &str = "resources";
+
+/// Each of these threads may wait for another blocking thread, so they must leave most of the pool free.
+const MAX_THREADS: usize = 64;
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(600);
+
+/// Identifies a deployment. The number keeps it from inheriting the files of a deleted one with the same ID.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeploymentKey {
+    pub(crate) tenant: String,
+    pub(crate) id: String,
+    pub(crate) number: i64,
+}
+
+/// One of a deployment's two directories.
+#[derive(Debug, Clone)]
+pub(crate) struct Mount {
+    /// The path under which clients see the directory. Release 3 stores it there in the manifest.
+    pub(crate) public: FilePath,
+    pub(crate) in_tree: FilePath,
+}
+
+impl DeploymentKey {
+    pub(crate) fn new(tenant: &str, id: &str, number: i64) -> Self {
+        Self {
+            tenant: tenant.to_owned(),
+            id: id.to_owned(),
+            number,
+        }
+    }
+
+    pub(crate) fn of(head: &DirectoryHead) -> Self {
+        Self::new(&head.tenant, &head.id, head.deployment)
+    }
+
+    /// Returns the working directory and the resource directory.
+    pub(crate) fn mounts(&self) -> Result<[Mount; 2]> {
+        let Self { tenant, id, number } = self;
+        let work = Mount {
+            public: parse_path(format!("{AREA}/{tenant}/{id}/{number}/{WORK}"))?,
+            in_tree: parse_path(WORK)?,
+        };
+        let resources = Mount {
+            public: parse_path(format!("{RESOURCES_AREA}/{tenant}/{id}"))?,
+            in_tree: parse_path(RESOURCES)?,
+        };
+        Ok([work, resources])
+    }
+}
+
+/// This node's access to the stored trees. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Storage {
+    pub(crate) store: Store,
+    pub(crate) files: FileSync,
+    pub(crate) node: Arc<str>,
+    /// Whether this node's manifest has the last change that a node of release 3 has made.
+    has_final_manifest: Arc<AtomicBool>,
+    threads: Arc<Semaphore>,
+    /// Interrupts background work.
+    stop: Shutdown,
+}
+
+impl Storage {
+    pub(crate) fn new(store: &Store, files: &FileSync, node: &str) -> Self {
+        Self {
+            store: store.clone(),
+            files: files.clone(),
+            node: node.into(),
+            has_final_manifest: Arc::default(),
+            threads: Arc::new(Semaphore::new(MAX_THREADS)),
+            stop: Shutdown::never(),
+        }
+    }
+
+    /// Runs `work` on a blocking thread. It completes even if the caller is dropped.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let storage = self.clone();
+        let permit = Arc::clone(&self.threads).acquire_owned().await;
+        run_blocking(move || {
+            let _permit = permit;
+            work(&storage)
+        })
+        .await
+    }
+
+    /// Migrates the directories of release 3, and then collects garbage whenever that is due.
+    pub(crate) async fn maintain(&self, shutdown: &Shutdown) {
+        let storage = Self {
+            stop: shutdown.clone(),
+            ..self.clone()
+        };
+        let mut status = self.files.watch_status();
+        let mut backoff = Backoff::new(MIN_PAUSE, MAX_PAUSE);
+        let mut is_migrated = false;
+        loop {
+            let seen = status.borrow_and_update().seen;
+            let pass = storage.run(move |storage| {
+                let migrated = if is_migrated { Ok(true) } else { storage.migrate_all() };
+                storage.collect_garbage()?;
+                migrated
+            });
+            match pass.await {
+                Ok(is_done) => is_migrated = is_done,
+                Err(error) => {
+                    if !crate::conclusion::is_outage(&error) {
+                        tracing::warn!(%error, "failed to migrate or clean up the stored directories; retrying");
+                    }
+                    tokio::time::sleep(backoff.next_delay()).await;
+                    continue;
+                }
+            }
+            backoff.reset();
+            tokio::time::sleep(MIN_PAUSE).await;
+            if is_migrated {
+                let changed = async { drop(status.wait_for(|status| status.seen != seen).await) };
+                let _changed_or_elapsed = tokio::time::timeout(MAX_PAUSE, changed).await;
+            }
+        }
+    }
+
+    pub(crate) fn wait<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let finished = Handle::current().block_on(self.stop.run_until(work));
+        finished.unwrap_or(Err(FileSyncError::Interrupted))
+    }
+
+    /// Runs an idempotent database request, and retries it for the length of a failover.
+    pub(crate) fn query<T, F>(&self, request: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = std::result::Result<T, StoreError>>,
+    {
+        let deadline = std::time::Instant::now() + self.store.timeout();
+        let attempt = || async {
+            match request().await {
+                Err(error) if std::time::Instant::now() < deadline => Err(error),
+                last => Ok(last),
+            }
+        };
+        self.wait(async { retry_on_unavailable(attempt).await.flatten().map_err(database_error) })
+    }
+}
+
+pub(crate) fn database_error(error: StoreError) -> FileSyncError {
+    match error.is_transient() {
+        true => FileSyncError::Unavailable(error.to_string()),
+        false => FileSyncError::Remote(error.to_string()),
+    }
+}
+
+pub(crate) fn decode_tree(stored: &Value) -> Result<Tree> {
+    Tree::deserialize(stored).map_err(|error| FileSyncError::Remote(format!("the root {stored} is invalid: {error}")))
+}
+
+/// Moves a path from below `from` to below `to`.
+pub(crate) fn rebase(path: &FilePath, from: &FilePath, to: &FilePath) -> Result<FilePath> {
+    let rebased = path.replace_prefix(from, to);
+    rebased.ok_or_else(|| FileSyncError::Rejected(path.to_string(), "the path is too long"))
+}

@@ -1,0 +1,72 @@
+//! Kills the workers of this node that do not respond. Their operations fail with a recoverable error, and the next
+//! operation starts a new worker.
+
+use std::io;
+use std::time::Duration;
+
+use conclave_runtime::FailureTimeout;
+
+use super::{ManagementWorker, open};
+use crate::TaskInfo;
+use crate::directory::WorkerDirectory;
+use crate::protocol::{FromWorker, OpenRequest, invalid};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The wait for a response is counted in steps, so that a pause of the manager itself counts only once.
+const WAIT_STEP: FailureTimeout = FailureTimeout::from_secs(1);
+const MAX_IDLE_STEPS: u32 = 10;
+/// A worker that is running or waiting for a CPU gets more time.
+const MAX_STEPS: u32 = 120;
+
+impl ManagementWorker {
+    pub(super) async fn watch(&self) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            if let Err(error) = probe_all(self).await {
+                tracing::warn!(%error, "failed to check the management workers; retrying");
+            }
+        }
+    }
+}
+
+async fn probe_all(worker: &ManagementWorker) -> io::Result<()> {
+    for directory in WorkerDirectory::list(&worker.options.data_dir)? {
+        // A starting worker has its own, longer timeout.
+        drop(worker.current.lock().await);
+        list_or_kill(&directory).await?;
+    }
+    Ok(())
+}
+
+/// Returns the operations that a worker holds. A worker that hangs is killed, so that they can run again.
+pub(super) async fn list_or_kill(directory: &WorkerDirectory) -> io::Result<Vec<TaskInfo>> {
+    let listing = async { open(directory, &OpenRequest::List).await?.reader.receive().await };
+    let mut listing = std::pin::pin!(listing);
+    let mut idle_steps = 0;
+    for _ in 0..MAX_STEPS {
+        match tokio::time::timeout(WAIT_STEP.get(), &mut listing).await {
+            Ok(Ok((FromWorker::Tasks(tasks), _))) => return Ok(tasks),
+            Ok(Ok(_)) => return Err(invalid("the management worker sent an unexpected response")),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
+            Ok(Err(_exited)) => return Ok(Vec::new()),
+            Err(_elapsed) => {}
+        }
+        let is_runnable = directory
+            .process()
+            .is_some_and(|process| has_runnable_thread(process.pid));
+        idle_steps += u32::from(!is_runnable);
+        if idle_steps == MAX_IDLE_STEPS {
+            break;
+        }
+    }
+    if let Some(process) = directory.process() {
+        tracing::warn!(pid = process.pid, "a management worker is not responding; killing it");
+        process.kill().await.map_err(io::Error::other)?;
+    }
+    Ok(Vec::new())
+}
+
+/// Looks only at the worker's own threads, because the operations of a hung worker keep running.
+fn has_runnable_thread(pid: i32) -> bool {
+    conclave_operations::thread_states(pid).contains(&'R')
+}
