@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use axum::Router;
 use axum::body::Body;
 use conclave_model::{ErrorBody, List};
+use conclave_store::{StoreError, Transient, request_transaction};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -40,6 +41,25 @@ impl ApiError {
             trace: Box::default(),
         }
     }
+}
+
+/// Converts the failure to commit a form's transaction.
+impl From<StoreError> for ApiError {
+    fn from(error: StoreError) -> Self {
+        if error.is_transient() {
+            return Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
+        }
+        tracing::error!(%error, "failed to commit the requests of a console form");
+        Self::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "Failed to save the changes. The manager's log has the reason.",
+        )
+    }
+}
+
+/// Runs the API requests of a form in one transaction, so that either all of them take effect or none.
+pub(crate) async fn atomically<T>(requests: impl Future<Output = Result<T, ApiError>> + Send) -> Result<T, ApiError> {
+    request_transaction::run(Box::pin(requests)).await
 }
 
 /// A REST API request: method, path and body.

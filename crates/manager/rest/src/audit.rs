@@ -9,6 +9,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use conclave_model::{AuditSubject, ExecutionId};
 use conclave_services::Session;
+use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{AuditRecord, Store};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -87,6 +88,19 @@ impl PendingAuditRecord {
                 Err(error) => body = Body::from_stream(futures::stream::once(async { Err::<Vec<u8>, _>(error) })),
             }
         }
+        let store = store.clone();
+        let is_success = parts.status.is_success();
+        // A console form can still roll back a successful request, which then has changed nothing.
+        let insert = move |outcome| async move {
+            if !is_success || outcome != Outcome::RolledBack {
+                self.insert(&store).await;
+            }
+        };
+        request_transaction::after_end(insert).await;
+        Response::from_parts(parts, body)
+    }
+
+    async fn insert(self, store: &Store) {
         let why = match tokio::time::timeout(WRITE_TIMEOUT, store.audit_add(&self.0)).await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(error.to_string()),
@@ -95,7 +109,6 @@ impl PendingAuditRecord {
         if let Some(why) = why {
             tracing::error!(record = ?self.0, why, "failed to write an audit log record");
         }
-        Response::from_parts(parts, body)
     }
 }
 

@@ -7,6 +7,7 @@ use axum::http::Method;
 use axum::http::request::Parts;
 use conclave_model::List;
 use conclave_services::{Error, Result, Session};
+use conclave_store::request_transaction;
 
 use crate::maintenance;
 use crate::route_table::Access;
@@ -20,6 +21,11 @@ fn is_allowed_in_dry_run(method: &Method, path: &str) -> bool {
 }
 
 pub(crate) async fn authenticate(parts: &Parts, state: &RestState, access: Access) -> Result<Session> {
+    // Concurrent requests share these queries, which therefore must not see one request's uncommitted rows.
+    request_transaction::outside(create_session(parts, state, access)).await
+}
+
+async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Result<Session> {
     let client = parts.extensions.get::<SocketAddr>();
     let client = client.ok_or_else(|| Error::internal("the request has no client address"))?;
     let principal = state.authenticator.authenticate(&parts.headers, client.ip()).await?;

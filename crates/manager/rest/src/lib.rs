@@ -13,6 +13,7 @@ mod authentication;
 mod bigint;
 mod body_budget;
 mod error;
+mod idempotency;
 mod input;
 mod install_links;
 mod legacy;

@@ -11,17 +11,20 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use conclave_model::{ErrorCode, parse_bool};
 use conclave_services::{Result, Session};
+use conclave_store::request_transaction;
 use futures::future::BoxFuture;
+use tokio::sync::OwnedSemaphorePermit;
+use tracing::Instrument;
 
 use crate::audit::PendingAuditRecord;
 use crate::authentication::authenticate;
 use crate::body_budget::Payer;
 use crate::error::Rejection;
 use crate::input::{Incoming, Input, query_pairs};
-use crate::install_links;
 use crate::openapi::OperationDescription;
 use crate::reply::Reply;
 use crate::state::RestState;
+use crate::{idempotency, install_links};
 
 /// Declares routes. The doc comment of each one is its description in the OpenAPI document.
 ///
@@ -81,6 +84,10 @@ pub struct Route {
     /// The path after the version prefix, with parameters in braces.
     pub path: &'static str,
     pub access: Access,
+    /// Whether the request runs in one transaction and continues after its client disconnects. This is the default for
+    /// every method that can write.
+    pub is_atomic: bool,
+    pub accepts_idempotency_key: bool,
     pub(crate) description: &'static str,
     /// The status of a successful response that has a body.
     pub(crate) status: StatusCode,
@@ -116,6 +123,8 @@ impl Route {
             })
         };
         Self {
+            is_atomic: !method.is_safe(),
+            accepts_idempotency_key: false,
             method,
             path,
             access,
@@ -175,12 +184,39 @@ impl Route {
         Self { precondition, ..self }
     }
 
-    async fn call(&self, request: Incoming) -> Response {
-        let mut response = (self.handle)(request).await.map_err(Rejection).into_response();
+    /// Runs the handler without a request transaction. It must write in at most one step.
+    pub(crate) fn without_transaction(self) -> Self {
+        Self {
+            is_atomic: false,
+            ..self
+        }
+    }
+
+    /// Accepts the `Idempotency-Key` header. The response is stored unencrypted, so it must not contain credentials.
+    pub(crate) fn idempotent(self) -> Self {
+        Self {
+            accepts_idempotency_key: true,
+            ..self
+        }
+    }
+
+    pub(crate) async fn try_call(&self, request: Incoming) -> Result<Response> {
+        let mut response = (self.handle)(request).await?;
         if response.status() == StatusCode::OK {
             *response.status_mut() = self.status;
         }
-        response
+        Ok(response)
+    }
+
+    async fn call(&self, request: Incoming) -> Response {
+        let result = if self.accepts_idempotency_key {
+            request_transaction::run(Box::pin(idempotency::call_once(request))).await
+        } else if self.is_atomic {
+            request_transaction::run(Box::pin(self.try_call(request))).await
+        } else {
+            self.try_call(request).await
+        };
+        result.map_err(Rejection).into_response()
     }
 }
 
@@ -222,7 +258,9 @@ async fn serve(
     // Evaluated functions depend on more than the database and can contain secrets, so those responses are not cached.
     let is_evaluated =
         |(name, value): &(String, String)| name == "_evaluate_functions" && parse_bool(value) == Some(true);
-    let response = if route.is_list && request.parts.method == Method::GET && !request.query.iter().any(is_evaluated) {
+    let is_list = route.is_list && request.parts.method == Method::GET;
+    // A list that the console reads inside a transaction can contain uncommitted rows.
+    let response = if is_list && !request.query.iter().any(is_evaluated) && !request_transaction::is_active() {
         state
             .list_cache
             .get(request.parts.uri.clone(), &session, route.call(request))
@@ -233,15 +271,29 @@ async fn serve(
     Ok(install_links::redact_tokens(&state, &session.principal, response).await?)
 }
 
-async fn serve_uncached(state: &RestState, session: &Session, mut request: Incoming) -> Result<Response> {
+async fn serve_uncached(state: &RestState, session: &Session, request: Incoming) -> Result<Response> {
     let (route, user) = (request.route, session.principal.user.id);
     let permit = match route.is_expensive {
         true => Some(state.admission.acquire(user, route.path).await?),
         false => None,
     };
-    let audit_record = PendingAuditRecord::for_request(&request.parts, route, session);
+    let respond = Box::pin(serve_admitted(session.clone(), request, permit));
+    // The requests of a console form stay in the task that owns their common transaction.
+    if !route.is_atomic || request_transaction::is_active() {
+        return Ok(respond.await);
+    }
+    // The server drops this future when the client disconnects, but the task continues.
+    let task = state.tasks.spawn("write request", respond.in_current_span());
+    Ok(task.join().await?)
+}
+
+async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<OwnedSemaphorePermit>) -> Response {
+    let state = Arc::clone(&request.state);
+    let route = request.route;
+    let user = session.principal.user.id;
+    let audit_record = PendingAuditRecord::for_request(&request.parts, route, &session);
     let respond = async {
-        (route.precondition)(session)?;
+        (route.precondition)(&session)?;
         let mut _charge = None;
         if !route.is_file && !request.body.is_end_stream() {
             let (bytes, charge) = state
@@ -254,8 +306,8 @@ async fn serve_uncached(state: &RestState, session: &Session, mut request: Incom
     };
     let response = respond.await.into_response();
     drop(permit);
-    Ok(match audit_record {
+    match audit_record {
         Some(audit_record) => audit_record.write(&state.store, response).await,
         None => response,
-    })
+    }
 }

@@ -26,6 +26,8 @@ pub struct RestParts {
     pub allowed_addresses: Arc<[std::net::IpAddr]>,
     /// Whether `GET /status` returns 400 on all nodes except the leader, as in Cloudify 4.x.
     pub active_only: bool,
+    /// Owns the tasks of write requests, which outlive a client that disconnects.
+    pub tasks: conclave_runtime::Tasks,
     /// Shutdown signal that ends streaming responses.
     pub shutdown: conclave_runtime::Shutdown,
 }

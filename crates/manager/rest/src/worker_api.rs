@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -19,11 +19,18 @@ use crate::error::Rejection;
 use crate::input::header_str;
 use crate::state::RestState;
 
+/// A request holds one batch of objects, or an operation's result.
+const MAX_DIRECTORY_REQUEST_BYTES: usize = 128 << 20;
+
 /// Returns the routes below `/worker`.
 pub fn worker_router(state: RestState) -> Router {
     let routes = Router::new()
         .route("/worker/leases", post(renew_leases))
         .route("/worker/task", post(task))
+        .route(
+            "/worker/directories",
+            post(directories).layer(DefaultBodyLimit::max(MAX_DIRECTORY_REQUEST_BYTES)),
+        )
         .route_layer(from_fn_with_state(state.clone(), authenticate))
         .with_state(state);
     crate::traced(routes)
@@ -65,4 +72,9 @@ async fn task(State(state): State<RestState>, headers: HeaderMap, body: Body) ->
     let task = task.ok_or(AuthError::Unauthorized("the task has ended"))?;
     let (request, _charge) = read_task_request(&state, Payer::Workers, body).await?;
     Ok(state.executor.serve_task(None, &task, token, request).await?)
+}
+
+async fn directories(State(state): State<RestState>, headers: HeaderMap, body: Bytes) -> Result<Bytes, Rejection> {
+    let token_hash = secret_hash(header_str(&headers, "execution-token"));
+    Ok(state.executor.serve_directories(token_hash, body).await?)
 }

@@ -8,8 +8,8 @@ use conclave_blueprint::{Plan, Resolver, parse};
 use conclave_model::{
     Blueprint, BlueprintId, BlueprintState, ErrorCode, Execution, New, UploadBlueprint, UploadExecution, non_empty,
 };
-use conclave_runtime::{TempWorkDir, compute, spawn_blocking_future};
-use conclave_store::{NewBlueprint, StoreError, TenantScope, TenantUser};
+use conclave_runtime::{TempWorkDir, compute};
+use conclave_store::{NewBlueprint, ResourceWithFiles, StoreError, TenantScope, TenantUser, request_transaction};
 use conclave_types::ExecutionId;
 use serde_json::Value;
 use unicode_normalization::UnicodeNormalization;
@@ -20,7 +20,7 @@ use crate::labels::Labels;
 use crate::plugin_catalog::MissingPlugins;
 use crate::resolver::{ManagerResolver, ReplicatedTree};
 use crate::staging::{StagedFiles, already_exists_error};
-use crate::{Error, Result, Services, Session};
+use crate::{Error, Result, Services, Session, on_blocking_pool};
 
 const INVALID_PREFIX: &str = "Invalid blueprint - ";
 
@@ -97,17 +97,26 @@ impl Session {
         let archive_dir = work_dir.path().join("archive");
         std::fs::create_dir(&archive_dir)?;
         std::fs::rename(archive, archive_dir.join(format!("{}.{}", new.id, kind.extension())))?;
+        let resource = ResourceWithFiles::Blueprint {
+            tenant: new.tenant.clone(),
+            id: new.id.clone(),
+        };
+        self.remove_files_unless_created(resource).await?;
         let staged = StagedFiles::stage(self, &new.tenant, id, root, archive_dir).await?;
         let store = self.store.clone();
-        match spawn_blocking_future(async move { store.blueprint_create(&new).await }).await? {
-            Ok(()) => staged.commit(&self.files).await?,
-            // The blueprint may have been stored, so its files must be kept.
-            Err(error @ StoreError::UnknownOutcome) => return Err(error.into()),
-            Err(error) => {
-                staged.roll_back(&self.files).await;
-                return Err(error.into());
-            }
+        let created = on_blocking_pool(async move { Ok(store.blueprint_create(&new).await?) }).await;
+        if let Err(error) = created {
+            staged.roll_back(&self.files).await;
+            return Err(error);
         }
+        let files = self.files.clone();
+        let finalize = async move {
+            if let Err(error) = staged.commit(&files).await {
+                tracing::error!(%error, "failed to restore a blueprint's files after a concurrent upload");
+            }
+            drop(work_dir);
+        };
+        request_transaction::after_commit(finalize).await;
         self.read(id).await
     }
 

@@ -4,7 +4,7 @@ use conclave_archive::ArchiveKind;
 use conclave_blueprint::Plan;
 use conclave_filesync::{Expected, FileReader};
 use conclave_model::{Blueprint, BlueprintId, BlueprintState, ErrorCode, Force, UpdateBlueprint};
-use conclave_store::{BlueprintChange, Resource, StoreError};
+use conclave_store::{BlueprintChange, Resource, ResourceWithFiles, StoreError};
 
 use crate::labels::Labels;
 use crate::{Error, Result, Session};
@@ -86,9 +86,11 @@ impl Session {
         let target = self.modifiable(Resource::BLUEPRINTS, &id).await?;
         let blueprint = self.read(&id).await?;
         self.store.blueprint_delete(&target, options.force).await?;
-        for area in ["blueprints", "uploaded-blueprints"] {
-            self.files.remove(&format!("{area}/{}/{id}", target.tenant())).await?;
-        }
+        let files = ResourceWithFiles::Blueprint {
+            tenant: target.tenant().to_owned(),
+            id: id.0,
+        };
+        self.remove_files_on_commit(files).await?;
         Ok(blueprint)
     }
 }

@@ -4,18 +4,17 @@ use conclave_model::{
     ChangeGroupMembers, DeleteDeploymentGroup, Deployment, DeploymentGroup, DeploymentGroupId, DeploymentId,
     DeploymentSettings, ErrorCode, GroupIds, MemberSelection, New, NewGroupMember, PutDeploymentGroup, non_empty,
 };
-use conclave_runtime::spawn_blocking_future;
 use conclave_store::{GroupChange, GroupMembers, ListQuery, Resource};
 use uuid::Uuid;
 
 use crate::deployment_factory::DeploymentFactory;
 use crate::labels::Labels;
 use crate::rules::DEPLOYMENTS;
-use crate::{Error, Result, Session};
+use crate::{Error, Result, Session, on_blocking_pool};
 
 /// Maximum number of new deployments per request, which is as many as clients send.
 const NEW_DEPLOYMENTS_MAX: usize = 5000;
-/// Number of deployments stored in one transaction. Their plans stay in memory until it commits.
+/// Number of deployments whose plans are kept in memory before they are written.
 const BATCH_SIZE: usize = 100;
 
 impl Session {
@@ -38,11 +37,16 @@ impl Session {
             labels: labels.map(|labels| labels.created_by(self.username())),
             members: self.resolve_members(request.members).await?,
         };
-        self.store
-            .deployment_group_put(&self.reader()?, &id, self.user_id(), &change)
-            .await?;
-        self.create_members(&id, request.new_deployments).await?;
-        self.read(&id).await
+        let session = self.clone();
+        let write = async move {
+            session
+                .store
+                .deployment_group_put(&session.reader()?, &id, session.user_id(), &change)
+                .await?;
+            session.create_members(&id, request.new_deployments).await?;
+            session.read(&id).await
+        };
+        on_blocking_pool(write).await
     }
 
     pub async fn deployment_group_members_change(
@@ -54,11 +58,16 @@ impl Session {
         check_count(&request.add.new_deployments)?;
         let added = self.resolve_members(request.add.members).await?.unwrap_or_default();
         let removed = self.resolve_members(request.remove).await?.unwrap_or_default();
-        self.store
-            .deployment_group_members_change(&self.reader()?, &id, &added, &removed)
-            .await?;
-        self.create_members(&id, request.add.new_deployments).await?;
-        self.get(id).await
+        let session = self.clone();
+        let write = async move {
+            session
+                .store
+                .deployment_group_members_change(&session.reader()?, &id, &added, &removed)
+                .await?;
+            session.create_members(&id, request.add.new_deployments).await?;
+            session.get(id).await
+        };
+        on_blocking_pool(write).await
     }
 
     pub async fn deployment_group_delete(&self, id: DeploymentGroupId, request: DeleteDeploymentGroup) -> Result<()> {
@@ -112,6 +121,9 @@ impl Session {
     }
 
     /// Creates deployments from the group's default blueprint and adds them to the group.
+    ///
+    /// The time grows with the number of deployments, so this must run on the blocking pool. The caller moves there
+    /// before it locks the group, because the pool may be full of requests that would wait for that lock.
     async fn create_members(&self, id: &str, new: Vec<NewGroupMember>) -> Result<()> {
         if new.is_empty() {
             return Ok(());
@@ -126,27 +138,22 @@ impl Session {
             .deployment_factory(group.default_blueprint_id.as_ref().ok_or_else(missing)?)
             .await?;
         let visibility = self.visibility(&group.owner.visibility.into())?.unwrap_or_default();
-        let store = self.store.clone();
-        // The time grows with the number of deployments, so this work must not run on a shared worker thread.
-        let task = spawn_blocking_future(async move {
-            let (mut numbers, execution_group) = (group.creation_counter.., Uuid::new_v4());
-            for batch in new.chunks(BATCH_SIZE) {
-                let mut deployments = Vec::with_capacity(batch.len());
-                for (member, number) in batch.iter().zip(&mut numbers) {
-                    let (id, settings) = with_group_defaults(&group, &factory, member.clone(), number)?;
-                    deployments.push(
-                        factory
-                            .build_deployment(&id, settings, visibility, &group.labels)
-                            .await?,
-                    );
-                }
-                store
-                    .deployment_group_extend(&reader, &group.id, &deployments, execution_group)
-                    .await?;
+        let (mut numbers, execution_group) = (group.creation_counter.., Uuid::new_v4());
+        for batch in new.chunks(BATCH_SIZE) {
+            let mut deployments = Vec::with_capacity(batch.len());
+            for (member, number) in batch.iter().zip(&mut numbers) {
+                let (id, settings) = with_group_defaults(&group, &factory, member.clone(), number)?;
+                deployments.push(
+                    factory
+                        .build_deployment(&id, settings, visibility, &group.labels)
+                        .await?,
+                );
             }
-            Ok(())
-        });
-        task.await?
+            self.store
+                .deployment_group_extend(&reader, &group.id, &deployments, execution_group)
+                .await?;
+        }
+        Ok(())
     }
 }
 

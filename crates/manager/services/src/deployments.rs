@@ -5,12 +5,11 @@ use conclave_model::{
     CreateDeployment, DeleteDeployment, Deployment, DeploymentId, ErrorCode, GetDeploymentOptions, New, SetSite,
     SiteName, UpdateDeployment, non_empty,
 };
-use conclave_runtime::spawn_blocking_future;
-use conclave_store::{DeploymentChange, Resource};
+use conclave_store::{DeploymentChange, Resource, ResourceWithFiles};
 
 use crate::deployment_factory::display_name;
 use crate::labels::Labels;
-use crate::{Error, Result, Session};
+use crate::{Error, Result, Session, on_blocking_pool};
 
 impl Session {
     /// Returns a deployment, with the current availability of its workflows.
@@ -45,12 +44,12 @@ impl Session {
         let visibility = self.visibility(&request.visibility)?.unwrap_or_default();
         let (session, factory) = (self.clone(), self.deployment_factory(&request.blueprint_id).await?);
         // The time grows with the size of the plan, so this work must not run on a shared worker thread.
-        let task = spawn_blocking_future(async move {
+        let task = on_blocking_pool(async move {
             let new = factory.build_deployment(&id, request.settings, visibility, &[]).await?;
             session.store.deployment_create(&new).await?;
             session.deployment(&id).await
         });
-        task.await?
+        task.await
     }
 
     /// Changes the fields that need no deployment update.
@@ -102,10 +101,11 @@ impl Session {
                 .deployment_delete(target, options.force || options.ignore_live_nodes)
                 .await;
             deleted.map_err(|error| Error::from(error).conflict_as(ErrorCode::DependentExists))?;
-            let tree = |area| format!("{area}/{}/{}", target.tenant(), target.id());
-            self.files
-                .remove_all(&["deployments", conclave_workdirs::AREA].map(tree))
-                .await?;
+            let files = ResourceWithFiles::Deployment {
+                tenant: target.tenant().to_owned(),
+                id: target.id().to_owned(),
+            };
+            self.remove_files_on_commit(files).await?;
         }
         Ok(deployment)
     }

@@ -8,7 +8,7 @@ use conclave_model::{
 };
 use conclave_runtime::clock;
 use conclave_schedules::parse_schedule_time;
-use conclave_store::{ExecutionGroupChange, ListQuery, NewExecution, Resource};
+use conclave_store::{ExecutionGroupChange, ListQuery, NewExecution, Resource, request_transaction};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -81,7 +81,8 @@ impl Session {
             Ok(()) => {
                 let execution: Execution = self.get(id).await?;
                 if execution.status == ExecutionStatus::Queued {
-                    self.executor.notify_queued(id);
+                    let executor = self.executor.clone();
+                    request_transaction::after_commit(async move { executor.notify_queued(id) }).await;
                 }
                 Ok(execution)
             }

@@ -5,7 +5,7 @@ use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_executor::{DefinedNames, DeploymentData, InputReference, ResourceLookup, Section, StartError};
 use conclave_model::{DeclaredCapabilities, Node, ScalingGroup};
 use conclave_secrets::Secrets;
-use conclave_store::{FilterRule, ListQuery, NestedItem, Operator, Resource, Store, TenantUser};
+use conclave_store::{FilterRule, ListQuery, NestedItem, Operator, Resource, Store, StoreError, TenantUser};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -22,7 +22,14 @@ pub struct StoredResources {
 impl ResourceLookup for StoredResources {
     async fn exists(&self, reader: &TenantUser, reference: &InputReference) -> Result<bool, StartError> {
         let found = resource_exists(self, reader, reference).await;
-        found.map_err(|error| StartError::Parameters(format!("failed to look up a {}: {error}", reference.kind)))
+        found.map_err(|error| {
+            let action = format!("failed to look up a {}", reference.kind);
+            if error.is_transient() {
+                tracing::warn!(%error, "{action}");
+                return StartError::Store(StoreError::Unavailable(action));
+            }
+            StartError::Parameters(format!("{action}: {error}"))
+        })
     }
 }
 

@@ -2,12 +2,14 @@
 //!
 //! Most operations are methods of [`Session`], named object first, verb last (`site_create`). They take requests and
 //! return responses of the model. The route has checked the main permission; a method checks those that depend on the
-//! request's content. A rejected request leaves no files or rows behind.
+//! request's content. A request that writes runs in one [`request_transaction`], so a rejected or interrupted request
+//! leaves no rows behind. `cleanup` does the same for files.
 
 mod agents;
 mod blueprint_upload;
 mod blueprints;
 mod cascade;
+mod cleanup;
 mod cluster;
 mod cluster_v4;
 mod default_schedules;
@@ -55,7 +57,8 @@ mod users;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use conclave_runtime::TempWorkDir;
+use conclave_runtime::{TempWorkDir, spawn_blocking_future};
+use conclave_store::request_transaction;
 
 pub use cluster::{BrokerView, ClusterError, ClusterView, Invitation, NodeView, version};
 pub use error::{Error, Result};
@@ -90,4 +93,9 @@ impl Services {
     pub fn create_work_dir(&self) -> Result<TempWorkDir> {
         Ok(TempWorkDir::new(&self.work_dir)?)
     }
+}
+
+/// Runs a CPU-heavy part of a request on the blocking thread pool, inside the request's transaction.
+async fn on_blocking_pool<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    spawn_blocking_future(request_transaction::inherit(work)).await?
 }

@@ -9,6 +9,7 @@ use conclave_model::{ErrorCode, UploadPlugin};
 use conclave_net::EgressFilter;
 use conclave_operations::{DownloadLimits, download};
 use conclave_runtime::compute;
+use conclave_store::request_transaction;
 use serde::Deserialize;
 
 use crate::{Error, Result, Session};
@@ -83,7 +84,9 @@ impl Session {
         }
         let unpacked = work_dir.path().to_owned();
         let parsed = compute(move || conclave_plugins::read_directory(&files, &unpacked)).await??;
-        match self.plugins_store(UploadPlugin::default(), vec![parsed]).await {
+        // The plugin commits immediately, so that no transaction stays open during the next download.
+        let store = Box::pin(self.plugins_store(UploadPlugin::default(), vec![parsed]));
+        match request_transaction::outside(request_transaction::run(store)).await {
             // Another upload has needed the same plugin.
             Err(error) if error.code != ErrorCode::Conflict => return Err(error),
             _ => missing.uploaded.push(entry),

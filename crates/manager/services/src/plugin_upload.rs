@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use conclave_filesync::Expected;
 use conclave_model::{List, PluginId, UploadPlugin, UploadedPlugins};
 use conclave_plugins::{UploadedPlugin, read_upload};
-use conclave_store::{NewPlugin, PluginRow, StoreError};
+use conclave_store::{NewPlugin, PluginRow, ResourceWithFiles};
 use uuid::Uuid;
 
 use crate::{Result, Session};
@@ -29,6 +29,8 @@ impl Session {
         let (mut trees, mut new) = (Vec::new(), Vec::new());
         for plugin in parsed {
             let id = upload.id.filter(|_| !is_bundle).map_or_else(Uuid::new_v4, |id| id.0);
+            self.remove_files_unless_created(ResourceWithFiles::Plugin { id })
+                .await?;
             trees.push((format!("plugins/{id}").into_bytes(), plugin.dir, Expected::Nothing));
             let plugin = PluginRow {
                 id,
@@ -49,15 +51,7 @@ impl Session {
         }
         self.files.put_trees(trees).await?;
         let ids: Vec<Uuid> = new.iter().map(|new| new.plugin.id).collect();
-        if let Err(error) = self.store.plugins_create(&new).await {
-            // If the outcome is unknown, the plugins may have been stored, so their files must be kept.
-            if !matches!(error, StoreError::UnknownOutcome) {
-                for id in ids {
-                    self.remove_plugin_files(id).await;
-                }
-            }
-            return Err(error.into());
-        }
+        self.store.plugins_create(&new).await?;
         let mut stored = Vec::new();
         for id in ids {
             stored.push(self.get(PluginId(id)).await?);
@@ -67,12 +61,5 @@ impl Session {
         } else {
             UploadedPlugins::One(stored.remove(0).into())
         })
-    }
-
-    /// Removes the files of a plugin that is not in the database. A failure is only logged.
-    pub(crate) async fn remove_plugin_files(&self, id: Uuid) {
-        if let Err(error) = self.files.remove(format!("plugins/{id}")).await {
-            tracing::warn!(plugin = %id, %error, "failed to remove a plugin's files");
-        }
     }
 }

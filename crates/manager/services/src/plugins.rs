@@ -4,7 +4,7 @@ use conclave_model::{
     DownloadPluginYaml, ErrorCode, Force, InstallPlugin, InstallationState, Plugin, PluginId, PluginInstallation,
     UpdatePlugin, non_empty,
 };
-use conclave_store::{AgentRow, PluginHost, PluginPatch, PluginRow, Resource, StoreError};
+use conclave_store::{AgentRow, PluginHost, PluginPatch, PluginRow, Resource, ResourceWithFiles, StoreError};
 
 use crate::{Error, Result, Session};
 
@@ -73,7 +73,8 @@ impl Session {
             }
         }
         self.store.plugin_delete(&target).await?;
-        self.remove_plugin_files(id.0).await;
+        self.remove_files_on_commit(ResourceWithFiles::Plugin { id: id.0 })
+            .await?;
         Ok(plugin)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate};
-use conclave_store::{NewPluginsUpdate, Resource};
+use conclave_store::{NewPluginsUpdate, Resource, request_transaction};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -64,7 +64,8 @@ impl Session {
             .executor
             .plugins_event(new.execution, "workflow_started", text.into());
         self.store.plugins_update_create(&new, &[event]).await?;
-        self.executor.wake_plugins_updates();
+        let executor = self.executor.clone();
+        request_transaction::after_commit(async move { executor.wake_plugins_updates() }).await;
         self.get(PluginsUpdateId(new.id)).await
     }
 }

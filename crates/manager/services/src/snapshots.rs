@@ -8,7 +8,7 @@ use conclave_model::{
     Snapshot, SnapshotId,
 };
 use conclave_snapshots::SnapshotContents;
-use conclave_store::{NewSnapshot, Resource, TenantScope};
+use conclave_store::{NewSnapshot, Resource, ResourceWithFiles, TenantScope};
 
 use crate::{Error, Result, Session};
 
@@ -47,6 +47,8 @@ impl Session {
     ) -> Result<Snapshot> {
         let new = self.new_snapshot(id, visibility)?;
         receive.await?;
+        let files = ResourceWithFiles::Snapshot { id: new.id.clone() };
+        self.remove_files_unless_created(files).await?;
         self.snapshots.upload(&new, archive).await?;
         self.read(id).await
     }
@@ -77,7 +79,11 @@ impl Session {
     pub async fn snapshot_delete(&self, id: SnapshotId) -> Result<Snapshot> {
         let target = self.modifiable(Resource::SNAPSHOTS, &id).await?;
         let snapshot = self.get(id).await?;
-        self.snapshots.delete(&target).await?;
+        self.store.snapshot_delete(&target).await?;
+        let files = ResourceWithFiles::Snapshot {
+            id: target.id().to_owned(),
+        };
+        self.remove_files_on_commit(files).await?;
         Ok(snapshot)
     }
 

@@ -1,7 +1,7 @@
 //! Tenants and their members.
 
 use conclave_model::{CreateTenant, GetData, New, Tenant, TenantMembership, TenantName};
-use conclave_store::{Member, Resource, TenantScope};
+use conclave_store::{Member, Resource, ResourceWithFiles, TenantScope};
 
 use crate::permissions::check_role;
 use crate::{Error, Result, Session};
@@ -30,15 +30,7 @@ impl Session {
         let tenant = self.read(&name).await?;
         self.store.tenant_delete(&name).await?;
         // The files are removed so that a new tenant with the same name starts empty.
-        let areas = [
-            "blueprints",
-            "uploaded-blueprints",
-            "deployments",
-            conclave_workdirs::AREA,
-            "tenant-resources",
-        ];
-        self.files
-            .remove_all(&areas.map(|area| format!("{area}/{name}")))
+        self.remove_files_on_commit(ResourceWithFiles::Tenant { id: name.0 })
             .await?;
         Ok(tenant)
     }

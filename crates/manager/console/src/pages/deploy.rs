@@ -9,10 +9,9 @@ use http::{Method, StatusCode};
 use maud::html;
 use serde_json::{Value, json};
 
-use super::actions::redirect_or_error;
 use super::commands::render_commands;
 use super::inputs::{Form, parse_structured};
-use crate::api::{ApiError, resource_path};
+use crate::api::{ApiError, atomically, resource_path};
 use crate::components::alert;
 use crate::form_data::FormData;
 use crate::formatting::{capitalize, pluralize};
@@ -71,9 +70,8 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
     };
     let error = match inputs {
         Err(error) => error,
-        Ok(inputs) => match create(&visitor, id, inputs, &fields).await {
-            Ok(()) if fields.get("then") == "install" => return install(&visitor, id, &fields).await,
-            Ok(()) => return Redirect::to(&visitor.resource_url("deployments", id)).into_response(),
+        Ok(inputs) => match atomically(deploy(&visitor, id, inputs, &fields)).await {
+            Ok(url) => return Redirect::to(&url).into_response(),
             Err(error) => Some(error),
         },
     };
@@ -82,6 +80,15 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
         error => form.prepare_redisplay(&visitor, error).await,
     };
     page_response(&visitor, status, render(&visitor, &form, &fields, message.as_deref())).await
+}
+
+/// Creates the deployment and installs it if the user chose that. Returns the URL of the next page.
+async fn deploy(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> Result<String, ApiError> {
+    create(visitor, id, inputs, fields).await?;
+    if fields.get("then") == "install" {
+        return install(visitor, id, fields).await;
+    }
+    Ok(visitor.resource_url("deployments", id))
 }
 
 /// Creates the deployment. If a retried submission conflicts with the deployment that its first attempt created, it
@@ -101,16 +108,9 @@ async fn create(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -
     }
 }
 
-/// If this fails, the deployment still exists, and the user can install it from its page.
-pub(super) async fn install(visitor: &Visitor, id: &str, fields: &FormData) -> Response {
+/// Starts the install workflow, and returns the URL of its execution.
+pub(super) async fn install(visitor: &Visitor, id: &str, fields: &FormData) -> Result<String, ApiError> {
     let body = json!({"deployment_id": id, "workflow_id": "install", "id": fields.get_optional("once")});
-    let execution = visitor
-        .api
-        .send::<Execution>((Method::POST, "/executions".into(), body))
-        .await;
-    redirect_or_error(
-        visitor,
-        execution.map(|execution| visitor.resource_url("executions", &execution.id.to_string())),
-    )
-    .await
+    let execution: Execution = visitor.api.send((Method::POST, "/executions".into(), body)).await?;
+    Ok(visitor.resource_url("executions", &execution.id.to_string()))
 }

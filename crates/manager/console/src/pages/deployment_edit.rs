@@ -9,7 +9,7 @@ use maud::html;
 use serde_json::{Value, json};
 
 use super::actions::response_or_error;
-use crate::api::{ApiError, resource_path};
+use crate::api::{ApiError, atomically, resource_path};
 use crate::components::alert;
 use crate::form_data::FormData;
 use crate::formatting::capitalize;
@@ -61,7 +61,7 @@ async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> 
 }
 
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let Err(error) = save(&visitor, &fields).await else {
+    let Err(error) = atomically(save(&visitor, &fields)).await else {
         return Redirect::to(&visitor.resource_url("deployments", &visitor.id)).into_response();
     };
     match render(&visitor, &fields, Some(error.to_string())).await {
@@ -120,7 +120,7 @@ async fn save(visitor: &Visitor, fields: &FormData) -> Result<(), ApiError> {
             result.map_err(|error| {
                 ApiError::new(
                     error.status,
-                    format!("Failed to change the {name}; the fields above it were saved: {error}"),
+                    format!("Failed to change the {name}, so nothing was saved: {error}"),
                 )
             })?;
         }

@@ -7,12 +7,12 @@ use http::{Method, StatusCode};
 use maud::html;
 use serde_json::json;
 
+use super::actions::redirect_or_error;
 use super::{deploy, upload};
-use crate::api::ApiError;
+use crate::api::{ApiError, atomically};
 use crate::components::copy_button;
 use crate::form_data::FormData;
 use crate::layout::{Page, Tab};
-use crate::live::error_response;
 use crate::visitor::Visitor;
 
 /// ID of the example blueprint and its deployment.
@@ -52,10 +52,11 @@ pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
 
 /// Installs the example and redirects to its execution.
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    match create(&visitor).await {
-        Ok(()) => deploy::install(&visitor, EXAMPLE_ID, &fields).await,
-        Err(error) => error_response(&visitor, &error).await,
-    }
+    let create_and_install = async {
+        create(&visitor).await?;
+        deploy::install(&visitor, EXAMPLE_ID, &fields).await
+    };
+    redirect_or_error(&visitor, atomically(create_and_install).await).await
 }
 
 async fn create(visitor: &Visitor) -> Result<(), ApiError> {

@@ -21,7 +21,7 @@ use super::actions::{confirm_button, response_or_error};
 use super::commands::render_commands;
 use super::inputs::Form;
 use super::lists::ListPage;
-use crate::api::{ApiError, ApiRequest, encode, query_string};
+use crate::api::{ApiError, ApiRequest, atomically, encode, query_string};
 use crate::components::{alert, copy_button};
 use crate::form_data::FormData;
 use crate::formatting::{capitalize, pluralize, render_time};
@@ -247,23 +247,21 @@ async fn handle_submission(visitor: &Visitor, fields: &FormData) -> Result<Respo
     Ok(page_response(visitor, status, kind.show(visitor, &outcome).await?).await)
 }
 
-/// Sends requests until one fails. Returns `name` with the field of the last response that `reveals` names.
+/// Sends requests in one transaction. Returns `name` with the field of the last response that `reveals` names.
 async fn send(
     visitor: &Visitor,
     name: &str,
     requests: Vec<ApiRequest>,
     reveals: Option<&str>,
 ) -> Result<Revealed, ApiError> {
-    let mut response = Value::Null;
-    for (position, request) in requests.into_iter().enumerate() {
-        response = visitor.api.send(request).await.map_err(|error| match position {
-            0 => error,
-            _ => ApiError::new(
-                error.status,
-                format!("The first step succeeded, but the second one failed: {error}"),
-            ),
-        })?;
-    }
+    let send_all = async {
+        let mut response = Value::Null;
+        for request in requests {
+            response = visitor.api.send(request).await?;
+        }
+        Ok(response)
+    };
+    let response = atomically(send_all).await?;
     match reveals.map(|field| &response[field]) {
         None => Ok(None),
         Some(Value::String(text)) if text.is_empty() => Err(ApiError::new(

@@ -12,6 +12,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
+use crate::idempotency;
 use crate::route_table::{Access, Route};
 
 /// Returns the OpenAPI document of the routes under `/api/v3.1`.
@@ -235,7 +236,20 @@ impl<'g> OperationDescription<'g> {
         }
     }
 
+    fn idempotency_key(&mut self) {
+        self.parameters.push(json!({
+            "name": idempotency::HEADER,
+            "in": "header",
+            "description": "A unique value. For 24 hours, a retry with the same key returns the first response.",
+            "schema": {"type": "string", "minLength": 1, "maxLength": idempotency::KEY_LENGTH_MAX},
+        }));
+        self.other_errors.push(idempotency::REUSED_KEY_STATUS);
+    }
+
     fn finish(mut self) -> Value {
+        if self.route.accepts_idempotency_key {
+            self.idempotency_key();
+        }
         self.add_errors();
         let Route {
             method,

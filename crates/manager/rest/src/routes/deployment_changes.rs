@@ -29,10 +29,10 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/deployment-updates/{id}", "deployment_update_get" => Session::update_get(id: Path);
         /// Updates a deployment, or previews the update. The ID is that of the deployment.
         POST "/deployment-updates/{id}/update/initiate", "deployment_update_create" =>
-            Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS);
+            Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent();
         /// Updates a deployment, like POST.
         PUT "/deployment-updates/{id}/update/initiate", "deployment_update_create" =>
-            Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS);
+            Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent();
         /// Returns a deployment update. It does nothing else, because the update's workflow finalizes it.
         POST "/deployment-updates/{id}/update/finalize", "deployment_update_create" => Session::update_get(id: Path);
         /// Lists the changes of the number of node instances.
@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Starts to add or remove node instances.
         POST "/deployment-modifications", "deployment_modify" =>
             Session::modification_start(request: Body)
-                .created().expensive().errors(&[ErrorCode::ExistingStartedModification]);
+                .created().expensive().errors(&[ErrorCode::ExistingStartedModification]).idempotent();
         /// Returns a modification.
         GET "/deployment-modifications/{id}", "deployment_modification_get" => Session::get<Modification>(id: Path);
         /// Finishes a modification, which deletes the removed instances.
@@ -59,7 +59,8 @@ pub(super) fn routes() -> Vec<Route> {
             Session::node_instance_get(id: Path, options: Query).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Changes the state or the properties of a node instance. With `force`, its version is not checked.
         PATCH "/node-instances/{id}", "node_instance_update" =>
-            Session::node_instance_update(id: Path, options: Query, request: Body);
+            // The store retries this single write during a failover, which it cannot do inside a transaction.
+            Session::node_instance_update(id: Path, options: Query, request: Body).without_transaction();
     }
 }
 

@@ -34,7 +34,8 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/deployment-health", "deployment_list" => health(filters: Query, selection: Raw);
         /// Creates a deployment from a blueprint.
         PUT "/deployments/{id}", "deployment_create" =>
-            create(id: Path, options: Query, request: Body, parts: Raw).created().expensive().errors(PLAN_ERRORS);
+            create(id: Path, options: Query, request: Body, parts: Raw).created().expensive().errors(PLAN_ERRORS)
+                .idempotent();
         /// Returns a deployment.
         GET "/deployments/{id}", "deployment_get" => Session::deployment_get(id: Path, options: Query);
         /// Changes the labels, display name or owner of a deployment.
@@ -57,7 +58,8 @@ pub(super) fn routes() -> Vec<Route> {
             Session::deployment_site_set(id: Path, request: Body);
         /// Evaluates intrinsic functions in the context of a deployment.
         POST "/evaluate/functions", "functions_evaluate" =>
-            Session::functions_evaluate(request: SecretBody).errors(&[ErrorCode::FunctionsEvaluation]);
+            Session::functions_evaluate(request: SecretBody).errors(&[ErrorCode::FunctionsEvaluation])
+                .without_transaction();
         /// Lists deployment groups.
         GET "/deployment-groups", "deployment_group_list" => list<DeploymentGroup>(selection: Raw);
         /// Returns a deployment group.
@@ -65,10 +67,11 @@ pub(super) fn routes() -> Vec<Route> {
         /// Creates a deployment group, or changes the given fields of one. A selection of members replaces the current
         /// members.
         PUT "/deployment-groups/{id}", "deployment_group_create" =>
-            Session::deployment_group_put(id: Path, request: Body).expensive().errors(PLAN_ERRORS);
+            Session::deployment_group_put(id: Path, request: Body).expensive().errors(PLAN_ERRORS).idempotent();
         /// Adds deployments to a group and removes others.
         PATCH "/deployment-groups/{id}", "deployment_group_update" =>
-            Session::deployment_group_members_change(id: Path, request: Body).expensive().errors(PLAN_ERRORS);
+            Session::deployment_group_members_change(id: Path, request: Body).expensive().errors(PLAN_ERRORS)
+                .idempotent();
         /// Deletes a deployment group.
         DELETE "/deployment-groups/{id}", "deployment_group_delete" =>
             Session::deployment_group_delete(id: Path, options: Query).errors(&[ErrorCode::DependentExists]);

@@ -20,7 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/event-rates", "event_list" => Session::event_rates();
         /// Stores events and logs of an execution.
         POST "/events", "event_create" =>
-            post(request: LenientBody).created().or_status(&[204]).body_limit(POST_BYTES_MAX);
+            post(request: LenientBody).created().or_status(&[204]).body_limit(POST_BYTES_MAX).without_transaction();
         /// Deletes the events of a deployment. `deployment_id` and `type` are required. The only item is the number
         /// deleted.
         DELETE "/events", "event_delete" => delete(selection: Raw);

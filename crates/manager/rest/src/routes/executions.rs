@@ -25,26 +25,27 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/executions", "execution_list" =>
             executions(filters: Query, selection: Raw).errors(&[ErrorCode::NotFound]);
         /// Starts, queues or schedules a workflow on a deployment.
-        POST "/executions", "execution_start" => Session::execution_start(request: Body).created().errors(START_ERRORS);
+        POST "/executions", "execution_start" =>
+            Session::execution_start(request: Body).created().errors(START_ERRORS).idempotent();
         /// Deletes finished executions with their events.
         DELETE "/executions", "execution_delete" => delete(filters: Query, selection: Raw, request: Body);
         /// Returns an execution, and what it is waiting for.
         GET "/executions/{id}", "execution_get" =>
             get(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Cancels or resumes an execution.
-        POST "/executions/{id}", "execution_cancel" => Session::execution_control(id: Path, request: Body);
+        POST "/executions/{id}", "execution_cancel" => Session::execution_control(id: Path, request: Body).idempotent();
         /// Returns whether an execution has left the queue.
         GET "/executions/{id}/should-start", "execution_should_start" => Session::execution_should_start(id: Path);
         /// Lists execution groups.
         GET "/execution-groups", "execution_group_list" => list<ExecutionGroup>(selection: Raw);
         /// Starts a workflow on several deployments.
         POST "/execution-groups", "execution_group_create" =>
-            Session::execution_group_start(request: Body).errors(START_ERRORS);
+            Session::execution_group_start(request: Body).errors(START_ERRORS).idempotent();
         /// Returns an execution group.
         GET "/execution-groups/{id}", "execution_group_get" => Session::get<ExecutionGroup>(id: Path);
         /// Cancels or resumes the executions of a group.
         POST "/execution-groups/{id}", "execution_group_cancel" =>
-            Session::execution_group_control(id: Path, request: Body);
+            Session::execution_group_control(id: Path, request: Body).idempotent();
         /// Changes the concurrency or the outcome groups of an execution group.
         PATCH "/execution-groups/{id}", "execution_group_update" =>
             Session::execution_group_update(id: Path, request: Body);
@@ -54,7 +55,7 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/execution-schedules/{id}", "execution_schedule_get" => Session::schedule_get(id: Path, of: Query);
         /// Creates a schedule, which runs with the caller's permissions.
         PUT "/execution-schedules/{id}", "execution_schedule_create" =>
-            Session::schedule_create(id: Path, of: Query, request: Body).created().errors(START_ERRORS);
+            Session::schedule_create(id: Path, of: Query, request: Body).created().errors(START_ERRORS).idempotent();
         /// Changes a schedule.
         PATCH "/execution-schedules/{id}", "execution_schedule_create" =>
             Session::schedule_update(id: Path, of: Query, request: Body).created().errors(START_ERRORS);

@@ -41,18 +41,24 @@ pub(crate) fn api() -> Vec<Route> {
         deployments::routes(),
         events::routes(),
         executions::routes(),
-        graphs::routes(),
+        // A workflow recorder updates its memory after each write, so the write must commit immediately.
+        without_transaction(graphs::routes()),
         identity::routes(),
-        metrics::routes(),
+        // Queries and searches use POST, but only read.
+        without_transaction(metrics::routes()),
         organization::routes(),
         plugins::routes(),
-        searches::routes(),
+        without_transaction(searches::routes()),
         secrets::routes(),
         snapshots::routes(),
     ]
     .into_iter()
     .flatten()
     .collect()
+}
+
+fn without_transaction(routes: Vec<Route>) -> Vec<Route> {
+    routes.into_iter().map(Route::without_transaction).collect()
 }
 
 /// Returns the routes that have no version prefix.

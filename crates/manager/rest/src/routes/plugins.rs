@@ -50,7 +50,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Updates the plugins of all deployments of a blueprint. The ID is that of the blueprint.
         POST "/plugins-updates/{id}/update/initiate", "plugins_update_create" =>
             Session::plugins_update_start(id: Path, request: Body)
-                .expensive().errors(&[ErrorCode::PluginsUpdateFailed]);
+                .expensive().errors(&[ErrorCode::PluginsUpdateFailed]).idempotent();
         /// Returns an update of plugins. It does nothing else, because the managers finalize it.
         POST "/plugins-updates/{id}/update/finalize", "plugins_update_create" => Session::get<PluginsUpdate>(id: Path);
     }

@@ -27,7 +27,8 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/snapshots/{id}", "snapshot_get" => Session::get<Snapshot>(id: Path);
         /// Starts to create a snapshot of all tenants, and returns its execution.
         PUT "/snapshots/{id}", "snapshot_create" =>
-            Session::snapshot_create(id: Path, request: Body).created().errors(&[ErrorCode::SnapshotAction]);
+            Session::snapshot_create(id: Path, request: Body).created().errors(&[ErrorCode::SnapshotAction])
+                .idempotent();
         /// Sets the status of a snapshot that another program creates.
         PATCH "/snapshots/{id}", "snapshot_status_update" => Session::snapshot_status_set(id: Path, request: Body);
         /// Deletes a snapshot.
@@ -42,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Starts to replace all data with that of a snapshot, and returns the execution. Only the first administrator
         /// may do this.
         POST "/snapshots/{id}/restore", "snapshot_restore" =>
-            Session::snapshot_restore(id: Path, request: Body).errors(&[ErrorCode::SnapshotAction]);
+            Session::snapshot_restore(id: Path, request: Body).errors(&[ErrorCode::SnapshotAction]).idempotent();
         /// Returns whether a restore is `running` or `not-running`.
         GET "/snapshot-status", Access::Open => restore_status().errors(&[ErrorCode::Unavailable]);
         /// Lists log bundles.
@@ -50,7 +51,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Returns a log bundle.
         GET "/log-bundles/{id}", "log_bundle_get" => Session::get<LogBundle>(id: Path);
         /// Starts to collect the logs of all nodes, and returns the execution.
-        PUT "/log-bundles/{id}", "log_bundle_create" => Session::log_bundle_create(id: Path, request: Body).created();
+        PUT "/log-bundles/{id}", "log_bundle_create" =>
+            Session::log_bundle_create(id: Path, request: Body).created().idempotent();
         /// Deletes a log bundle.
         DELETE "/log-bundles/{id}", "log_bundle_delete" => Session::log_bundle_delete(id: Path);
         /// Downloads a log bundle.
