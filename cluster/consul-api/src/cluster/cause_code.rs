@@ -147,6 +147,10 @@ cause_codes! {
     FrequentElections = "frequent_elections", Warning,
         "Running leaders were replaced at least five times in five minutes.",
         "Check `conclave_threads_starved_total` and the round-trip time. Add CPU cores, or raise `timeout_scale`.";
+    RestartLoop = "restart_loop", Warning,
+        "A node's PostgreSQL, RabbitMQ, InfluxDB or management worker has failed at least three times in a row.",
+        "Correct the failure that the cause names, and check the node's memory and disk. The manager keeps retrying, \
+         and the warning ends when the server has run for a minute.";
     FailoverPaused = "failover_paused", Warning,
         "An operator has paused automatic failover.",
         "Run `conclave cluster failover resume`.";

@@ -233,29 +233,27 @@ async fn raft_step_timings_are_recorded_on_leader_and_follower() {
     for number in 0..20 {
         assert!(client.write(&format!("/v1/kv/k{number}"), "v").await);
     }
-    // Heartbeats are sent automatically.
-    let page = wait_for_response(&client, "/metrics", "another heartbeat", |response| {
-        metric_values(&response.text(), "count")[2] > before[2]
+    // Heartbeats are sent automatically. The followers can commit an entry before the leader has flushed it.
+    let increases = [20.0, 20.0, 1.0, 20.0];
+    let response = wait_for_response(&client, "/metrics", "20 writes and a heartbeat", |response| {
+        let counts = metric_values(&response.text(), "count");
+        (0..names.len()).all(|position| counts[position] >= before[position] + increases[position])
     })
-    .await
-    .text();
-    let (after, sums) = (metric_values(&page, "count"), metric_values(&page, "sum"));
-    for position in [0, 1, 3] {
-        let increase = after[position] - before[position];
-        assert!(increase >= 20.0, "{}: {increase} more for 20 writes", names[position]);
-    }
+    .await;
+    let page = response.text();
+    let after = metric_values(&page, "count");
+    let sums = metric_values(&page, "sum");
     // A mean of zero, or of a minute or more, indicates that the step was not measured correctly.
     for (position, name) in names.iter().enumerate() {
         let mean = sums[position] / after[position];
         assert!(mean > 0.0 && mean < 60_000.0, "{name}: {mean} ms");
     }
     let follower = cluster.nodes.iter().find(|node| !node.is_leader()).unwrap();
-    let follower_page = follower.client().get("/metrics").await.text();
-    let [dispatched, .., applied] = metric_values(&follower_page, "count");
-    assert!(
-        applied >= 1.0,
-        "the follower applies the leader's entries: {follower_page}"
-    );
+    let response = wait_for_response(&follower.client(), "/metrics", "an applied entry", |response| {
+        metric_values(&response.text(), "count")[3] >= 1.0
+    })
+    .await;
+    let [dispatched, ..] = metric_values(&response.text(), "count");
     assert!(
         dispatched < after[0],
         "only the leader dispatches entries: {dispatched}"

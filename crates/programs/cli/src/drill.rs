@@ -9,8 +9,10 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_consul_api::{DrillReport, Severity};
 use conclave_drill::{ProcessFault, Runner, Step};
 use conclave_localcluster::{LocalCluster, default_dir};
+use conclave_runtime::ShutdownTrigger;
 use serde_json::json;
 
+use crate::interrupt::Interrupts;
 use crate::out::print_line;
 
 #[derive(clap::Args)]
@@ -34,6 +36,9 @@ pub(crate) struct DrillCommand {
     /// The longest time from the end of a fault to a healthy cluster with which the drill passes [default: 120].
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     max_healing: Option<f64>,
+    /// Also run workflows in a temporary tenant during each fault, and report repeated operations and lost files.
+    #[arg(long)]
+    workflows: bool,
     /// Also write the report to this file, as a self-contained page.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -97,6 +102,7 @@ pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
     let objectives = &mut runner.objectives;
     objectives.max_pause_seconds = command.max_pause.unwrap_or(objectives.max_pause_seconds);
     objectives.max_healing_seconds = command.max_healing.unwrap_or(objectives.max_healing_seconds);
+    runner.runs_workflows = command.workflows;
     if is_local {
         runner.refuses_from = Severity::Error;
         let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
@@ -118,9 +124,18 @@ pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
             eprintln!("{step} …");
         }
     };
+    let mut interrupts = Interrupts::listen()?;
+    let trigger = ShutdownTrigger::new();
+    runner.interrupt = Some(trigger.signal());
+    let second_interrupt = async {
+        interrupts.next().await;
+        trigger.fire();
+        progress("stopping the drill");
+        interrupts.next().await;
+    };
     let report = tokio::select! {
         report = runner.run(&plan, "conclave drill", &progress) => report?,
-        _ = tokio::signal::ctrl_c() => bail!("interrupted; the current fault ends by itself"),
+        () = second_interrupt => bail!("interrupted again; the next drill with the same options finishes the cleanup"),
     };
     print_line(if command.json {
         json!(report).to_string()
@@ -166,6 +181,13 @@ fn format_report(report: &DrillReport) -> String {
             "{:<23}{:<width$}{:>11.2} s{:>12.1} s{:>14}{:>8}{:>6}",
             step.step, step.node, step.pause_seconds, step.healing_seconds, step.acknowledged, step.failed, step.lost
         ));
+    }
+    let measured = |name: &str| {
+        let objective = report.objectives.iter().find(|objective| objective.name == name)?;
+        Some(objective.measured)
+    };
+    if let Some((repeated, lost)) = measured("repeated_operations").zip(measured("lost_files")) {
+        lines.push(format!("workflows: {repeated} repeated operations, {lost} lost files"));
     }
     let missed = report.objectives.iter().filter(|objective| !objective.passed);
     lines.extend(missed.map(|objective| {

@@ -106,7 +106,9 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
                 config: load_extra_config(config.as_deref())?,
             };
             let cluster = LocalCluster::up_at(&spec, first_address, &printer).await?;
-            cluster.wait_ready(&printer).await?;
+            cluster.wait_for_api(&printer).await?;
+            printer.step(&login_line(&cluster));
+            cluster.wait_for_all_nodes(&printer).await?;
             let mut outputs = None;
             if !no_demo {
                 let example = Example::choose(example, &spec.dir)?;
@@ -150,6 +152,14 @@ fn program_path(custom_path: Option<PathBuf>) -> Result<PathBuf> {
     let path = custom_path.map_or_else(std::env::current_exe, Ok)?;
     path.canonicalize()
         .with_context(|| format!("{}: the conclave program was not found", path.display()))
+}
+
+/// Describes the login, which works long before RabbitMQ has started on a slow machine.
+fn login_line(cluster: &LocalCluster) -> String {
+    let url = cluster.node(1).rest;
+    let console = url.trim_end_matches(":443");
+    let admin = cluster.admin();
+    format!("you can log in at {console} as {} / {}", admin.username, admin.password)
 }
 
 /// Describes how to reach the cluster and which commands to try next.

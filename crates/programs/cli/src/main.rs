@@ -13,6 +13,7 @@ mod doctor;
 mod drill;
 mod files;
 mod inputs;
+mod interrupt;
 mod local;
 mod out;
 #[cfg(test)]

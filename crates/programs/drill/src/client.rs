@@ -13,14 +13,14 @@ use http_body_util::Full;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::protocol::{DrillState, FaultRequest, authorizations};
+use crate::protocol::{DrillState, DrillToken, FaultRequest, authorizations};
 
-const REQUEST_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(15);
+pub(crate) const REQUEST_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(15);
 /// Timeout for a probe write. It is longer than a normal failover, and shorter than a fault.
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 
 pub(crate) struct Client {
-    https: HttpsClient,
+    pub(crate) https: HttpsClient,
     identity: NodeIdentity,
 }
 
@@ -54,6 +54,11 @@ impl Client {
             REQUEST_TIMEOUT,
         )
         .await
+    }
+
+    pub(crate) async fn create_token(&self, node: &NodeRecord) -> Result<DrillToken> {
+        self.call(node, Method::POST, "token", Vec::new(), REQUEST_TIMEOUT)
+            .await
     }
 
     pub(crate) async fn add_probe(&self, node: &NodeRecord, run: Uuid, number: i64) -> Result<()> {
@@ -116,7 +121,7 @@ impl Client {
         match response.status {
             200 => serde_json::from_slice(&response.body)
                 .with_context(|| format!("{name} sent an unexpected response; does it run another release?")),
-            404 => bail!("{name} runs a release that does not support drills; upgrade it first"),
+            404 => bail!("{name} runs a release that does not support this drill; upgrade it first"),
             _ => bail!("{name}: {}", String::from_utf8_lossy(&response.body)),
         }
     }

@@ -12,6 +12,7 @@ mod protocol;
 mod runner;
 mod schedule;
 mod target;
+mod workflows;
 
 pub use measure::Objectives;
 pub use plan::Step;

@@ -50,6 +50,13 @@ pub(crate) struct FaultRequest {
     pub(crate) is_dry_run: bool,
 }
 
+/// An API token of the initial administrator, with which a drill runs its workflows.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DrillToken {
+    pub(crate) id: String,
+    pub(crate) value: String,
+}
+
 /// The progress of a change of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ChangeStage {

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use conclave_cluster_state::NodeRecord;
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Inspection};
@@ -19,6 +19,7 @@ use crate::measure::{self, Milestones, Objectives, Write};
 use crate::plan::{Fault, Step};
 use crate::process_fault::RESPONSE_DELAY;
 use crate::protocol::{ChangeStage, FAULT_DURATION, FaultRequest, Lock};
+use crate::workflows::{self, ProbeResult, Workload};
 
 /// Interval between the writes through each node.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,6 +40,10 @@ pub struct Runner {
     pub objectives: Objectives,
     /// The least severity of a cause that prevents a drill. A trial cluster may ignore warnings.
     pub refuses_from: Severity,
+    /// Whether workflows run during each fault.
+    pub runs_workflows: bool,
+    /// Stops the drill. It then removes its workflows, and stores no report.
+    pub interrupt: Option<Shutdown>,
 }
 
 /// A drill in progress.
@@ -48,6 +53,15 @@ struct Run<'a> {
     nodes: Vec<NodeRecord>,
     started: Instant,
     next_probe: AtomicI64,
+    workload: Option<Workload>,
+}
+
+/// The measurements of a drill so far.
+#[derive(Default)]
+struct Measurements {
+    steps: Vec<StepReport>,
+    writes: Vec<Write>,
+    operations: Vec<ProbeResult>,
 }
 
 impl Runner {
@@ -60,6 +74,8 @@ impl Runner {
             node_name: config.node.name.clone(),
             objectives: Objectives::from_config(config),
             refuses_from: Severity::Warning,
+            runs_workflows: false,
+            interrupt: None,
         })
     }
 
@@ -179,38 +195,57 @@ impl Runner {
     /// `started_by` names the command or the schedule.
     ///
     /// # Errors
-    /// Fails if the cluster is unavailable at the start.
+    /// Fails if the cluster is unavailable at the start, or the drill is interrupted.
     pub async fn run(&self, plan: &[Step], started_by: &str, progress: &(dyn Fn(&str) + Sync)) -> Result<DrillReport> {
         let (inspection, own) = self.inspect().await?;
         let (id, checked) = (self.client.state(&own).await?.last_report + 1, self.check(plan).await);
         let started_at = clock::now();
-        let run = Run {
+        let mut run = Run {
             runner: self,
             id: Uuid::now_v7(),
             nodes: inspection.nodes,
             started: Instant::now(),
             next_probe: AtomicI64::new(0),
+            workload: None,
         };
-        let (mut steps, mut writes) = (Vec::new(), Vec::new());
+        let mut measurements = Measurements::default();
         let outcome = async {
             checked?;
+            if self.runs_workflows {
+                run.create_workload(&own)
+                    .await
+                    .context("failed to prepare the workflows")?;
+            }
             for step in plan {
-                run.step(step, progress, &mut steps, &mut writes)
+                let running = run.step(step, progress, &mut measurements);
+                self.unless_interrupted(running)
                     .await
                     .with_context(|| step.to_string())?;
             }
-            self.client.delete_probes(&own).await?;
-            self.admin.propose(Lock::write(None)).await?;
-            anyhow::Ok(())
+            self.client.delete_probes(&own).await
         };
-        let error = outcome.await.err().map(|error| format!("{error:#}"));
-        let objectives = self.objectives.judge(&steps);
+        let outcome = outcome.await;
+        let duration_seconds = measure::round(run.now());
+        let error = run.clean_up(outcome).await.err().map(|error| format!("{error:#}"));
+        if let Some(error) = &error
+            && self.interrupt.as_ref().is_some_and(Shutdown::is_requested)
+        {
+            bail!("{error}");
+        }
+        let Measurements {
+            steps,
+            writes,
+            operations,
+        } = measurements;
+        let mut objectives = self.objectives.judge(&steps);
+        if !operations.is_empty() {
+            objectives.extend(workflows::judge(&operations));
+        }
         let last_write = writes
             .iter()
             .filter(|write| write.is_acknowledged)
             .map(|write| write.finished)
             .fold(0.0, f64::max);
-        let duration_seconds = measure::round(run.now());
         let mut report = DrillReport {
             id,
             cluster_id: inspection.cluster_id,
@@ -232,6 +267,16 @@ impl Runner {
         }
         Ok(report)
     }
+
+    async fn unless_interrupted(&self, work: impl Future<Output = Result<()>>) -> Result<()> {
+        let Some(interrupt) = &self.interrupt else {
+            return work.await;
+        };
+        interrupt
+            .run_until(work)
+            .await
+            .context("interrupted; the current fault ends by itself")?
+    }
 }
 
 impl Run<'_> {
@@ -239,20 +284,51 @@ impl Run<'_> {
         self.started.elapsed().as_secs_f64()
     }
 
-    /// Runs one step. Once its fault was injected, the step is appended to `reports` even if it fails.
-    async fn step(
-        &self,
-        step: &Step,
-        progress: &(dyn Fn(&str) + Sync),
-        reports: &mut Vec<StepReport>,
-        all_writes: &mut Vec<Write>,
-    ) -> Result<()> {
-        let Runner {
-            admin,
-            client,
-            objectives,
-            ..
-        } = self.runner;
+    /// Takes or renews the lock, unless `node` knows that another drill holds it.
+    async fn take_lock(&self, node: &NodeRecord) -> Result<()> {
+        if let Some(lock) = self.runner.client.state(node).await?.lock {
+            ensure!(
+                lock.run == self.id || lock.until <= clock::now(),
+                "another drill has started"
+            );
+        }
+        let lock = Lock {
+            run: self.id,
+            until: clock::now() + LOCK_TTL.get(),
+        };
+        self.runner.admin.propose(Lock::write(Some(lock))).await?;
+        Ok(())
+    }
+
+    /// Creates the workload. This is never interrupted, because a request in flight could outlast the cleanup.
+    async fn create_workload(&mut self, own: &NodeRecord) -> Result<()> {
+        self.take_lock(own).await?;
+        let workload = Workload::connect(&self.runner.client, own, &self.nodes).await?;
+        self.workload.insert(workload).create().await?;
+        // No probe was written so far, which the latency chart would show as an outage.
+        self.started = Instant::now();
+        Ok(())
+    }
+
+    /// Removes the workload, and adds any error to the outcome. After a failure, the lock is left to expire, because a
+    /// fault may still be active.
+    async fn clean_up(&self, outcome: Result<()>) -> Result<()> {
+        if let Some(workload) = &self.workload
+            && let Err(cleanup_error) = workload.remove().await
+        {
+            return Err(match outcome {
+                Ok(()) => cleanup_error,
+                Err(error) => anyhow!("{error:#}; {cleanup_error:#}"),
+            });
+        }
+        outcome?;
+        self.runner.admin.propose(Lock::write(None)).await?;
+        Ok(())
+    }
+
+    /// Runs one step. Once its fault was injected, the step is added to `measurements` even if it fails.
+    async fn step(&self, step: &Step, progress: &(dyn Fn(&str) + Sync), measurements: &mut Measurements) -> Result<()> {
+        let Runner { client, objectives, .. } = self.runner;
         let start = self.now();
         let trigger = ShutdownTrigger::new();
         let finished = trigger.signal();
@@ -261,18 +337,7 @@ impl Run<'_> {
             tokio::time::sleep(MARGIN).await;
             let (target, before) = self.runner.resolve(step).await?;
             progress(&format!("{step} ({})", target.name));
-            if let Some(lock) = client.state(&target).await?.lock {
-                ensure!(
-                    lock.run == self.id || lock.until <= clock::now(),
-                    "another drill has started"
-                );
-            }
-            admin
-                .propose(Lock::write(Some(Lock {
-                    run: self.id,
-                    until: clock::now() + LOCK_TTL.get(),
-                })))
-                .await?;
+            self.take_lock(&target).await?;
             let witness = self.nodes.iter().find(|node| node.id != target.id).unwrap_or(&target);
             let timeline = client.state(witness).await?.timeline;
             client
@@ -299,14 +364,18 @@ impl Run<'_> {
             anyhow::Ok((target, before, fault_start, milestones, recovery, healthy_at))
         };
         let faulting = async {
-            let result = faulting.await;
+            let result = match &self.workload {
+                Some(workload) => workload.run_during(Box::pin(faulting)).await,
+                None => faulting.await.map(|observed| (observed, Ok(Vec::new()))),
+            };
             trigger.fire();
             (result, self.now())
         };
         let (writes, (result, end)) = tokio::join!(writers, faulting);
         let writes: Vec<Write> = writes.into_iter().flatten().collect();
-        all_writes.extend(&writes);
-        let (target, before, fault_start, milestones, (fault_end, after), healthy_at) = result?;
+        measurements.writes.extend(&writes);
+        let (observed, operations) = result?;
+        let (target, before, fault_start, milestones, (fault_end, after), healthy_at) = observed;
         let acknowledged: Vec<i64> = writes
             .iter()
             .filter(|write| write.is_acknowledged)
@@ -331,14 +400,15 @@ impl Run<'_> {
             lost: *lost.as_ref().unwrap_or(&0),
             phases: measure::phases(&writes, milestones, fault_start, (fault_end, healthy_at)),
         };
-        let outcome = after.and(lost).map(drop);
-        report.passed = outcome.is_ok()
-            && objectives
-                .judge(std::slice::from_ref(&report))
-                .iter()
-                .all(|objective| objective.passed);
-        reports.push(report);
-        outcome
+        let outcome = after.and(lost).and(operations);
+        if let Ok(operations) = &outcome {
+            let mut results = objectives.judge(std::slice::from_ref(&report));
+            results.extend(workflows::judge(operations));
+            report.passed = results.iter().all(|objective| objective.passed);
+            measurements.operations.extend(operations);
+        }
+        measurements.steps.push(report);
+        outcome.map(drop)
     }
 
     async fn write_until(&self, node: &NodeRecord, finished: &Shutdown) -> Vec<Write> {

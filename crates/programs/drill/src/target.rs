@@ -9,22 +9,27 @@ use axum::extract::{Path, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{delete, get, post, put};
+use conclave_auth::ApiToken;
 use conclave_cluster_state::database::ChangeKind;
 use conclave_consensus::Consensus;
 use conclave_consul_api::{DrillReport, Severity, collect};
 use conclave_messaging::Broker;
 use conclave_net::NodeIdentity;
 use conclave_postgres::Database;
-use conclave_runtime::Tasks;
 use conclave_runtime::process::{Process, Signal};
-use conclave_store::{Store, StoreError, retry_on_unavailable};
+use conclave_runtime::{Tasks, clock};
+use conclave_store::{NewToken, Store, StoreError, retry_on_unavailable};
 use http::{StatusCode, header};
 use uuid::Uuid;
 
 use crate::partition::Partition;
 use crate::plan::Fault;
 use crate::process_fault::ProcessFault;
-use crate::protocol::{ChangeStage, DrillState, FAULT_DURATION, FaultRequest, Lock, authorizations};
+use crate::protocol::{ChangeStage, DrillState, DrillToken, FAULT_DURATION, FaultRequest, Lock, authorizations};
+
+/// Lifetime of a drill's API token. Only a drill that is killed does not revoke its token earlier.
+const TOKEN_TTL: jiff::SignedDuration = jiff::SignedDuration::from_hours(12);
+const INITIAL_ADMIN_ID: i32 = 0;
 
 type Failure = (StatusCode, String);
 
@@ -50,6 +55,7 @@ impl DrillTarget {
         Router::new()
             .route("/drill/state", get(state))
             .route("/drill/faults", post(inject))
+            .route("/drill/token", post(create_token))
             .route("/drill/probes", delete(delete_probes))
             .route("/drill/probes/{run}", get(list_probes))
             .route("/drill/probes/{run}/{number}", put(add_probe))
@@ -177,6 +183,23 @@ async fn inject(
 
 fn unavailable(error: StoreError) -> Failure {
     (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+}
+
+/// Creates an administrator's token. The caller has a member's keys, with which it could also reset that password.
+async fn create_token(State(target): State<Arc<DrillTarget>>) -> Result<Json<DrillToken>, Failure> {
+    let token = ApiToken::random();
+    let new = NewToken {
+        id: token.id().to_owned(),
+        user: INITIAL_ADMIN_ID,
+        secret_hash: token.secret_hash(),
+        description: Some("conclave drill".to_owned()),
+        expires_at: Some(clock::now() + TOKEN_TTL),
+    };
+    target.store.token_create(&new).await.map_err(unavailable)?;
+    Ok(Json(DrillToken {
+        id: new.id,
+        value: token.value(),
+    }))
 }
 
 async fn add_probe(

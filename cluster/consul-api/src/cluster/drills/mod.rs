@@ -36,7 +36,7 @@ pub struct DrillReport {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Objective {
-    /// `pause_seconds`, `lost_writes` or `healing_seconds`.
+    /// `pause_seconds`, `lost_writes`, `healing_seconds`, `repeated_operations` or `lost_files`.
     pub name: String,
     pub limit: f64,
     pub measured: f64,

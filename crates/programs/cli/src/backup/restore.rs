@@ -13,7 +13,7 @@ use conclave_backup::{BackupRepository, Manifest, Programs, RestoreOptions, Rest
 use conclave_cluster_state::database::Lsn;
 use conclave_config::NodeConfig;
 use conclave_consensus::{StoppedNode, cluster_incarnation};
-use conclave_filesync::{FilePath, StoppedChunkStore};
+use conclave_filesync::{FilePath, PACKS_DIR, StoppedChunkStore};
 use conclave_net::{NetError, NodeIdentity};
 use conclave_node::DataDirectoryLock;
 use conclave_postgres::{REPLICATION_USER, SUPERUSER, StoppedDatabase};
@@ -212,10 +212,12 @@ impl RestoreCommand {
         stopped: &mut StoppedNode,
         is_new: bool,
     ) -> Result<RestoredFiles> {
-        let archived = if self.database_only {
-            None
-        } else {
-            source.state(restored).await?
+        let archived = match source.state(restored).await {
+            Err(error) if self.database_only && self.allow_missing_files => {
+                eprintln!("warning: the directories of deployments may be incomplete: {error:#}");
+                None
+            }
+            archived => archived?,
         };
         let Some(ArchivedState {
             mut snapshot,
@@ -224,7 +226,10 @@ impl RestoreCommand {
         else {
             return Ok(RestoredFiles::default());
         };
-        if let Some(end) = ends_early_at.filter(|_| !self.allow_missing_files) {
+        if self.database_only {
+            // The restored database refers to the packs of its own time, which may have been collected since.
+            snapshot.retain_files(|path| path.first_component() == PACKS_DIR.as_bytes());
+        } else if let Some(end) = ends_early_at.filter(|_| !self.allow_missing_files) {
             bail!(
                 "the database reaches {}, but files are archived only up to {end}: restore to that position with \
                  `--to-lsn {end}`, or add --allow-missing-files",
@@ -243,6 +248,13 @@ impl RestoreCommand {
             );
         }
         snapshot.remove_files(&missing);
+        if self.database_only {
+            stopped.apply(snapshot.into_additions())?;
+            return Ok(RestoredFiles {
+                missing,
+                ..RestoredFiles::default()
+            });
+        }
         if is_new {
             // A state from `conclave cluster restore` refers to file contents that this node does not have.
             stopped.forget_files();

@@ -8,6 +8,7 @@ mod drain;
 mod lifecycle;
 mod recovery;
 mod restart;
+mod restart_drain;
 mod settings;
 mod status;
 mod switchover;
@@ -82,6 +83,8 @@ pub(crate) enum ClusterCommand {
         addresses: Vec<String>,
     },
     /// Restart the cluster one node at a time, with the active node last.
+    ///
+    /// Before a manager restarts, the command waits for the custom workflows that run on it.
     #[command(after_help = "Example:\n  conclave cluster restart --rolling")]
     Restart {
         #[command(flatten)]
@@ -92,6 +95,10 @@ pub(crate) enum ClusterCommand {
         /// Restart only PostgreSQL, not the managers.
         #[arg(long)]
         postgres_only: bool,
+        /// Restart a node after this many seconds even if custom workflows still run on it. Those that are not
+        /// resumable fail [default: no limit].
+        #[arg(long, value_name = "SECONDS", conflicts_with = "postgres_only")]
+        workflow_timeout: Option<u64>,
     },
     /// Move all work away from a node, for example before a reboot.
     ///
@@ -264,8 +271,11 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::SetActive { node, name } => switchover::set_active(&node, &name).await?,
         ClusterCommand::SetAddresses { node, addresses } => lifecycle::set_addresses(&node, &addresses).await?,
         ClusterCommand::Restart {
-            node, postgres_only, ..
-        } => restart::rolling(&node, postgres_only).await?,
+            node,
+            postgres_only,
+            workflow_timeout,
+            ..
+        } => restart::rolling(&node, postgres_only, workflow_timeout).await?,
         ClusterCommand::Drain { node, name, timeout } => drain::drain(&node, &name, timeout).await?,
         ClusterCommand::Undrain { node, name } => drain::undrain(&node, &name).await?,
         ClusterCommand::Failover(FailoverCommand::Pause(node)) => switchover::set_failover_paused(&node, true).await?,

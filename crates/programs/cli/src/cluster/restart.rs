@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use conclave_cluster_state::{Command, NodeRecord};
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Inspection};
@@ -12,21 +12,33 @@ use conclave_node::restart::{RestartRequest, record_progress, setting_key};
 use serde_json::{Value, json};
 
 use super::NodeArgs;
+use super::restart_drain::TemporaryDrain;
 use super::status::fetch_status;
+use crate::interrupt::Interrupts;
 
 /// Timeout for one node to restart and for the cluster to become healthy. The node may have a lot to replay.
 const NODE_RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for a node that has just restarted to respond and to discover the leader.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a restarted node to report the parameters that its server runs with.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restarts the standbys one at a time, each only when the cluster is healthy. Then switches over to another node and
 /// restarts the former active node. With `postgres_only`, the managers keep running.
-pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool) -> Result<()> {
-    let result = restart_all(node, postgres_only).await;
+pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeout: Option<u64>) -> Result<()> {
+    let workflow_timeout = workflow_timeout.map(Duration::from_secs);
+    let drain = TemporaryDrain::default();
+    let mut interrupts = Interrupts::listen()?;
+    let result = tokio::select! {
+        result = restart_all(node, postgres_only, workflow_timeout, &drain) => result,
+        () = interrupts.next() => Err(anyhow!("the restart was interrupted")),
+    };
     let admin = node.connect()?.1;
+    // A node is still drained only if the restart has failed.
+    if let Err(error) = drain.end(&admin).await {
+        eprintln!("{error:#}");
+    }
     match &result {
         Ok(summary) => report(&admin, RestartStatus::Finished, summary).await,
         Err(error) => report(&admin, RestartStatus::Failed, &format!("{error:#}")).await,
@@ -42,7 +54,12 @@ async fn report(admin: &AdminClient, status: RestartStatus, message: &str) {
 }
 
 /// Returns a summary.
-async fn restart_all(node: &NodeArgs, postgres_only: bool) -> Result<String> {
+async fn restart_all(
+    node: &NodeArgs,
+    postgres_only: bool,
+    workflow_timeout: Option<Duration>,
+    drain: &TemporaryDrain,
+) -> Result<String> {
     let (config, admin) = node.connect()?;
     let started = Instant::now();
     let status = fetch_status(&config).await?;
@@ -59,6 +76,8 @@ async fn restart_all(node: &NodeArgs, postgres_only: bool) -> Result<String> {
         config,
         admin,
         postgres_only,
+        workflow_timeout,
+        drain,
         known_problems: existing,
     };
     let inspection = rolling.admin.inspect().await?;
@@ -92,6 +111,9 @@ async fn restart_all(node: &NodeArgs, postgres_only: bool) -> Result<String> {
         )
     });
     for record in order {
+        if !postgres_only {
+            rolling.wait_for_workflows(&record).await?;
+        }
         if inspection.nodes.len() > 1 {
             rolling.hand_over(&record).await?;
         }
@@ -103,6 +125,7 @@ async fn restart_all(node: &NodeArgs, postgres_only: bool) -> Result<String> {
             if lowered && !rolling.has_lowered(&record).await {
                 rolling.restart(&record, true).await?;
             }
+            rolling.undrain(&record).await?;
             done.push(step(&record, false, step_started));
         }
     }
@@ -123,11 +146,14 @@ fn step(record: &NodeRecord, in_place: bool, started: Instant) -> Value {
     json!({"node": record.name, "in_place": in_place, "milliseconds": started.elapsed().as_millis() as u64})
 }
 
-struct RollingRestart<'a> {
+pub(super) struct RollingRestart<'a> {
     node: &'a NodeArgs,
-    config: NodeConfig,
-    admin: AdminClient,
+    pub(super) config: NodeConfig,
+    pub(super) admin: AdminClient,
     postgres_only: bool,
+    /// The longest wait for the custom workflows of one node.
+    pub(super) workflow_timeout: Option<Duration>,
+    pub(super) drain: &'a TemporaryDrain,
     /// Problems that existed before the restart and do not block it.
     known_problems: Problems,
 }
@@ -156,7 +182,8 @@ impl RollingRestart<'_> {
             .await;
         self.admin.make_active(&successor).await?;
         self.wait_healthy(&format!("{} to become the active node", successor.name), |_| true)
-            .await
+            .await?;
+        Ok(())
     }
 
     /// Restarts one node and waits until the cluster is healthy again.
@@ -170,7 +197,9 @@ impl RollingRestart<'_> {
             let now = incarnation(status, &record.name, postgres_only);
             now.is_some() && now != before
         };
-        self.wait_healthy(&format!("{} to restart", record.name), is_new).await
+        self.wait_healthy(&format!("{} to restart", record.name), is_new)
+            .await?;
+        Ok(())
     }
 
     /// Returns whether a node reports, within [`REPORT_TIMEOUT`], that its server runs with the lowered parameters.
@@ -205,14 +234,14 @@ impl RollingRestart<'_> {
 
     /// Waits until the cluster has no new problems and `condition` holds. Errors are retried, because the local node
     /// may be the one that is restarting.
-    async fn wait_healthy(&self, description: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
+    pub(super) async fn wait_healthy(&self, description: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
         let deadline = Instant::now() + NODE_RESTART_TIMEOUT;
         loop {
             let last = match fetch_status(&self.config).await {
                 Ok(status) => {
                     let new = Problems::of(&status).filter(|description| !self.known_problems.contains(description));
                     if new.is_empty() && condition(&status) {
-                        return Ok(());
+                        return Ok(status);
                     }
                     new.to_string()
                 }
@@ -230,7 +259,7 @@ impl RollingRestart<'_> {
     }
 
     /// Inspects the cluster with retries, because a node that has just restarted may not know the leader yet.
-    async fn inspect(&self) -> Result<Inspection> {
+    pub(super) async fn inspect(&self) -> Result<Inspection> {
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
             match self.admin.inspect().await {
@@ -241,7 +270,7 @@ impl RollingRestart<'_> {
         }
     }
 
-    async fn print_progress(&self, text: &str) {
+    pub(super) async fn print_progress(&self, text: &str) {
         report(&self.admin, RestartStatus::Running, text).await;
         if !self.node.is_json() {
             eprintln!("{text} …");
@@ -249,7 +278,7 @@ impl RollingRestart<'_> {
     }
 }
 
-fn node_report<'a>(status: &'a Value, name: &str) -> &'a Value {
+pub(super) fn node_report<'a>(status: &'a Value, name: &str) -> &'a Value {
     let nodes = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
     let found = nodes.iter().find(|node| node["name"] == name);
     found.map_or(&Value::Null, |node| &node["report"])
