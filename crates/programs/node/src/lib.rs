@@ -29,7 +29,9 @@ mod report;
 mod request_metrics;
 pub mod restart;
 mod secrets;
+mod servers;
 mod signals;
+mod standalone;
 mod startup;
 mod store_probe;
 mod view;
@@ -44,6 +46,7 @@ pub use log_bundles::support_bundle;
 pub use operations::{init_logging, run_worker};
 pub use password_reset::reset_password;
 pub use preflight::{check_config, check_settings};
+pub use standalone::serve_standalone_api;
 
 /// Returns the ports that this node advertises to the cluster.
 pub fn advertised_ports(config: &NodeConfig) -> NodePorts {

@@ -19,7 +19,8 @@ use crate::report::Problem;
 pub(crate) struct Messaging {
     pub(crate) broker: Broker,
     pub(crate) sink: EventSink,
-    pipeline: EventPipeline,
+    /// `None` if the node runs no RabbitMQ.
+    pipeline: Option<EventPipeline>,
 }
 
 impl Messaging {
@@ -68,14 +69,15 @@ impl Messaging {
             store: store.clone(),
             ready: ready.clone(),
         };
-        let pipeline = EventPipeline::start(options, services);
+        let pipeline = (!config.testing.database_only).then(|| EventPipeline::start(options, services));
         Self { broker, sink, pipeline }
     }
 
     /// Returns the cause if messaging is unhealthy, and its details.
     pub(crate) fn health(&self) -> (Option<Problem>, Value) {
         let broker = self.broker.status().borrow().clone();
-        let (sink, pipeline) = (self.sink.status(), self.pipeline.status());
+        let sink = self.sink.status();
+        let pipeline = self.pipeline.as_ref().map(EventPipeline::status).unwrap_or_default();
         let cause = match (broker.state, &broker.cause) {
             (BrokerState::Starting, None) => Some("it is starting".to_owned()),
             (BrokerState::Starting, Some(reason)) => Some(format!("it is starting ({reason})")),

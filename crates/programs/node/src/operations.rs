@@ -7,8 +7,8 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use conclave_agent_protocol::ClusterEndpoints;
 use conclave_config::{Accounts, NodeConfig};
-use conclave_consensus::Consensus;
-use conclave_filesync::{FileSync, Quota};
+use conclave_consensus::StateLog;
+use conclave_filesync::FileSync;
 use conclave_net::NodeIdentity;
 use conclave_operations::{
     Directories, ExecutionEnvironmentOptions, HiddenDirectory, Limits, SandboxOptions, Sandboxes, TenantAccounts,
@@ -17,9 +17,9 @@ use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_store::Store;
-use conclave_workdirs::{Workdirs, WorkdirsOptions};
+use conclave_workdirs::{NodeSettings, Quota, Workdirs, WorkdirsOptions, WorkerFiles};
+use conclave_worker::WorkerOptions;
 use conclave_worker::process::Setup;
-use conclave_worker::{ManagementWorker, WorkerOptions, WorkerTask};
 
 use crate::plugin_source::ManagerPackageSource;
 
@@ -84,15 +84,14 @@ pub(crate) fn environments(
     Ok(environments)
 }
 
-/// Starts the management worker. Also returns the operations that it or its predecessors already hold.
-pub(crate) async fn worker(
+/// Returns the settings of the management worker.
+pub(crate) fn worker_options(
     config: &NodeConfig,
     identity: &NodeIdentity,
     program: &Path,
-    consensus: &Consensus,
+    consensus: &dyn StateLog,
     environments: PluginEnvironments,
-    tasks: &Tasks,
-) -> Result<(ManagementWorker, Vec<WorkerTask>)> {
+) -> Result<WorkerOptions> {
     let mut config = config.clone();
     // Cloudify's library uses this variable to find a plugin's directory.
     let plugins_root = environments.root().to_string_lossy().into_owned();
@@ -116,17 +115,14 @@ pub(crate) async fn worker(
             authorities: authorities.pem().to_string(),
         }
     };
-    let options = WorkerOptions {
+    Ok(WorkerOptions {
         program: program.to_owned(),
         config: serde_json::to_value(&config)?,
         data_dir: config.data_dir,
         secret: identity.cluster_key.derive("management worker"),
         cluster: Box::new(cluster),
         environments: Arc::new(environments),
-    };
-    ManagementWorker::start(options, tasks)
-        .await
-        .context("start the management worker")
+    })
 }
 
 /// Runs the management worker for the manager that started this process.
@@ -159,6 +155,8 @@ pub fn init_logging(config: &NodeConfig) -> Result<()> {
 
 fn worker_setup(config: NodeConfig) -> Result<Setup> {
     init_logging(&config)?;
+    conclave_runtime::set_timeout_scale(config.timeout_scale);
+    let files = Box::new(WorkerFiles(directory_settings(&config)));
     let program = std::env::current_exe()?;
     let execution_env = ExecutionEnvironmentOptions {
         work_dir: config.data_dir.join(OPERATIONS),
@@ -171,10 +169,19 @@ fn worker_setup(config: NodeConfig) -> Result<Setup> {
         node: config.node.name,
         data_dir: config.data_dir,
         environment_options: execution_env,
-        has_unreplicated_changes: |directories, task| {
-            conclave_workdirs::has_unreplicated_changes(directories, &task.tenant, &task.deployment)
-        },
+        files,
     })
+}
+
+fn directory_settings(config: &NodeConfig) -> NodeSettings {
+    NodeSettings {
+        name: config.node.name.clone(),
+        data_dir: config.data_dir.clone(),
+        quota: Quota {
+            bytes: config.operations.workdir_size.saturating_mul(1 << 20),
+            entries: config.operations.workdir_files,
+        },
+    }
 }
 
 /// Starts the replication of the directories that operations run in.
@@ -189,14 +196,11 @@ pub(crate) fn workdirs(
     let directories = Directories::prepare(root, Arc::clone(sandboxes.accounts()))
         .context("prepare the directories of operations")?;
     let options = WorkdirsOptions {
-        node_name: config.node.name.clone(),
+        node: directory_settings(config),
         files: files.clone(),
         store: store.clone(),
         directories: Arc::new(directories),
-        quota: Quota {
-            bytes: config.operations.workdir_size.saturating_mul(1 << 20),
-            entries: config.operations.workdir_files,
-        },
+        cache_bytes: config.operations.workdir_cache.saturating_mul(1 << 20),
     };
     Workdirs::start(options, tasks).context("prepare the replication of working directories")
 }

@@ -27,6 +27,7 @@ use crate::elections::Elections;
 use crate::links;
 use crate::messaging::Messaging;
 use crate::request_metrics::RequestMetrics;
+use crate::servers::Servers;
 use crate::store_probe::StoreProbe;
 
 /// The code and the description of a component's problem.
@@ -39,6 +40,7 @@ pub(crate) struct Monitors {
     pub(crate) is_file_port_blocked: watch::Receiver<bool>,
     pub(crate) elections: watch::Receiver<Elections>,
     pub(crate) webhooks: WebhookStatus,
+    pub(crate) servers: Servers,
 }
 
 /// Builds the health report from the status of each component.
@@ -139,6 +141,7 @@ impl HealthReporter {
             ("certificate".to_owned(), self.certificate()),
             ("executor".to_owned(), self.executor()),
             ("webhooks".to_owned(), self.webhooks()),
+            ("servers".to_owned(), self.servers()),
         ])
     }
 
@@ -176,6 +179,11 @@ impl HealthReporter {
         }
     }
 
+    fn servers(&self) -> ComponentHealth {
+        let (problem, details) = self.monitors.servers.health();
+        self.component("servers", problem, json!(details))
+    }
+
     fn webhooks(&self) -> ComponentHealth {
         let cause = self.monitors.webhooks.cause();
         self.component("webhooks", cause.map(with_code(CauseCode::WebhookFailing)), Value::Null)
@@ -189,6 +197,7 @@ impl HealthReporter {
             )
         });
         let mut details = self.executor.stats();
+        details["custom_workflows"] = json!(self.executor.custom_workflow_count());
         details["missing_protections"] = json!(self.sandboxes.missing());
         self.component("executor", cause.map(with_code(CauseCode::NodeDrained)), details)
     }

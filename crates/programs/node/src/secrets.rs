@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use conclave_cluster_state::Command;
-use conclave_consensus::{Consensus, ConsensusError};
+use conclave_consensus::{Consensus, ConsensusError, SharedStateLog};
 use conclave_runtime::{Backoff, Shutdown};
 use conclave_secrets::{RenewalSchedule, SecretError, Secrets, SettingsStore};
 use imbl::OrdMap;
@@ -17,7 +17,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The cluster settings in the Raft state.
-pub(crate) struct RaftSettings(pub(crate) Consensus);
+pub(crate) struct RaftSettings(pub(crate) SharedStateLog);
 
 fn unavailable(error: ConsensusError) -> SecretError {
     SecretError::Unavailable(error.to_string())

@@ -24,6 +24,7 @@ use conclave_runtime::{Shutdown, Tasks};
 use conclave_secrets::Secrets;
 use conclave_snapshots::{SnapshotOptions, Snapshots};
 use conclave_store::{Store, StoreOptions};
+use conclave_worker::ManagementWorker;
 use conclave_workflow::Settings;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -35,8 +36,9 @@ use crate::listeners::Listeners;
 use crate::messaging::Messaging;
 use crate::preflight::Preflight;
 use crate::report::{HealthReporter, Monitors};
+use crate::servers::Servers;
 use crate::store_probe::StoreProbe;
-use crate::view::{FileResources, RaftView, live_managers};
+use crate::view::{RaftView, live_managers};
 use crate::{
     bootstrap, data_dir, disk, elections, file_probe, links, log_bundles, loopback, operations, primary_changes,
     public_ports, restart, secrets, view,
@@ -145,10 +147,10 @@ pub(crate) async fn start_node(
         identity: identity.clone(),
         listener: listeners.files,
     };
-    let files = FileSync::start(file_options, &consensus, stores)?;
+    let files = FileSync::start(file_options, Arc::new(consensus.clone()), stores)?;
     let archive = Archive::start(config, &identity, database.managed(), &consensus, &files, services)?;
     let write_pause = database.holds(services);
-    let store = Store::open(&StoreOptions {
+    let store_options = StoreOptions {
         host: config.proxy_address().to_string(),
         port: config.ports.database_proxy,
         user: login.user,
@@ -157,7 +159,8 @@ pub(crate) async fn start_node(
         connections: STORE_CONNECTIONS,
         timeout: STORE_TIMEOUT,
         pause: write_pause.clone(),
-    })?;
+    };
+    let store = Store::open_for_node(&store_options, &config.node.name)?;
     if let Some(managed) = database.managed() {
         services.spawn_critical(
             "quiet store",
@@ -170,7 +173,7 @@ pub(crate) async fn start_node(
         );
     }
     let schema = bootstrap::start(store.clone(), consensus.clone(), database.managed().cloned(), services);
-    let settings = Arc::new(secrets::RaftSettings(consensus.clone()));
+    let settings = Arc::new(secrets::RaftSettings(Arc::new(consensus.clone())));
     let secrets = Secrets::new(store.clone(), settings, identity.cluster_key.clone());
     services.spawn_critical(
         "secrets",
@@ -183,7 +186,11 @@ pub(crate) async fn start_node(
     let failover_state = primary_changes::track(consensus.clone(), store.clone(), schema.clone(), services);
     let messages = Messaging::start(config, &identity, &store, &secrets, &schema, stores, services);
     let live = live_managers(&consensus, services);
-    let brokers = view::brokers(&consensus, services);
+    let brokers = if config.testing.database_only {
+        view::constant(Vec::new(), services)
+    } else {
+        view::brokers(&consensus, services)
+    };
     // If the static agent binary is missing, this program is used as the agent. That only works on hosts whose C
     // library is at least as new.
     let agent = Some(program.with_file_name(conclave_agent_protocol::PROGRAM)).filter(|agent| agent.exists());
@@ -203,8 +210,9 @@ pub(crate) async fn start_node(
         tracing::warn!(protection, "{reason}");
     }
     let environments = operations::environments(config, &sandboxes, &store, &files, services)?;
-    let (worker, inherited) =
-        operations::worker(config, &identity, program, &consensus, environments.clone(), stores).await?;
+    let worker_options = operations::worker_options(config, &identity, program, &consensus, environments.clone())?;
+    let started_worker = ManagementWorker::start(worker_options, stores).await;
+    let (worker, inherited) = started_worker.context("start the management worker")?;
     let workdirs = operations::workdirs(config, &sandboxes, &store, &files, services)?;
     let options = ExecutorOptions {
         manager_name: config.node.name.clone(),
@@ -214,10 +222,9 @@ pub(crate) async fn start_node(
         concurrent_operations: config.workflows.concurrent_operations,
         store: store.clone(),
         secrets: secrets.clone(),
-        worker,
+        worker: worker.clone(),
         workdirs: workdirs.clone(),
         logs: messages.sink.clone(),
-        resources: Arc::new(FileResources(files.clone())),
         lookup: Arc::new(conclave_services::StoredResources {
             store: store.clone(),
             secrets: secrets.clone(),
@@ -235,7 +242,7 @@ pub(crate) async fn start_node(
         store: store.clone(),
         ready: schema.clone(),
         executor: executor.clone(),
-        resources: Arc::new(FileResources(files.clone())),
+        resources: workdirs.tree().clone(),
         brokers,
         status_port: config.ports.status,
         live: live.clone(),
@@ -251,6 +258,12 @@ pub(crate) async fn start_node(
         is_file_port_blocked: file_probe::watch(files.clone(), consensus.clone(), services),
         elections: elections::watch(consensus.clone(), consul),
         webhooks: consul_api.start_history(preflight.webhooks, services),
+        servers: Servers {
+            postgres: database.managed().map(conclave_postgres::Database::starts),
+            rabbitmq: messages.broker.starts(),
+            influxdb: metrics.starts(),
+            worker: worker.starts(),
+        },
     };
     let condition = ConditionReporter {
         consensus: consensus.clone(),
@@ -313,6 +326,7 @@ pub(crate) async fn start_node(
     )?);
     let snapshots = Snapshots::start(
         SnapshotOptions {
+            tree: workdirs.tree().clone(),
             node_name: config.node.name.clone(),
             store: store.clone(),
             files: files.clone(),
@@ -371,8 +385,10 @@ pub(crate) async fn start_node(
         list_cache: conclave_rest::ListCache::default(),
         allowed_addresses: config.uploads.allowed_addresses.as_slice().into(),
         active_only: config.status_contract == StatusContract::ActiveOnly,
+        tasks: services.clone(),
         shutdown: services.shutdown(),
     });
+    state.services.start_cleanup(&state.tasks);
     let rest = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));
     let local = |port| std::net::SocketAddr::new(config.loopback(), port);
     let influxdb = conclave_rest::influxdb_router(state.clone());
@@ -460,7 +476,7 @@ pub(crate) async fn start_node(
     })
 }
 
-fn workflow_settings(config: &NodeConfig) -> Settings {
+pub(crate) fn workflow_settings(config: &NodeConfig) -> Settings {
     Settings {
         max_retries: config.workflows.task_retries,
         retry_interval: config.workflows.task_retry_interval,

@@ -3,16 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use conclave_cluster_state::{ClusterState, NodeRecord, Rejection};
 use conclave_consensus::{AdminClient, Consensus, ConsensusError, NodeCondition, is_drained};
 use conclave_consul_api::{ClusterEventFeed, NodeStatus, collect};
-use conclave_executor::Resources;
-use conclave_filesync::{FileSync, FileSyncError};
 use conclave_messaging::BrokerAddress;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RestartStatus, RollingRestart};
 use conclave_net::CaBundle;
-use conclave_operations::ServiceError;
 use conclave_runtime::Tasks;
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
 
@@ -240,19 +236,6 @@ impl ClusterView for RaftView {
     }
 }
 
-/// Gives operations access to the resource files.
-pub(crate) struct FileResources(pub(crate) FileSync);
-
-#[async_trait::async_trait]
-impl Resources for FileResources {
-    async fn read(&self, path: &str) -> Result<Bytes, ServiceError> {
-        self.0.read(path).await.map_err(|error| match error {
-            FileSyncError::NotFound(path) => ServiceError::NotFound(path),
-            other => ServiceError::Failed(other.to_string()),
-        })
-    }
-}
-
 /// Returns the live managers without those that cannot commit, unless none can.
 fn working_managers(state: &ClusterState) -> Vec<String> {
     let alive = || state.nodes().values().filter(|node| node.alive);
@@ -329,4 +312,15 @@ fn derive<T: PartialEq + Send + Sync + 'static>(
         }
     });
     derived
+}
+
+/// Returns a channel whose value never changes. It stays open until shutdown, because receivers stop when it closes.
+pub(crate) fn constant<T: Send + Sync + 'static>(value: T, tasks: &Tasks) -> watch::Receiver<T> {
+    let (sender, receiver) = watch::channel(value);
+    let shutdown = tasks.shutdown();
+    tasks.spawn("constant", async move {
+        shutdown.requested().await;
+        drop(sender);
+    });
+    receiver
 }

@@ -1,0 +1,98 @@
+//! The cluster as the standalone API shows it: one node, which rejects all cluster administration.
+
+use conclave_config::NodeConfig;
+use conclave_model::{Backup, ClusterLogLine, NodeChecks, RollingRestart};
+use conclave_net::NodeIdentity;
+use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
+
+pub(super) struct SingleNode {
+    identity: NodeIdentity,
+    address: String,
+    broker_port: u16,
+}
+
+impl SingleNode {
+    pub(super) fn new(config: &NodeConfig, identity: &NodeIdentity) -> Self {
+        Self {
+            identity: identity.clone(),
+            address: config.node.address.to_string(),
+            broker_port: config.ports.broker,
+        }
+    }
+}
+
+fn no_cluster() -> ClusterError {
+    ClusterError::Rejected("this API runs without a cluster".into())
+}
+
+#[async_trait::async_trait]
+impl ClusterView for SingleNode {
+    async fn nodes(&self) -> Vec<NodeView> {
+        vec![NodeView {
+            id: self.identity.node_id,
+            name: self.identity.name.clone(),
+            address: self.address.clone(),
+            failures: Vec::new(),
+            is_leader: true,
+            online: true,
+            checks: NodeChecks {
+                raft: true,
+                database: true,
+                services: true,
+                heartbeat: true,
+            },
+        }]
+    }
+
+    fn brokers(&self) -> Vec<BrokerView> {
+        vec![BrokerView {
+            name: self.identity.name.clone(),
+            address: self.address.clone(),
+            port: self.broker_port,
+        }]
+    }
+
+    fn ca_certificate(&self) -> String {
+        self.identity.ca_bundle.pem().to_string()
+    }
+
+    fn is_leader(&self) -> bool {
+        true
+    }
+
+    fn leader_address(&self) -> Option<String> {
+        Some(self.address.clone())
+    }
+
+    fn log(&self, _since: Option<&str>) -> Vec<ClusterLogLine> {
+        Vec::new()
+    }
+
+    async fn make_active(&self, _name: &str) -> Result<(), ClusterError> {
+        Err(no_cluster())
+    }
+
+    async fn remove(&self, _name: &str) -> Result<(), ClusterError> {
+        Err(no_cluster())
+    }
+
+    async fn set_drained(&self, _name: &str, _is_drained: bool) -> Result<(), ClusterError> {
+        Err(no_cluster())
+    }
+
+    fn rolling_restart(&self) -> Option<RollingRestart> {
+        None
+    }
+
+    async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError> {
+        Err(no_cluster())
+    }
+
+    async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {
+        Err(no_cluster())
+    }
+
+    async fn invite(&self) -> Result<Invitation, ClusterError> {
+        Err(no_cluster())
+    }
+}
