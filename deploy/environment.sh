@@ -8,8 +8,6 @@ export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$cache/target}"
 
 say() { printf '\033[1m%s\033[0m\n' "$*" >&2; }
 
-not_tested() { say "NOT TESTED: $*"; }
-
 # Runs a command that talks much, and shows what it said only if it fails.
 quietly() {
     local said
@@ -45,23 +43,40 @@ need_cargo() {
     command -v cargo >/dev/null 2>&1 || { say "cargo is missing: install Rust 1.95 or newer first"; exit 1; }
 }
 
+# Runs a command, and reports every 30 seconds of silence. On a terminal, cargo draws its own progress bar.
+with_progress() {
+    if [ -t 2 ]; then "$@"; return; fi
+    local started=$SECONDS line status
+    "$@" 2>&1 | while true; do
+        IFS= read -r -t 30 line && status=0 || status=$?
+        [ -z "$line" ] || printf '%s\n' "$line"
+        # A status above 128 is a timeout. Any other failure is the end of the output.
+        if [ "$status" -gt 128 ]; then
+            echo "still building after $((SECONDS - started)) s"
+        elif [ "$status" -ne 0 ]; then
+            break
+        fi
+    done >&2
+}
+
 # Builds `conclave` and `conclave-agent` with the given options of cargo. The agent is linked statically, so that it runs on
 # any Linux distribution.
 build_with() {
     local package=(--manifest-path "$repository/Cargo.toml" -p conclave-cli "$@")
-    cargo build "${package[@]}" --bin conclave
-    cargo rustc "${package[@]}" --bin conclave-agent -- -C target-feature=+crt-static -C relocation-model=static -C strip=symbols
+    with_progress cargo build "${package[@]}" --bin conclave
+    with_progress cargo rustc "${package[@]}" --bin conclave-agent -- \
+        -C target-feature=+crt-static -C relocation-model=static -C strip=symbols
 }
 
 # The fully optimized build, for packages and measurements.
 build_programs() {
-    say "building the optimized programs (about 25 minutes on two cores the first time)"
+    say "building the optimized programs (25 to 60 minutes on two cores the first time)"
     build_with --release
 }
 
 # The development build, whose artifacts deploy/test shares.
 build_development_programs() {
-    say "building (about 8 minutes on two cores the first time)"
+    say "building (8 to 20 minutes on two cores the first time)"
     build_with --features shared-build
 }
 

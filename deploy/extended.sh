@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}"
 
-suites=(dependencies advisories properties simulations files api aws integrations killed patroni load agents image install upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations killed ledger patroni load agents image install upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -60,11 +60,19 @@ suite_simulations() {
     CONCLAVE_SEEDS=$seeds CONCLAVE_SIM_SEEDS=$seeds nextest --profile extended -E 'test(/simulation::/)'
 }
 
-suite_files() { long_tests '^(many_files|files_large|workdirs)::'; }
+# The fault scenarios and full-size variants whose logic a regular test covers more cheaply. Their #[ignore] names this
+# suite, so there is no second list to forget.
+suite_full() {
+    local names
+    names=$(git grep -h -A1 '#\[ignore = "extended suite .full.' -- '*.rs' | grep -oP 'fn \K\w+' | paste -sd '|')
+    nextest --run-ignored only -E "test(/::($names)\$/)"
+}
+
+suite_files() { long_tests '^(many_files|faults::files::large|faults::executions::workdirs)::'; }
 
 suite_api() {
     need_schemathesis
-    long_tests '^openapi_fuzzing::'
+    long_tests '^integrations::openapi_fuzzing::'
 }
 
 suite_aws() {
@@ -73,43 +81,40 @@ suite_aws() {
         return
     fi
     need_aws_plugin
-    long_tests '^aws::'
+    long_tests '^integrations::aws::'
 }
 
 suite_integrations() {
-    local vault filter='test(/^integrations::active_directory/)'
+    local vault filter='test(/^integrations::directories_and_vault::active_directory/)'
     need_packages samba samba-ad-provision samba-dsdb-modules samba-vfs-modules
     command -v vault >/dev/null 2>&1 || { vault=$(find_newer vault 2 bin) && PATH="$PATH${vault:+:$vault}"; }
     if command -v vault >/dev/null 2>&1; then
-        filter+=' + test(/^integrations::vault/)'
+        filter+=' + test(/^integrations::directories_and_vault::vault/)'
     else
         not_tested "HashiCorp Vault: neither vault nor micromamba is installed"
     fi
     nextest --profile extended --run-ignored only -E "$filter"
 }
 
-suite_killed() { long_tests '^killed_managers::'; }
+suite_killed() { long_tests '^faults::executions::killed_managers::twenty'; }
 
-suite_patroni() { long_tests '^patroni::'; }
+suite_ledger() { nextest --profile extended --run-ignored only -E 'test(/^faults::executions::cloud_ledger::/)'; }
 
-suite_load() { long_tests '^load::'; }
+suite_patroni() { long_tests '^faults::clients::patroni::'; }
+
+suite_load() { long_tests '^faults::nodes::load::'; }
 
 suite_agents() {
     # These tests need the statically linked agent, which the next build of the tests replaces.
     build_development_programs
     install -D -t "$cache/static" "$CARGO_TARGET_DIR/debug/conclave" "$CARGO_TARGET_DIR/debug/conclave-agent"
     export CONCLAVE_PROGRAM=${CONCLAVE_PROGRAM-$cache/static/conclave}
-    long_tests '^agents::extended::(two_hundred|a_host|an_agent)'
-    if [ -n "${CONCLAVE_PYTHON_AGENT-}" ]; then
-        long_tests '^agents::extended::the_python_agent'
-    else
-        not_tested "Cloudify's Python agent: CONCLAVE_PYTHON_AGENT is not set"
-    fi
+    long_tests '^faults::agents::extended::'
 }
 
 suite_image() {
     need_packages buildah debootstrap
-    long_tests '^packaging::'
+    long_tests '^install::packaging::'
 }
 
 suite_install() {
@@ -122,16 +127,17 @@ suite_install() {
 suite_upgrades() {
     need_release 1 3c1813c
     need_release 2 45018a3
-    long_tests '^upgrades::release_'
+    need_release 3 776fbdeb
+    long_tests '^install::upgrades::release_'
     export CONCLAVE_NEWER_POSTGRES=${CONCLAVE_NEWER_POSTGRES-$(find_newer postgresql 17 bin)}
     if [ -n "$CONCLAVE_NEWER_POSTGRES" ]; then
-        long_tests '^upgrades::the_database'
+        long_tests '^install::upgrades::the_database'
     else
         not_tested "a PostgreSQL upgrade: CONCLAVE_NEWER_POSTGRES is not set and micromamba is not installed"
     fi
     export CONCLAVE_NEWER_RABBITMQ=${CONCLAVE_NEWER_RABBITMQ-$(find_newer rabbitmq-server 4 lib/rabbitmq)}
     if [ -n "$CONCLAVE_NEWER_RABBITMQ" ]; then
-        long_tests '^upgrades::the_brokers'
+        long_tests '^install::upgrades::the_brokers'
     else
         not_tested "a RabbitMQ upgrade: CONCLAVE_NEWER_RABBITMQ is not set and micromamba is not installed"
     fi
@@ -139,9 +145,9 @@ suite_upgrades() {
 
 suite_composition() { long_tests '^api::composition::'; }
 
-suite_drills() { long_tests '^drills::'; }
+suite_drills() { long_tests '^faults::database::drills::'; }
 
-suite_latency() { long_tests '^self_healing::'; }
+suite_latency() { long_tests '^faults::nodes::self_healing::.*tolerate'; }
 
 suite_fuzz() {
     local target seconds=60

@@ -4,6 +4,7 @@ Each input line is a JSON object with `home` and `arguments`. The unmodified cfy
 output line reports its exit status and output as JSON.
 """
 
+import gc
 import importlib
 import json
 import os
@@ -24,6 +25,8 @@ def preload() -> None:
             importlib.import_module(f"cloudify_cli.commands.{command.name}")
     for name in [name for name in sys.modules if name.startswith("cloudify_cli")]:
         del sys.modules[name]
+    # A garbage collection in a forked process would otherwise copy the memory of all these modules.
+    gc.freeze()
 
 
 def run_in_child(home: str, arguments: list[str], stdout: int, stderr: int) -> NoReturn:

@@ -14,17 +14,13 @@ const OFFSET_FILE: &str = "clock";
 /// Time for which libfaketime caches the offset file.
 const CACHED_SECONDS: u32 = 1;
 
-/// Writes a wrapper script that runs managers under libfaketime, and returns its path. Returns `None` if the library is
-/// not installed.
+/// Writes a wrapper script that runs managers under libfaketime, and returns its path.
 ///
 /// # Panics
-/// If the script cannot be written.
+/// If the library is not installed, or the script cannot be written.
 #[must_use]
-pub fn write_wrapper(program: &Path, dir: &Path) -> Option<PathBuf> {
-    let Some(library) = find_libfaketime() else {
-        eprintln!("libfaketime is not installed; clocks will not be skewed");
-        return None;
-    };
+pub fn write_wrapper(program: &Path, dir: &Path) -> PathBuf {
+    let library = find_libfaketime().expect("libfaketime is not installed: run `deploy/test`");
     remove_stale_faketime_files();
     let text = format!(
         "#!/bin/sh\n\
@@ -41,7 +37,7 @@ pub fn write_wrapper(program: &Path, dir: &Path) -> Option<PathBuf> {
     std::fs::write(&wrapper, text).expect("failed to write the wrapper script");
     std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the wrapper script executable");
-    Some(wrapper)
+    wrapper
 }
 
 /// Sets the clock offset, in seconds, of the node in the given directory. A negative offset sets the clock back.

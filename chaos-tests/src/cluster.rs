@@ -28,8 +28,8 @@ pub fn database_only() -> Map<String, Value> {
 
 /// A running cluster and a directory for the test's files. Both are cleaned up when this value is dropped.
 ///
-/// Use the cheapest constructor that fits: [`Self::in_process`] for API behaviour, [`Self::shared`] for real nodes that the test
-/// does not harm, and the others to inject faults.
+/// Use the cheapest constructor that fits: [`Self::standalone`] for validation and permissions, [`Self::shared`] for
+/// workflows within a tenant, and the others for several nodes and for faults.
 pub struct TestCluster {
     pub cluster: LocalCluster,
     /// The tenant that [`Self::client`] and [`crate::Cfy`] use.
@@ -163,8 +163,14 @@ impl TestCluster {
         first_address: Ipv4Addr,
         namespaces: &[PathBuf],
         disk: Option<u32>,
-        config: Map<String, Value>,
+        mut config: Map<String, Value>,
     ) -> Self {
+        if nodes > 1 && program == crate::program() {
+            // RabbitMQ's management plugin is expensive to start, and only tests of a single node use it.
+            config
+                .entry("ports")
+                .or_insert_with(|| json!({"broker_management": null}));
+        }
         let addresses = AddressLock::wait().await;
         conclave_net::install_crypto_provider();
         let dir = accessible_tempdir();
@@ -173,7 +179,7 @@ impl TestCluster {
         let spec = ClusterSpec {
             nodes,
             dir: dir.path().join("cluster"),
-            program: own_clocks.flatten().unwrap_or_else(|| program.to_owned()),
+            program: own_clocks.unwrap_or_else(|| program.to_owned()),
             config,
         };
         let layout = Layout::at(&spec.dir, first_address);
@@ -223,6 +229,19 @@ impl TestCluster {
             .await
             .unwrap_or_else(|error| test.fail(&error));
         test
+    }
+
+    /// Returns whether the nodes are configured to run RabbitMQ and InfluxDB.
+    ///
+    /// # Panics
+    /// If the first node's configuration is invalid.
+    #[must_use]
+    pub fn has_complete_nodes(&self) -> bool {
+        let config = conclave_config::load(&self.cluster.layout().node(1).config_file());
+        !config
+            .expect("the node's configuration is invalid")
+            .testing
+            .database_only
     }
 
     /// Returns a directory for the test's own files.

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+use conclave_testkit::{Capability, require};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
@@ -27,15 +28,14 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Creates `count` hosts, or returns `None` if the process is not running as root. The calling thread becomes their
+    /// Creates `count` hosts, or skips the test and returns `None` without namespaces. The calling thread becomes their
     /// router. Call this before creating the runtime, so that the runtime's threads are in the router's namespace too.
     ///
     /// # Panics
     /// If the kernel does not support namespaces, veth devices or routing rules.
     #[must_use]
     pub fn new(count: u8) -> Option<Self> {
-        if !nix::unistd::Uid::effective().is_root() {
-            eprintln!("skipped: network namespaces need root");
+        if !require(Capability::Namespaces) {
             return None;
         }
         unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("failed to create the router's namespaces");
@@ -215,7 +215,7 @@ impl Hosts {
     }
 }
 
-/// Runs a test on three nodes in separate network namespaces, each with a disk of its own. It does nothing without root.
+/// Runs a test on three nodes in separate network namespaces, each with a disk of its own. It is skipped without root.
 ///
 /// # Panics
 /// If the cluster does not start.

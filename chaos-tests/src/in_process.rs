@@ -5,8 +5,10 @@ use std::sync::{Mutex, Once, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use conclave_config::NodeConfig;
 use conclave_localcluster::{ClusterSpec, LocalCluster};
-use conclave_runtime::ShutdownTrigger;
+use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
+use conclave_store::{Store, StoreOptions};
 use conclave_testkit::{TestDatabase, TestPostgres};
 use serde_json::{Map, Value, json};
 
@@ -15,6 +17,7 @@ use crate::cluster::{Nodes, accessible_tempdir, database_only};
 use crate::{Quiet, TestCluster, program, wait_for};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Everything that the in-process managers have logged.
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
@@ -45,21 +48,43 @@ pub(crate) fn log() -> String {
     String::from_utf8_lossy(&LOG.lock().unwrap_or_else(PoisonError::into_inner)).into_owned()
 }
 
+#[derive(Clone, Copy)]
+enum NodeKind {
+    Manager,
+    Standalone,
+}
+
+fn run_standalone(config: &NodeConfig, store: &StoreOptions, stop: &Shutdown) -> anyhow::Result<()> {
+    let runtime = conclave_runtime::RuntimeKind::Services.build_runtime()?;
+    runtime.block_on(async {
+        let tasks = Tasks::new("standalone API");
+        conclave_node::serve_standalone_api(config, &program(), Store::open(store)?, &tasks).await?;
+        let failed_task = stop.run_until(tasks.critical_failure()).await;
+        tasks.stop(STOP_TIMEOUT).await;
+        anyhow::ensure!(failed_task.is_none(), "a critical task failed: {failed_task:?}");
+        Ok(())
+    })
+}
+
 /// The threads of the nodes. Dropping this value stops them.
 pub(crate) struct InProcessNodes {
     pub(crate) database: TestDatabase,
-    threads: Vec<JoinHandle<anyhow::Result<conclave_node::ExitReason>>>,
+    threads: Vec<JoinHandle<anyhow::Result<()>>>,
     stop: ShutdownTrigger,
 }
 
 impl InProcessNodes {
-    async fn start(&mut self, cluster: &LocalCluster, number: u8) {
+    async fn start(&mut self, cluster: &LocalCluster, number: u8, kind: NodeKind) {
         let file = cluster.layout().node(number).config_file();
         let config = conclave_config::load(&file).expect("the node's configuration is invalid");
         let stop = self.stop.signal();
         // An unoptimized manager needs more stack than a thread's default. This is the size of a main thread's.
         let thread = std::thread::Builder::new().stack_size(8 << 20);
-        let thread = thread.spawn(move || conclave_node::run_embedded(config, &program(), &stop));
+        let store = self.database.store_options();
+        let thread = thread.spawn(move || match kind {
+            NodeKind::Manager => conclave_node::run_embedded(config, &program(), &stop).map(drop),
+            NodeKind::Standalone => run_standalone(&config, &store, &stop),
+        });
         let thread = thread.expect("failed to start the manager's thread");
         let client = cluster.client(number).expect("failed to read the cluster's CA");
         let serving_or_exited = || async {
@@ -83,13 +108,24 @@ impl Drop for InProcessNodes {
         for thread in self.threads.drain(..) {
             let outcome = thread.join();
             if !std::thread::panicking() {
-                assert!(matches!(outcome, Ok(Ok(_))), "a manager failed: {outcome:?}");
+                assert!(matches!(outcome, Ok(Ok(()))), "a manager failed: {outcome:?}");
             }
         }
     }
 }
 
 impl TestCluster {
+    /// Serves the REST API and the file server on a database of their own, without a cluster. There is no Raft, status
+    /// API or console, and a worker starts only if an operation runs.
+    pub async fn standalone() -> Self {
+        Self::standalone_with(Map::new()).await
+    }
+
+    /// Like [`Self::standalone`], with additional configuration keys.
+    pub async fn standalone_with(config: Map<String, Value>) -> Self {
+        Self::start_threads(NodeKind::Standalone, 1, config).await
+    }
+
     /// Starts this many managers in the test process. They have Raft, file replication, HTTPS and real operations, but no
     /// RabbitMQ, InfluxDB or PostgreSQL replication. Their logs are part of the test's output.
     pub async fn in_process(nodes: u8) -> Self {
@@ -100,10 +136,15 @@ impl TestCluster {
     ///
     /// # Panics
     /// When a manager does not start.
-    pub async fn in_process_with(count: u8, mut config: Map<String, Value>) -> Self {
+    pub async fn in_process_with(count: u8, config: Map<String, Value>) -> Self {
+        Self::start_threads(NodeKind::Manager, count, config).await
+    }
+
+    async fn start_threads(kind: NodeKind, count: u8, mut config: Map<String, Value>) -> Self {
         conclave_net::install_crypto_provider();
         capture_log();
-        let (dir, database) = (accessible_tempdir(), TestDatabase::create().await);
+        let dir = accessible_tempdir();
+        let database = TestDatabase::create().await;
         let password_file = dir.path().join("database-password");
         std::fs::write(&password_file, TestPostgres::PASSWORD).expect("failed to write the database password");
         let external = json!({
@@ -125,11 +166,11 @@ impl TestCluster {
             threads: Vec::new(),
             stop: ShutdownTrigger::new(),
         };
-        nodes.start(&cluster, 1).await;
+        nodes.start(&cluster, 1, kind).await;
         for number in 2..=count {
             let joined = cluster.join(number, &spec.config, &Quiet).await;
             joined.expect("failed to add a node");
-            nodes.start(&cluster, number).await;
+            nodes.start(&cluster, number, kind).await;
         }
         Self::new(cluster, Nodes::InProcess(Box::new(nodes)), dir)
     }

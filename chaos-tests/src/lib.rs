@@ -159,7 +159,7 @@ where
             return None;
         }
         // Long waits poll less often, which leaves the CPU to the servers.
-        let pause = (started.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(150));
+        let pause = (started.elapsed() / 5).clamp(Duration::from_millis(20), Duration::from_millis(400));
         tokio::time::sleep(pause).await;
     }
 }

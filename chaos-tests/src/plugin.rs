@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::python::find_wagon;
 use crate::{Cfy, package_dir, python_program};
 
 /// The plugin's default version.
@@ -29,13 +30,38 @@ pub fn pack_plugin(dir: &Path, version: &str) -> (PathBuf, PathBuf) {
         let text = std::fs::read_to_string(&file).expect("failed to read a plugin file");
         std::fs::write(&file, text.replace(VERSION, version)).expect("failed to update the copy of a plugin file");
     }
-    let wagon = python_program("cloudify-7.0.5", "wagon");
-    run(Command::new(wagon).arg("create").arg(&source));
-    let mut packed = std::fs::read_dir(dir)
-        .expect("failed to list the plugin's directory")
-        .flatten();
-    let wagon = packed.find(|entry| entry.path().extension().is_some_and(|extension| extension == "wgn"));
-    (wagon.expect("no wagon was created").path(), source.join("plugin.yaml"))
+    let create = || {
+        run(Command::new(python_program("cloudify-7.0.5", "wagon"))
+            .arg("create")
+            .arg(&source))
+    };
+    match std::env::var_os("CONCLAVE_TEST_RUN_DIR") {
+        Some(run_dir) => create_once(&Path::new(&run_dir).join(format!("wagon-{version}")), dir, create),
+        None => create(),
+    }
+    (
+        find_wagon(dir).expect("no wagon was created"),
+        source.join("plugin.yaml"),
+    )
+}
+
+/// Puts a wagon into `dir`. Creating one takes seconds, so the first test of a run leaves a copy in `cache`.
+fn create_once(cache: &Path, dir: &Path, create: impl FnOnce()) {
+    std::fs::create_dir_all(cache).expect("failed to create the cache of wagons");
+    let lock = std::fs::File::open(cache).expect("failed to open the cache of wagons");
+    lock.lock().expect("failed to lock the cache of wagons");
+    if find_wagon(cache).is_some() {
+        copy_wagon(cache, dir);
+    } else {
+        create();
+        copy_wagon(dir, cache);
+    }
+}
+
+fn copy_wagon(from: &Path, to: &Path) {
+    let wagon = find_wagon(from).expect("no wagon was created");
+    let copy = to.join(wagon.file_name().expect("a wagon has a name"));
+    std::fs::copy(&wagon, copy).expect("failed to copy the wagon");
 }
 
 impl Cfy {

@@ -1,6 +1,6 @@
 //! Locates the third-party Python programs that `deploy/test` installs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::json;
@@ -29,10 +29,13 @@ pub fn python_program(environment: &str, program: &str) -> PathBuf {
 #[must_use]
 pub fn wagon(dir: &str) -> PathBuf {
     let dir = cache_dir().join(dir);
-    let mut files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
-    let wagon = files.find(|file| file.path().extension().is_some_and(|extension| extension == "wgn"));
     let missing = || panic!("there is no wagon in {}: run `deploy/test` to create it", dir.display());
-    wagon.unwrap_or_else(missing).path()
+    find_wagon(&dir).unwrap_or_else(missing)
+}
+
+pub(crate) fn find_wagon(dir: &Path) -> Option<PathBuf> {
+    let mut files = std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
+    files.find(|file| file.extension().is_some_and(|extension| extension == "wgn"))
 }
 
 /// Returns the location of a file that `deploy/test` has installed, given its path relative to the cache directory.

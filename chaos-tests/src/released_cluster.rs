@@ -8,12 +8,15 @@ use conclave_localcluster::{ClusterSpec, Layout, LocalCluster};
 use crate::cluster::accessible_tempdir;
 use crate::{AddressLock, Quiet, TestCluster, program};
 
+/// The directory in which the archived clusters ran. The paths of their backups are below it.
+const RECORDED_DIR: &str = "/var/lib/conclave/released";
+
 impl TestCluster {
-    /// Starts three nodes from an archive of a `conclave-local` cluster directory.
+    /// Starts three nodes from an archive of a `conclave-local` cluster directory, with additional configuration keys.
     ///
     /// # Panics
     /// If the archive cannot be unpacked or the nodes do not start.
-    pub async fn from_archive(archive: &Path) -> Self {
+    pub async fn from_archive(archive: &Path, config: serde_json::Map<String, serde_json::Value>) -> Self {
         let addresses = AddressLock::wait().await;
         conclave_net::install_crypto_provider();
         let dir = accessible_tempdir();
@@ -21,7 +24,7 @@ impl TestCluster {
             nodes: 3,
             dir: dir.path().join("cluster"),
             program: program(),
-            config: serde_json::Map::new(),
+            config,
         };
         unpack(archive, &spec.dir);
         for number in 1..=spec.nodes {
@@ -47,13 +50,14 @@ fn unpack(archive: &Path, dir: &Path) {
     assert!(unpacking.status.success(), "{}: {stderr}", archive.display());
 }
 
-/// Updates a node's configuration with its new data directory and the PostgreSQL version that wrote the data.
+/// Updates a node's configuration with its new directories and the PostgreSQL version that wrote the data.
 fn relocate_node(layout: &Layout, number: u8) {
     let node = layout.node(number);
     let (file, data) = (node.config_file(), node.data_dir());
     let version = std::fs::read_to_string(data.join("postgres/data/PG_VERSION")).expect("failed to read PG_VERSION");
     let postgres_bin_dir = format!("/usr/lib/postgresql/{}/bin", version.trim());
     let text = std::fs::read_to_string(&file).expect("failed to read the node configuration");
+    let text = text.replace(RECORDED_DIR, &layout.dir().to_string_lossy());
     let kept = text.lines().filter(|line| !line.starts_with("data_dir:"));
     let moved = [
         format!("data_dir: {}", data.display()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use conclave_localcluster::RestClient;
 use serde_json::{Value, json};
 
-use crate::{call, upload, wait_for};
+use crate::{TestCluster, call, upload, wait_for};
 
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_5
@@ -129,5 +129,25 @@ impl Scripted {
             }
         }
         panic!("none of 100 executions ran on nodes {missing:?}");
+    }
+}
+
+impl TestCluster {
+    /// Returns the path under which `conclave files` shows a deployment's working directory, if it has stored files.
+    pub fn working_directory(&self, node: u8, deployment: &str) -> Option<String> {
+        let listed = self.conclave(node, &["files", "ls", &format!("workdirs/default_tenant/{deployment}")]);
+        Some(format!("{}/files", listed.ok()?["entries"][0]["path"].as_str()?))
+    }
+
+    /// Waits until a file of a deployment's working directory is stored in the cluster.
+    pub async fn wait_for_stored_file(&self, node: u8, deployment: &str, name: &str) {
+        wait_for(name, Duration::from_secs(120), || async {
+            // Each check starts the program, which takes CPU time from the cluster.
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            let directory = self.working_directory(node, deployment)?;
+            self.conclave(node, &["files", "ls", &format!("{directory}/{name}")])
+                .ok()
+        })
+        .await;
     }
 }

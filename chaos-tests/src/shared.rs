@@ -1,55 +1,66 @@
-//! A three-node cluster that is shared by all tests that need real nodes but inject no faults.
+//! One manager that is shared by all tests that stay within a tenant and inject no faults.
 
 use std::net::Ipv4Addr;
 
 use conclave_localcluster::{ClusterSpec, LocalCluster};
 use conclave_testkit::SharedFixture;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::cluster::{Nodes, accessible_tempdir};
-use crate::{Quiet, TestCluster, call, program};
+use crate::{Quiet, TestCluster, database_only, program};
 
 /// Differs from the default address, which tests with their own cluster use.
-const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 99, 11);
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 99, 11);
+/// This many tenants use the default system account. Any further tenant makes the manager create an account.
+const CONFIGURED_TENANTS: u32 = 200;
 
 impl TestCluster {
-    /// Returns the shared cluster, with a new tenant of this name as the test's default tenant. If the test run has no shared
-    /// fixtures, this starts a cluster for the test.
+    /// Returns the shared manager, with a new tenant as the test's default. The manager has no RabbitMQ and InfluxDB.
+    /// If the test run has no shared fixtures, this starts a manager for the test.
     ///
-    /// The test must not stop nodes or change cluster-wide settings, and it must tolerate other tenants and users.
+    /// The test must not stop the manager or change anything outside its tenant.
     ///
     /// # Panics
-    /// When the cluster does not start, or another test has used the tenant name.
-    pub async fn shared(tenant: &str) -> Self {
-        let mut test = match SharedFixture::lock("cluster").await {
-            Some(fixture) => Self::new(start_once(&fixture).await, Nodes::Shared, accessible_tempdir()),
-            None => Self::three().await,
+    /// When the manager does not start.
+    pub async fn shared() -> Self {
+        let Some(fixture) = SharedFixture::lock("manager").await else {
+            return Self::in_process(1).await;
         };
-        let created = call(
-            &test.client(1),
-            "POST",
-            &format!("/api/v3.1/tenants/{tenant}"),
-            Value::Null,
-        )
-        .await;
-        created.unwrap_or_else(|error| test.fail(&error));
-        test.tenant = tenant.to_owned();
+        let mut test = Self::new(start_once(&fixture).await, Nodes::Shared, accessible_tempdir());
+        let used = fixture.description().unwrap_or_else(|| "0".into());
+        let number = used.parse::<u32>().expect("the number of tenants is invalid") + 1;
+        fixture.publish(&number.to_string());
+        let tenant = tenant_name(number);
+        test.api(1).send(&format!("POST /tenants/{tenant}"), Value::Null).await;
+        test.tenant = tenant;
         test
     }
 }
 
+fn tenant_name(number: u32) -> String {
+    format!("test{number}")
+}
+
 async fn start_once(fixture: &SharedFixture) -> LocalCluster {
     conclave_net::install_crypto_provider();
+    let dir = fixture.dir().join("cluster");
+    if fixture.description().is_some() {
+        return LocalCluster::load(&dir).expect("failed to find the shared manager");
+    }
+    let default_account = conclave_config::Accounts::default().operations;
+    let tenants = (1..=CONFIGURED_TENANTS).map(tenant_name);
+    let accounts: Map<String, Value> = tenants.map(|tenant| (tenant, json!(default_account))).collect();
+    let mut config = database_only();
+    config.insert("accounts".into(), json!({"tenants": accounts}));
     let spec = ClusterSpec {
-        nodes: 3,
-        dir: fixture.dir().join("cluster"),
+        nodes: 1,
+        dir,
         program: program(),
-        config: Map::new(),
+        config,
     };
-    // This leaves running nodes alone.
-    let cluster = LocalCluster::up_at(&spec, FIRST_ADDRESS, &Quiet).await;
-    let cluster = cluster.expect("failed to start the shared cluster");
+    let cluster = LocalCluster::up_at(&spec, ADDRESS, &Quiet).await;
+    let cluster = cluster.expect("failed to start the shared manager");
     let ready = cluster.wait_ready(&Quiet).await;
-    ready.expect("the shared cluster is not healthy");
+    ready.expect("the shared manager is not healthy");
     cluster
 }

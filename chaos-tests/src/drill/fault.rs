@@ -132,15 +132,7 @@ pub const FIVE_NODE_FAULTS: [Fault; 7] = [
 ];
 
 /// The subset of faults that every push must pass.
-pub const SMOKE_TEST_FAULTS: [Fault; 7] = [
-    Fault::KillPostgres,
-    Fault::KillNode,
-    Fault::PauseManager,
-    Fault::Isolate,
-    Fault::Mute,
-    Fault::Bridge,
-    Fault::WipeStandby,
-];
+pub const SMOKE_TEST_FAULTS: [Fault; 2] = [Fault::Isolate, Fault::WipeStandby];
 
 impl Fault {
     /// Returns whether the fault must result in a different primary.

@@ -1,59 +1,10 @@
-//! End-to-end tests of managers through their public interfaces. The tests outside `api` and `shared` start their own
-//! cluster.
+//! End-to-end tests of managers through their public interfaces. The tests in `api` and `console` use the servers that
+//! the whole run shares. All others run in namespaces of their own.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
-mod access;
-mod addresses;
-mod administration;
-mod agents;
-mod alerts;
 mod api;
-mod aws;
-mod backup;
-mod bad_input;
-mod cluster_4x;
-mod complete_backup;
 mod console;
-mod consul;
-mod deployments;
-mod disaster_recovery;
-mod drill_command;
-mod drills;
-mod every_command;
-mod external_database;
-mod failover;
-mod files;
-mod files_large;
-mod files_limits;
-mod groups;
+mod faults;
+mod install;
 mod integrations;
-mod killed_managers;
-mod lifecycle;
-mod list_cache;
-mod liveness;
-mod load;
-mod openapi_fuzzing;
-mod operators;
-mod packaging;
-mod patroni;
-mod plain_http;
-mod proxy;
-mod released;
-mod removed_node;
-mod rolling_restart;
-mod schedules;
-mod self_healing;
-mod shared;
-mod signals;
-mod snapshots;
-mod spread_operations;
-mod status;
-mod status_contract;
-mod tracing;
-mod updates;
-mod upgrades;
-mod wagons;
-mod wal_retention;
-mod workdirs;
-mod worker;

@@ -31,7 +31,7 @@ async fn put_archive(api: &Api, path: &str, body: &str) -> (u16, Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn asynchronous_uploads_report_through_their_execution() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     let (valid, invalid) = (
         "node_templates: {a: {type: cloudify.nodes.Root}}",
@@ -83,7 +83,7 @@ async fn asynchronous_uploads_report_through_their_execution() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_have_the_codes_and_shapes_that_clients_expect() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     for (request, body, expected) in [
         (
@@ -177,7 +177,7 @@ async fn responses_have_the_codes_and_shapes_that_clients_expect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_and_groups_leave_the_records_that_cloudify_leaves() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     assert_eq!(api.get("/tenants/default_tenant").await["users"], 1);
 

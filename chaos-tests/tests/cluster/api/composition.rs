@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use conclave_chaos_tests::{Api, TestCluster, blueprint, database_only, wait_for};
+use conclave_chaos_tests::{Api, TestCluster, blueprint, wait_for};
 use serde_json::{Value, json};
 
-const TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
 
 const LEAF: &str = "
 inputs: {port: {default: 80}, gate: {default: /}}
@@ -34,11 +34,11 @@ fn parent_of(child: &str, count: u32, deployment: &str) -> String {
     )
 }
 
-async fn deployments(api: &Api) -> Vec<String> {
+pub(crate) async fn deployments(api: &Api) -> Vec<String> {
     api.column("/deployments?_sort=id", "id").await
 }
 
-async fn installs(api: &Api, deployment: &str) -> Vec<Value> {
+pub(crate) async fn installs(api: &Api, deployment: &str) -> Vec<Value> {
     api.list(&format!(
         "/executions?deployment_id={deployment}&workflow_id=install&_sort=created_at"
     ))
@@ -46,7 +46,7 @@ async fn installs(api: &Api, deployment: &str) -> Vec<Value> {
 }
 
 /// Starts installing `parent`, and returns its execution once `child` is waiting for the file `gate`.
-async fn start_gated(api: &Api, gate: &std::path::Path) -> Value {
+pub(crate) async fn start_gated(api: &Api, gate: &std::path::Path) -> Value {
     api.upload("leaf", LEAF, LEAF_FILES).await;
     api.deploy(
         "parent",
@@ -68,7 +68,7 @@ async fn start_gated(api: &Api, gate: &std::path::Path) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_component_follows_its_parent() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     let parent = "
 inputs: {port: {default: 81}}
@@ -119,7 +119,7 @@ outputs: {port: {value: {get_attribute: [db, capabilities, port]}}}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_component_leaves_a_foreign_deployment_with_its_id_alone() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     api.deploy("leaf", LEAF, LEAF_FILES).await;
     api.deploy("parent", &parent_of("leaf", 1, "{id: leaf}"), &[]).await;
@@ -131,7 +131,7 @@ async fn a_component_leaves_a_foreign_deployment_with_its_id_alone() {
 /// Installs three levels of components with fewer operation slots than waiting parents.
 async fn install_tree(widths: [u32; 3]) {
     let config = json!({"workflows": {"concurrent_operations": 2}});
-    let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
+    let test = TestCluster::standalone_with(config.as_object().unwrap().clone()).await;
     let api = test.api(1);
     api.upload("leaf", LEAF, LEAF_FILES).await;
     api.upload("second", &parent_of("leaf", widths[2], "{}"), &[]).await;
@@ -162,7 +162,7 @@ async fn a_hundred_components_install_three_levels_deep() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scaling_creates_and_deletes_children() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     api.upload("leaf", LEAF, LEAF_FILES).await;
     api.deploy("parent", &parent_of("leaf", 1, "{id: web, auto_inc_suffix: true}"), &[])
@@ -178,7 +178,7 @@ async fn scaling_creates_and_deletes_children() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelling_and_resuming_a_parent_reaches_its_child() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let (api, gate) = (test.api(1), test.dir().join("gate"));
     let execution = start_gated(&api, &gate).await;
     let control = format!("POST /executions/{}", execution["id"].as_str().unwrap());
@@ -203,29 +203,8 @@ async fn cancelling_and_resuming_a_parent_reaches_its_child() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failover_creates_no_second_child_or_execution() {
-    let test = TestCluster::three_with(database_only()).await;
-    let gate = test.dir().join("gate");
-    let execution = start_gated(&test.api(1), &gate).await;
-    // Whichever manager runs the parent, it is among these.
-    for node in 1..=3 {
-        test.cluster.manager(node).unwrap().kill().await.unwrap();
-        test.cluster.start(node).await.unwrap();
-        test.cluster
-            .wait_healthy(node, TIMEOUT)
-            .await
-            .unwrap_or_else(|error| test.fail(&error));
-    }
-    std::fs::write(gate, "").unwrap();
-    let api = test.api(1);
-    api.succeed(&execution["id"]).await;
-    assert_eq!(deployments(&api).await, ["child", "parent"]);
-    assert_eq!(installs(&api, "child").await.len(), 1);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_cascading_workflow_runs_on_all_components_or_on_none() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     let workflow = |name| {
         format!(
@@ -260,7 +239,7 @@ async fn a_cascading_workflow_runs_on_all_components_or_on_none() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_on_demand_shared_resource_is_installed_while_it_has_consumers() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     api.deploy("db", LEAF, LEAF_FILES).await;
     let consumer = "
@@ -319,7 +298,7 @@ outputs:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blueprint_and_password_nodes_clean_up_but_keep_an_adopted_secret() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     api.send("PUT /secrets/existing", json!({"value": "kept"})).await;
     let nodes = "
@@ -356,7 +335,7 @@ node_templates:
 /// Cloudify's Kubernetes plugin calls these functions.
 #[tokio::test(flavor = "multi_thread")]
 async fn plugins_can_wait_for_another_deployment() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     let script = "from cloudify.manager import get_rest_client
 from cloudify_types.component import polling

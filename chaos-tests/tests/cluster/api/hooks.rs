@@ -20,7 +20,7 @@ async fn a_plugin_function_runs_when_an_execution_starts_and_ends() {
     let file = dir.path().join("hooks.conf");
     std::fs::write(&file, "").unwrap();
     let config = Map::from_iter([("workflows".to_owned(), json!({"hooks_file": file}))]);
-    let test = TestCluster::in_process_with(1, config).await;
+    let test = TestCluster::standalone_with(config).await;
     let api = test.api(1);
     Cfy::admin(&test, "user", 1).upload_plugin(&test.dir().join("plugin"));
     api.deploy("d", FAILING, &[("fail.sh", "#!/bin/sh\nfalse")]).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_chaos_tests::{Scripted, TestCluster, call, install, upload, wait_for};
 use conclave_localcluster::RestClient;
-use nix::unistd::Uid;
+use conclave_testkit::{Capability, require};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -78,7 +78,7 @@ fn entries_below(directory: &Path) -> Vec<PathBuf> {
 /// Only the accounts separate the tenants here: there is no Landlock, and all processes are visible.
 #[tokio::test(flavor = "multi_thread")]
 async fn accounts_alone_keep_tenants_apart() {
-    if !Uid::effective().is_root() {
+    if !require(Capability::Root) {
         return;
     }
     let config = json!({"operations": {"separate": false}});

@@ -1,11 +1,18 @@
-//! API behaviour, tested against managers that run inside the test process.
+//! API behaviour without faults, on a standalone API, the shared manager or in-process managers.
 
+mod atomic_requests;
+mod bad_input;
+mod cfy;
 mod compatibility;
-mod composition;
-mod corrections;
+pub(crate) mod composition;
+mod consul;
+mod deployments;
 mod execution_commands;
+pub(crate) mod execution_groups;
+mod failed_executions;
 mod file_server;
 mod hooks;
+mod idempotency_keys;
 mod isolation;
 mod operations;
 mod permissions;
@@ -15,10 +22,14 @@ mod privilege_escalation;
 mod progress;
 mod references;
 mod resources;
+mod snapshot_uploads;
 mod tokens;
 mod tutorial;
 mod unusual_input;
 mod update_equivalence;
+pub(crate) mod updates;
+mod user_deletion;
 mod users;
+pub(crate) mod wagons;
 mod workdirs;
 mod workflows;

@@ -24,7 +24,7 @@ async fn a_missing_plugin_comes_from_the_catalog_and_suits_dsl_1_3() {
     let catalog = json!([entry("1.0.0", wagon), entry("2.0.0", "gone.wgn")]);
     std::fs::write(site.path().join("catalog.json"), catalog.to_string()).unwrap();
     let uploads = json!({"plugin_catalog": format!("{}/catalog.json", serve_directory(site.path()))});
-    let test = TestCluster::in_process_with(1, Map::from_iter([("uploads".to_owned(), uploads)])).await;
+    let test = TestCluster::standalone_with(Map::from_iter([("uploads".to_owned(), uploads)])).await;
     let api = test.api(1);
 
     for (plugin, expected) in [("unknown", "cfy plugins upload"), ("conclave-test-plugin", "gone.wgn")] {

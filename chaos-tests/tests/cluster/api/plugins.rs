@@ -132,7 +132,7 @@ ctx.target.instance.runtime_properties['source'] = ctx.source.node.name
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_can_use_the_entire_ctx_api() {
     let config = json!({"operations": {"environment": {"GREETING": "from the configuration"}}});
-    let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
+    let test = TestCluster::standalone_with(config.as_object().unwrap().clone()).await;
     let client = test.client(1);
     let files = BTreeMap::from([
         ("blueprint.yaml", BLUEPRINT.to_owned()),

@@ -86,7 +86,7 @@ fn python(code: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_stay_out_of_logs_runtime_properties_and_evaluations() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let (admin, operator) = (test.client(1), create_user(&test, "olga", "operations").await);
     deploy(&admin).await;
     let instance = get(&admin, "node-instances").await["items"][0].take();
@@ -152,7 +152,7 @@ raise Exception('got ' + client.secrets.get('private').value)";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn executions_run_only_with_their_users_current_permissions() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let (admin, mary) = (test.client(1), create_user(&test, "mary", "manager").await);
     let (operator, viewer) = (
         create_user(&test, "olga", "operations").await,

@@ -73,7 +73,7 @@ impl Fixture<'_> {
 async fn executions_report_progress_and_resume_after_failures() {
     let config = json!({"workflows": {"subgraph_retries": 1}});
     let config: Map<String, Value> = serde_json::from_value(config).unwrap();
-    let test = TestCluster::in_process_with(1, config).await;
+    let test = TestCluster::standalone_with(config).await;
     let journal = test.dir().join("journal");
     std::fs::write(&journal, "").unwrap();
     std::fs::set_permissions(&journal, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();

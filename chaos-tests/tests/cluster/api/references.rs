@@ -43,7 +43,7 @@ fn cases() -> [(&'static str, Value, &'static str, &'static str); 6] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn inputs_and_parameters_of_object_types_are_looked_up() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     api.deploy("other", OTHER, &[]).await;
     api.send("PUT /secrets/token", json!({"value": "x"})).await;
@@ -64,11 +64,20 @@ async fn inputs_and_parameters_of_object_types_are_looked_up() {
             .await;
         api.run(kind, "w", json!({"x": valid})).await;
     }
+
+    // The store reports a missing view as an outage, so only the lookup finds the database unavailable.
+    test.database(1)
+        .run("ALTER VIEW api_secrets RENAME TO hidden")
+        .await
+        .unwrap();
+    let start = json!({"deployment_id": "secret_key", "workflow_id": "w", "parameters": {"x": "token"}});
+    api.assert_rejected("POST /executions", start, &["503", "failed to look up a secret_key"])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn inputs_are_looked_up_in_their_own_blueprint() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     let inputs = "inputs:
   kind: {type: node_type, constraints: [{valid_values: [base, unused]}]}
@@ -85,7 +94,7 @@ async fn inputs_are_looked_up_in_their_own_blueprint() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deployment_needs_a_parent_with_the_capabilities_that_it_reads() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     api.deploy("other", OTHER, &[]).await;
     let reading = |key| {
@@ -111,7 +120,7 @@ async fn a_deployment_needs_a_parent_with_the_capabilities_that_it_reads() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn self_in_the_properties_of_a_node_is_its_only_instance() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     let body = "
 node_types: {t: {derived_from: cloudify.nodes.Root, properties: {port: {}, copy: {}}}}

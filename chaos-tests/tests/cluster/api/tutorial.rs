@@ -11,7 +11,7 @@ async fn the_example_installs_as_described() {
         assert!(tutorial.contains(&read(file)), "the tutorial differs from {file}");
     }
 
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let cfy = Cfy::admin(&test, "reader", 1);
     let blueprint = docs.join("examples/shop/blueprint.yaml");
     let install = ["install", blueprint.to_str().unwrap(), "-b", "shop", "-d", "staging"];

@@ -177,7 +177,7 @@ async fn create_resources(api: &Api) -> BTreeMap<&'static str, String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unusual_values_never_cause_a_server_error() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let api = test.api(1);
     let ids = create_resources(&api).await;
     let (mut failures, mut sent) = (Vec::new(), 0);

@@ -110,7 +110,7 @@ async fn an_updated_deployment_equals_a_new_one() {
         .and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(rand::random);
     let mut random = StdRng::seed_from_u64(seed);
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let api = test.api(1);
     for step in 0..=UPDATES {
         let (id, body) = (format!("v{step}"), blueprint(&mut random));

@@ -35,7 +35,7 @@ ctx.upload_deployment_workdir()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_and_the_file_server_share_the_resource_directory() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let client = test.client(1);
     let stack = Scripted::create(&client, "stack").await;
     // An agent uploads its entire copy as an archive.
@@ -67,7 +67,7 @@ async fn operations_and_the_file_server_share_the_resource_directory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_working_directory_is_limited_restored_from_snapshots_and_deleted() {
     let config = json!({"operations": {"workdir_size": 1, "workdir_files": 10}});
-    let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
+    let test = TestCluster::standalone_with(config.as_object().unwrap().clone()).await;
     let client = test.client(1);
     let request = async |method: &str, path: &str, body: Value| {
         call(&client, method, &format!("/api/v3.1/{path}"), body).await.ok()
@@ -114,7 +114,6 @@ async fn a_working_directory_is_limited_restored_from_snapshots_and_deleted() {
     request("DELETE", "blueprints/scripted", Value::Null).await.unwrap();
     let data = test.cluster.layout().node(1).data_dir();
     for path in [
-        "resources/workdirs/default_tenant/stack",
         "operations/deployments/default_tenant/stack",
         "operations/deployments/default_tenant/later",
         "operations/resources/blueprints/default_tenant/scripted",
@@ -125,4 +124,63 @@ async fn a_working_directory_is_limited_restored_from_snapshots_and_deleted() {
         .await
         .run(&client, "[ -z \"$(ls)\" ]")
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_execution_waits_until_a_cancelled_operation_has_saved_its_state() {
+    let test = TestCluster::standalone().await;
+    let client = test.client(1);
+    let stack = Scripted::create(&client, "stack").await;
+    for action in ["cancel", "force-cancel", "kill"] {
+        let started = test.dir().join(action);
+        let script = format!(
+            "trap 'sleep 1; echo {action} > state; exit 1' TERM; touch {}; while :; do sleep 0.1 || true; done",
+            started.display()
+        );
+        let execution = stack.start(&client, &script).await;
+        wait_for("the script", TIMEOUT, || async { started.exists().then_some(()) }).await;
+        test.api(1)
+            .send(&format!("POST /executions/{execution}"), json!({"action": action}))
+            .await;
+        Scripted::finish(&client, &execution).await;
+        stack.run(&client, &format!("[ $(cat state) = {action} ]")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_quota_blocks_an_uninstall() {
+    let config = json!({"operations": {"workdir_files": 10, "workdir_size": 1, "tenant_disk": 50}});
+    let test = TestCluster::standalone_with(config.as_object().unwrap().clone()).await;
+    let api = test.api(1);
+    let blueprint = "
+node_templates:
+  node:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create: {implementation: create.sh, executor: central_deployment_agent}
+        delete: {implementation: delete.sh, executor: central_deployment_agent, max_retries: 0}
+";
+    let scripts = [
+        (
+            "create.sh",
+            "#!/bin/bash -e\nmkdir cache; touch cache/{1..20}; echo created > state",
+        ),
+        (
+            "delete.sh",
+            "#!/bin/bash -e\ncat state; touch more{1..20}; head -c 60M /dev/zero > large; sleep 3",
+        ),
+    ];
+    api.deploy("full", blueprint, &scripts).await;
+    api.run_failing("full", "install", json!({}), "operations.workdir_files")
+        .await;
+    // The uninstall has only the replicated files, as on another node.
+    let data = test.cluster.layout().node(1).data_dir();
+    std::fs::remove_dir_all(data.join("operations/deployments/default_tenant/full")).unwrap();
+    let uninstall = api.run("full", "uninstall", json!({})).await;
+    let log = api.log(&uninstall).await;
+    assert!(
+        log.contains("<out> created") && log.contains("were not replicated"),
+        "{log}"
+    );
 }

@@ -113,7 +113,7 @@ fn ok() -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn builtin_workflows_change_instances_as_expected() {
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::shared().await;
     let client = test.client(1);
     let garden = Deployment::new(&client, "garden", BLUEPRINT.into()).await;
 

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::browser::Browser;
 
-pub(super) const SHOP: &str = "
+pub(crate) const SHOP: &str = "
 inputs:
   release: {type: string, default: 2.4.1}
   fault: {type: string, default: none}
@@ -36,7 +36,7 @@ node_templates:
   redis: {type: cloudify.nodes.Root, relationships: [{type: *hosted, target: db_host}]}
 ";
 
-pub(super) const FILES: &[(&str, &str)] = &[(
+pub(crate) const FILES: &[(&str, &str)] = &[(
     "run.sh",
     r#"#!/bin/bash
 operation=$(ctx operation name)
@@ -49,20 +49,20 @@ esac
 "#,
 )];
 
-pub(super) struct Estate {
-    pub(super) api: Api,
-    pub(super) browser: Browser,
-    pub(super) test: TestCluster,
+pub(crate) struct Estate {
+    pub(crate) api: Api,
+    pub(crate) browser: Browser,
+    pub(crate) test: TestCluster,
 }
 
 impl Estate {
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let mut config = Map::new();
         config.insert("uploads".into(), json!({"allowed_addresses": ["127.0.0.98"]}));
         Self::on(TestCluster::in_process_with(1, config).await).await
     }
 
-    pub(super) async fn on(test: TestCluster) -> Self {
+    pub(crate) async fn on(test: TestCluster) -> Self {
         let (api, browser) = (test.api(1), Browser::start());
         api.upload("shop-2.4", SHOP, FILES).await;
         let estate = Self { api, browser, test };
@@ -74,32 +74,32 @@ impl Estate {
         estate
     }
 
-    pub(super) fn url(&self, page: &str) -> String {
+    pub(crate) fn url(&self, page: &str) -> String {
         format!(
             "{}/console/tenants/default_tenant{page}",
             self.test.cluster.node(1).rest
         )
     }
 
-    pub(super) fn open(&self, page: &str) -> &Browser {
+    pub(crate) fn open(&self, page: &str) -> &Browser {
         self.browser.goto(&self.url(page));
         &self.browser
     }
 
     /// Creates a deployment of the shop. `settings` are more fields of the request.
-    pub(super) async fn create(&self, id: &str, mut settings: Value) {
+    pub(crate) async fn create(&self, id: &str, mut settings: Value) {
         settings["blueprint_id"] = "shop-2.4".into();
         self.api.send(&format!("PUT /deployments/{id}"), settings).await;
     }
 
-    pub(super) async fn install(&self, id: &str, settings: Value) {
+    pub(crate) async fn install(&self, id: &str, settings: Value) {
         self.create(id, settings).await;
         self.api.run(id, "install", json!({})).await;
     }
 
     /// Checks the current page for accessibility, and the whole visit for errors of the script.
     #[track_caller]
-    pub(super) fn assert_no_findings(&self) {
+    pub(crate) fn assert_no_findings(&self) {
         assert_eq!(
             [self.browser.accessibility_violations(), self.browser.page_errors()].concat(),
             [""; 0]

@@ -14,7 +14,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of executions that are cancelled concurrently.
 const EXECUTIONS: usize = 6;
 
-pub async fn check(test: &TestCluster, cfy: &Cfy, client: &RestClient) {
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_and_failed_executions_resume() {
+    let test = &TestCluster::shared().await;
+    let cfy = &super::cfy_with_plugin(test);
+    let client = &test.client(1);
     let journal = test.dir().join("steered");
     let input = format!("journal={}", journal.display());
     deploy(cfy, "steered", &["-i", &input]);

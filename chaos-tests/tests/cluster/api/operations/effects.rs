@@ -3,13 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_chaos_tests::{Cfy, TestCluster, wait_for};
-use conclave_localcluster::RestClient;
+use conclave_chaos_tests::{TestCluster, wait_for};
 use serde_json::json;
 
 use super::{deploy, instances};
 
-pub async fn check(test: &TestCluster, cfy: &Cfy, client: &RestClient) {
+#[tokio::test(flavor = "multi_thread")]
+async fn side_effects_of_operations_are_applied() {
+    let test = &TestCluster::standalone().await;
+    let cfy = &super::cfy_with_plugin(test);
+    let client = &test.client(1);
     let heartbeat_file = test.dir().join("beats");
     cfy.assert_output(&["secrets", "create", "garden-gate", "-s", "open sesame"], &["created"]);
     deploy(cfy, "effects", &["-i", &format!("beats={}", heartbeat_file.display())]);

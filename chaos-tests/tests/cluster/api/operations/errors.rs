@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_chaos_tests::Cfy;
+use conclave_chaos_tests::TestCluster;
 use conclave_localcluster::RestClient;
 use serde_json::json;
 
@@ -155,7 +155,11 @@ async fn attempt_results(client: &RestClient, deployment: &str) -> BTreeMap<Stri
     attempt_results
 }
 
-pub async fn check(cfy: &Cfy, client: &RestClient) {
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_error_is_reported_and_retried_as_declared() {
+    let test = &TestCluster::shared().await;
+    let cfy = &super::cfy_with_plugin(test);
+    let client = &test.client(1);
     deploy(cfy, "errors", &[]);
     let (succeeded, output) = cfy.run(&["executions", "start", "install", "-d", "errors"]);
     let attempt_results = attempt_results(client, "errors").await;

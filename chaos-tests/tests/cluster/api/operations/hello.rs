@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use conclave_chaos_tests::{Cfy, TestCluster, package_dir, wait_for};
 
-pub async fn check(test: &TestCluster, cfy: &Cfy) {
+#[tokio::test(flavor = "multi_thread")]
+async fn hello_world_installs_and_uninstalls() {
+    let test = TestCluster::shared().await;
+    let cfy = Cfy::admin(&test, "user1", 1);
     let (docs, dir) = (
         package_dir().join("../docs/examples/hello-world/blueprint.yaml"),
         test.dir().join("page"),

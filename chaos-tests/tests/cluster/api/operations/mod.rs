@@ -1,10 +1,11 @@
-//! Operations of every kind on one cluster: all failure modes, all side effects, and cancelling and resuming. The tests
+//! Operations of every kind: all failure modes, all side effects, and cancelling and resuming. The tests
 //! inspect the results with the unmodified `cfy`.
 
 mod cancel_resume;
 mod effects;
 mod errors;
 mod hello;
+mod script_formats;
 
 use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir};
 use conclave_localcluster::RestClient;
@@ -33,13 +34,9 @@ fn deploy(cfy: &Cfy, name: &str, inputs: &[&str]) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn operations_report_errors_apply_side_effects_and_resume() {
-    let test = TestCluster::in_process(1).await;
-    let (cfy, client) = (Cfy::admin(&test, "user1", 1), test.client(1));
+/// Uploads the test plugin, and returns the administrator's command line.
+fn cfy_with_plugin(test: &TestCluster) -> Cfy {
+    let cfy = Cfy::admin(test, "user1", 1);
     cfy.upload_plugin(&test.dir().join("plugin"));
-    errors::check(&cfy, &client).await;
-    effects::check(&test, &cfy, &client).await;
-    hello::check(&test, &cfy).await;
-    cancel_resume::check(&test, &cfy, &client).await;
+    cfy
 }

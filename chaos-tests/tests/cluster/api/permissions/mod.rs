@@ -86,7 +86,7 @@ async fn authorization_matches_the_documentation() {
             route.path
         );
     }
-    let test = TestCluster::in_process(1).await;
+    let test = TestCluster::standalone().await;
     let users = TestUser::create_all(&test).await;
     let mut differences = Differences::default();
     check_route_roles(&doc, &users, &mut differences).await;

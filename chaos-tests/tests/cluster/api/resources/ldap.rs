@@ -69,7 +69,10 @@ fn client(test: &TestCluster, node: u8, username: &str, password: &str) -> RestC
     RestClient::new(&address, &address, &test.cluster.ca_file(), &user).unwrap()
 }
 
-pub(crate) async fn check(test: &TestCluster, [one, two, _]: &[Cfy; 3]) {
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_users_log_in_on_every_node() {
+    let test = &TestCluster::in_process(3).await;
+    let [one, two] = [1, 2].map(|node| Cfy::admin(test, &format!("user{node}"), node));
     let dir = tempfile::tempdir().unwrap();
     let (dir, ports) = (dir.path(), [free_port(), free_port()]);
     run(

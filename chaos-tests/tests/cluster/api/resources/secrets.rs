@@ -8,7 +8,10 @@ use serde_json::Value;
 /// A secret value that must only appear where it is explicitly requested.
 const VALUE: &str = "correct horse battery staple";
 
-pub(crate) async fn check(test: &TestCluster, [one, two, three]: &[Cfy; 3]) {
+#[tokio::test(flavor = "multi_thread")]
+async fn secrets_are_encrypted_and_the_same_on_every_node() {
+    let test = &TestCluster::in_process(3).await;
+    let [one, two, three] = [1, 2, 3].map(|node| Cfy::admin(test, &format!("user{node}"), node));
     one.assert_output(
         &["secrets", "create", "phrase", "-s", VALUE],
         &["Secret `phrase` created"],

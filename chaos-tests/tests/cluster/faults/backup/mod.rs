@@ -1,0 +1,6 @@
+//! Backups, snapshots and recovery.
+
+mod complete;
+mod database;
+mod disaster_recovery;
+mod snapshots;

@@ -1,0 +1,46 @@
+//! Python operations send their requests to another manager while their own is hung.
+
+use std::time::Duration;
+
+use conclave_chaos_tests::suspended_processes::FrozenProcesses;
+use conclave_chaos_tests::{Scripted, TestCluster, wait_for};
+
+/// After the manager hangs, the script uses an open connection, the file server and a new client.
+const SCRIPT: &str = "import os, time
+from cloudify import ctx, manager
+client = manager.get_rest_client()
+client.deployments.get('hung')
+ctx.instance.runtime_properties['done'] = 'yes'
+with open('SIGNALS/starts', 'a') as starts:
+    starts.write(os.environ['MANAGER_NAME'])
+while not os.path.exists('SIGNALS/go'):
+    time.sleep(0.1)
+client.deployments.get('hung')
+ctx.get_resource('blueprint.yaml')
+manager.get_rest_client().deployments.get('hung')
+ctx.logger.info('logged during the hang')
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_operation_finishes_through_another_manager() {
+    let test = TestCluster::minimal(3).await;
+    let deployment = Scripted::create(&test.client(1), "hung").await;
+    let script = SCRIPT.replace("SIGNALS", test.dir().to_str().unwrap());
+    let execution = deployment.start(&test.client(1), &script).await;
+    let starts = || std::fs::read_to_string(test.dir().join("starts")).unwrap_or_default();
+    let node: u8 = wait_for("the start of the script", Duration::from_secs(120), || async {
+        starts().strip_prefix("node")?.parse().ok()
+    })
+    .await;
+    let mut frozen = FrozenProcesses::default();
+    frozen.freeze(test.cluster.manager(node).unwrap());
+    std::fs::write(test.dir().join("go"), "").unwrap();
+
+    let api = test.api(node % 3 + 1);
+    let run = tokio::time::timeout(Duration::from_secs(120), Scripted::finish(&api.0, &execution)).await;
+    let run = run.expect("the operation still waits for the hung manager");
+    assert!(run.succeeded && run.log.contains("logged during the hang"), "{run:?}");
+    assert_eq!(starts(), format!("node{node}"));
+    let instances = api.instances("hung", "node").await;
+    assert_eq!(instances[0]["runtime_properties"]["done"], "yes");
+}

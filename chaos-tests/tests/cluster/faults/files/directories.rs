@@ -1,0 +1,121 @@
+//! The storage of deployments' directories: `conclave files`, the cache of local copies, and garbage collection.
+
+use std::time::Duration;
+
+use conclave_chaos_tests::{Scripted, TestCluster, database_only, wait_for};
+use serde_json::{Value, json};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn files(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
+    test.conclave(1, &[&["files"], arguments].concat())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_command_changes_and_restores_a_working_directory() {
+    let test = TestCluster::minimal(1).await;
+    let client = test.client(1);
+    let stack = Scripted::create(&client, "stack").await;
+    stack.run(&client, "echo first > state").await;
+    let state = format!("{}/state", test.working_directory(1, "stack").unwrap());
+    let version = || files(&test, &["ls", &state]).unwrap()["entries"][0]["version"].to_string();
+    let first = version();
+    stack.run(&client, "echo second > state").await;
+    let second = version();
+    stack.run(&client, "touch other").await;
+    assert!(files(&test, &["ls"]).unwrap().to_string().contains("workdirs"));
+    assert!(
+        files(&test, &["versions", &state])
+            .unwrap()
+            .to_string()
+            .contains(&first)
+    );
+
+    files(&test, &["rm", &state, "--expect", &first]).unwrap_err();
+    files(&test, &["rm", &state, "--expect", &second]).unwrap();
+    stack.run(&client, "[ ! -e state ]").await;
+    files(&test, &["restore", &state]).unwrap();
+    stack.run(&client, "grep second state").await;
+    files(&test, &["restore", &state, "--version", &first]).unwrap();
+    stack.run(&client, "grep first state").await;
+    files(&test, &["put", "/etc/passwd", &state]).unwrap();
+    stack.run(&client, "grep root state").await;
+    files(&test, &["put", "/etc/passwd", "directory-packs/0-a"]).unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unused_copies_and_objects_are_deleted_and_the_rest_stays_readable() {
+    let mut config = database_only();
+    config.insert("operations".into(), json!({"workdir_cache": 0}));
+    let target = tempfile::tempdir().unwrap();
+    config.insert("backup".into(), json!({"target": target.path(), "segment_seconds": 1}));
+    let test = TestCluster::one_with(config).await;
+    let client = test.client(1);
+    let serving = Scripted::create(&client, "serving").await;
+    serving.run(&client, "touch page; sleep 600 > /dev/null 2>&1 &").await;
+    // The file that both deployments have is in a pack of the deleted one.
+    let shared = "seq 200000";
+    let deleted = Scripted::create(&client, "deleted").await;
+    deleted
+        .run(&client, &format!("{shared} > shared; head -c 4M /dev/urandom > own"))
+        .await;
+    let kept = Scripted::create(&client, "kept").await;
+    kept.run(&client, &format!("{shared} > shared")).await;
+    deleted.run(&client, "true").await;
+    let copies = test
+        .cluster
+        .layout()
+        .node(1)
+        .data_dir()
+        .join("operations/deployments/default_tenant");
+    wait_for("the eviction", TIMEOUT, || async {
+        (!copies.join("kept").exists()).then_some(())
+    })
+    .await;
+    assert!(copies.join("serving/page").exists(), "a service uses this copy");
+
+    let packed_megabytes = || {
+        let packs = files(&test, &["ls", "directory-packs"]).unwrap();
+        let sizes = packs["entries"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|pack| pack["size"].as_u64().unwrap());
+        sizes.sum::<u64>() >> 20
+    };
+    assert_eq!(packed_megabytes(), 5);
+    test.conclave(1, &["backup", "create"]).unwrap();
+    let before = test.database(1).run("SELECT pg_current_wal_lsn()").await.unwrap();
+    test.api(1).send("DELETE /deployments/deleted", Value::Null).await;
+    wait_for("the garbage collections", TIMEOUT, || async {
+        // A collection starts after a change of the file store, if the last one is an hour old.
+        test.database(1)
+            .run("UPDATE directories.state SET collected_at = '2000-01-01'")
+            .await
+            .unwrap();
+        files(&test, &["put", "/etc/passwd", "global-resources/change"]).unwrap();
+        files(&test, &["rm", "global-resources/change"]).unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        (packed_megabytes() == 1).then_some(())
+    })
+    .await;
+    kept.run(&client, &format!("{shared} | cmp shared")).await;
+
+    // The earlier database refers to the pack that was collected.
+    test.conclave(1, &["backup", "create"]).unwrap();
+    test.stop(1).await;
+    let restore = [
+        "backup",
+        "restore",
+        "--database-only",
+        "--replace-database",
+        "--to-lsn",
+        &before[0],
+    ];
+    test.conclave(1, &restore).unwrap();
+    test.cluster.start(1).await.unwrap();
+    test.cluster.wait_serving(1, TIMEOUT).await.unwrap();
+    deleted
+        .run(&test.client(1), &format!("{shared} | cmp shared; [ -s own ]"))
+        .await;
+}

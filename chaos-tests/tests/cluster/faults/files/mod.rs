@@ -1,0 +1,6 @@
+//! File replication.
+
+mod directories;
+mod large;
+mod limits;
+mod replication;

@@ -1,0 +1,10 @@
+//! Tests that kill, suspend, cut off or replace the nodes of their own cluster.
+
+mod agents;
+mod backup;
+pub(crate) mod clients;
+mod database;
+mod executions;
+mod files;
+pub(crate) mod nodes;
+pub(crate) mod status;

@@ -1,0 +1,196 @@
+//! `conclave drill` on nodes in separate network namespaces, as on an installed cluster.
+
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use conclave_chaos_tests::hosts::on_three_hosts;
+use conclave_chaos_tests::{TestCluster, call, database_only, wait_for};
+use conclave_runtime::process::{Process, Signal, find};
+use serde_json::{Value, json};
+
+use crate::faults::status::contract::assert_matches_schema;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn drill(test: &TestCluster, arguments: &[&str]) -> Command {
+    let mut command = test.cluster.command(1);
+    command
+        .args(["drill", "--json", "--config"])
+        .arg(test.cluster.layout().node(1).config_file());
+    command.args(arguments).stdin(Stdio::null());
+    command
+}
+
+fn assert_refused(test: &TestCluster, arguments: &[&str], reason: &str) {
+    let output = drill(test, arguments).output().unwrap();
+    assert!(
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(reason),
+        "{output:?}"
+    );
+}
+
+async fn audit_log_size(test: &TestCluster) -> Value {
+    let log = call(&test.client(1), "GET", "/api/v3.1/audit", Value::Null)
+        .await
+        .unwrap();
+    json!(log["metadata"]["pagination"]["total"].as_u64().unwrap())
+}
+
+#[test]
+fn drill_runs_its_plan_and_stores_its_report() {
+    let plan = ["switchover:standby", "kill-database:primary", "freeze:primary"];
+    check_drill(&plan, &plan);
+}
+
+#[test]
+#[ignore = "extended suite `full`; the test above and `operators` inject each kind of fault"]
+fn the_default_drill_injects_every_fault() {
+    let steps = [
+        "switchover:standby",
+        "kill:primary",
+        "kill-database:primary",
+        "freeze:primary",
+        "cut:primary",
+        "kill:standby",
+    ];
+    check_drill(&[], &steps);
+}
+
+fn check_drill(plan: &[&str], expected_steps: &[&str]) {
+    on_three_hosts(Value::Null, async |test, _| {
+        assert_refused(test, &[], "add --yes to confirm");
+        test.conclave(1, &["cluster", "failover", "pause"]).unwrap();
+        assert_refused(
+            test,
+            &["--yes"],
+            "refusing to drill a cluster that is not healthy: cluster/failover",
+        );
+        test.conclave(1, &["cluster", "failover", "resume"]).unwrap();
+        let anonymous = Command::new("curl")
+            .args([
+                "--silent",
+                "--insecure",
+                "--request",
+                "POST",
+                "--write-out",
+                "%{http_code}",
+                "--output",
+                "/dev/null",
+            ])
+            .arg("https://10.77.0.11:53333/drill/faults")
+            .output();
+        assert_eq!(anonymous.unwrap().stdout, b"401");
+
+        let audit_log = audit_log_size(test).await;
+        let page = std::env::var_os("CONCLAVE_PICTURES")
+            .map_or_else(|| test.dir().to_owned(), Into::into)
+            .join("drill.html");
+        let output = drill(test, &["--yes", "--max-pause", "60", "--html"])
+            .arg(&page)
+            .args(plan)
+            .output()
+            .unwrap();
+        if !output.status.success() {
+            test.fail(&format!("{output:?}"));
+        }
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let steps = report["steps"].as_array().unwrap();
+        let names: Vec<&str> = steps.iter().map(|step| step["step"].as_str().unwrap()).collect();
+        assert_eq!(names, expected_steps);
+        for step in steps {
+            eprintln!("{step}");
+            assert!(step["acknowledged"].as_u64() > Some(0) && step["lost"] == 0, "{step}");
+        }
+        let moves_primary = |step: &&Value| step["step"] != "kill-database:primary" && step["step"] != "kill:standby";
+        for step in steps.iter().filter(moves_primary) {
+            assert!(
+                step["primary_before"] != step["primary_after"] && step["phases"].as_array().unwrap().len() == 5,
+                "{step}"
+            );
+        }
+
+        assert_eq!(test.consul(2).json("/v1/cluster/drills/1").await.unwrap(), report);
+        assert_eq!(
+            test.consul(3).get("/v1/cluster/drills/1/report.html").await.unwrap().1,
+            std::fs::read_to_string(&page).unwrap()
+        );
+        assert_matches_schema(test, 2, "/v1/cluster/drills", "/v1/cluster/drills").await;
+        assert_eq!(test.consul(2).get("/v1/cluster/drills/21").await.unwrap().0, 404);
+        assert_eq!(audit_log_size(test).await, audit_log);
+
+        let missed = drill(test, &["--yes", "--max-pause", "0.001", "switchover:standby"])
+            .output()
+            .unwrap();
+        let report: Value = serde_json::from_slice(&missed.stdout).unwrap();
+        assert_eq!(
+            (
+                missed.status.code(),
+                &report["objectives"][0]["passed"],
+                &report["error"]
+            ),
+            (Some(1), &json!(false), &Value::Null)
+        );
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduled_drill_switches_over_and_back() {
+    let mut config = database_only();
+    config.insert(
+        "drills".into(),
+        json!({"schedule": "*/15 * * * * *", "max_pause_ms": 60_000}),
+    );
+    let test = TestCluster::three_with(config).await;
+    // A drill that is due while the cluster is still starting is refused.
+    let report = wait_for("a scheduled drill to pass", TIMEOUT, || async {
+        let reports = test.client(2).get_status("/v1/cluster/drills").await.ok()?;
+        reports
+            .as_array()?
+            .iter()
+            .find(|report| report["passed"] == true)
+            .cloned()
+    });
+    let report = report.await;
+    let (there, back) = (&report["steps"][0], &report["steps"][1]);
+    assert!(
+        there["primary_before"] != there["primary_after"] && there["primary_before"] == back["primary_after"],
+        "{report}"
+    );
+}
+
+fn kill_drill_during(fault: &str) {
+    on_three_hosts(Value::Null, async |test, _| {
+        let mut runner = drill(test, &["--yes", &format!("{fault}:node2")]).spawn().unwrap();
+        let is_down = |status: &Value| status["nodes"][1]["status"] == "unavailable";
+        test.wait_for_status(3, "the fault", is_down).await;
+        runner.kill().unwrap();
+        runner.wait().unwrap();
+        if fault == "freeze" {
+            let manager = test.cluster.manager(2).unwrap().pid;
+            let is_helper = |process: &Process| {
+                process.parent() == Some(manager) && process.command_line_contains("drill-fault".as_ref())
+            };
+            find(is_helper).iter().for_each(|helper| helper.signal(Signal::SIGKILL));
+        }
+        assert_refused(test, &["--yes", "kill:node3"], "another drill is running");
+        test.wait_for_recovery(3).await;
+        test.assert_status_matches_writes(&[1, 2, 3], &[]).await;
+    });
+}
+
+#[test]
+fn a_freeze_ends_after_the_drill_was_killed() {
+    kill_drill_during("freeze");
+}
+
+#[test]
+#[ignore = "extended suite `full`; the test of a freeze covers the same deadline"]
+fn a_kill_ends_after_the_drill_was_killed() {
+    kill_drill_during("kill");
+}
+
+#[test]
+#[ignore = "extended suite `full`; the test of a freeze covers the same deadline"]
+fn a_cut_ends_after_the_drill_was_killed() {
+    kill_drill_during("cut");
+}

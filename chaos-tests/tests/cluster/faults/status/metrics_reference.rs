@@ -1,0 +1,41 @@
+//! Generates the table of docs/reference/prometheus.md from the nodes' `/metrics`. `CONCLAVE_WRITE=1` updates the page.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use conclave_chaos_tests::{TestCluster, package_dir, wait_for};
+
+const HEADER: &str = "| Metric | Type | Description |\n| --- | --- | --- |\n";
+
+/// Returns the table, or `None` while a node or the replication lag is not available.
+async fn table(test: &TestCluster) -> Option<String> {
+    let mut rows = BTreeMap::new();
+    for number in 1..=3 {
+        let (_, exposition) = test.consul(number).get("/metrics").await?;
+        let comments = |prefix| {
+            let lines = exposition.lines();
+            lines.filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))
+        };
+        let types: BTreeMap<&str, &str> = comments("# TYPE ").collect();
+        // The page describes the metrics that have Consul's names separately.
+        for (name, help) in comments("# HELP ").filter(|(name, _)| !name.starts_with("consul_")) {
+            rows.insert(name.to_owned(), format!("| `{name}` | {} | {help} |\n", types[name]));
+        }
+    }
+    (rows.contains_key("conclave_postgres_lag_bytes") && rows.contains_key("conclave_replication_lag_bytes"))
+        .then(|| rows.into_values().collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_reference_is_up_to_date() {
+    let test = TestCluster::minimal(3).await;
+    let table = wait_for("the metrics of all nodes", Duration::from_secs(120), || table(&test)).await;
+    let path = package_dir().join("../docs/reference/prometheus.md");
+    let page = std::fs::read_to_string(&path).unwrap();
+    let (introduction, stored) = page.split_once(HEADER).unwrap();
+    if std::env::var_os("CONCLAVE_WRITE").is_some() {
+        std::fs::write(&path, format!("{introduction}{HEADER}{table}")).unwrap();
+    } else {
+        assert_eq!(stored, table, "the page is out of date; rerun with CONCLAVE_WRITE=1");
+    }
+}

@@ -1,0 +1,7 @@
+//! The status API, metrics and alerts during faults.
+
+mod alerts;
+pub(crate) mod contract;
+mod liveness;
+mod metrics_reference;
+mod monitoring;

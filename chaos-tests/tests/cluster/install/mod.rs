@@ -1,0 +1,9 @@
+//! Packages, upgrades, the data of earlier releases, and the administration of a node.
+
+mod access;
+mod administration;
+mod local_cluster;
+mod packaging;
+mod released;
+mod tracing;
+mod upgrades;

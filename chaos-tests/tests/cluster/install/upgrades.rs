@@ -1,0 +1,336 @@
+//! Upgrades of Conclave, PostgreSQL and RabbitMQ. `deploy/test --extended` obtains the other versions.
+
+use std::cell::Cell;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use conclave_chaos_tests::{Quiet, Scripted, TestCluster, cached, call, package_dir, program, wait_for};
+use conclave_localcluster::run_demo;
+use serde_json::{Value, json};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+async fn tenant_request(test: &TestCluster, number: u8, method: &str, name: &str) -> Result<Value, String> {
+    call(
+        &test.client(number),
+        method,
+        &format!("/api/v3.1/tenants/{name}"),
+        Value::Null,
+    )
+    .await
+}
+
+async fn start(test: &TestCluster, number: u8) {
+    test.cluster
+        .start(number)
+        .await
+        .unwrap_or_else(|error| test.fail(&error));
+    test.cluster
+        .wait_serving(number, TIMEOUT)
+        .await
+        .unwrap_or_else(|error| test.fail(&error));
+}
+
+async fn wait_healthy(test: &TestCluster) {
+    test.cluster
+        .wait_healthy(1, TIMEOUT)
+        .await
+        .unwrap_or_else(|error| test.fail(&error));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of release 1: deploy/test --extended"]
+async fn release_1_is_upgraded_node_by_node_while_clients_write() {
+    // Release 1 supports neither the `operations` key that local clusters set nor a join token in the environment.
+    let wrapper_script = format!(
+        r#"#!/bin/sh
+for word; do case $word in *.yaml) sed -i '/^operations:/,+1d' "$word";; esac; done
+exec '{}' "$@" ${{CONCLAVE_JOIN_TOKEN:+--token "$CONCLAVE_JOIN_TOKEN"}}
+"#,
+        cached("release-1/conclave").display()
+    );
+    upgrade_node_by_node(&wrapper_script).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of release 2: deploy/test --extended"]
+async fn release_2_is_upgraded_node_by_node_while_clients_write() {
+    let old = cached("release-2/conclave");
+    upgrade_node_by_node(&format!("#!/bin/sh\nexec '{}' \"$@\"\n", old.display())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of release 3: deploy/test --extended"]
+async fn release_3_is_upgraded_node_by_node_while_clients_write() {
+    let old = cached("release-3/conclave");
+    upgrade_node_by_node(&format!("#!/bin/sh\nexec '{}' \"$@\"\n", old.display())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of release 3: deploy/test --extended"]
+async fn release_3_shares_its_directories_with_upgraded_nodes() {
+    let old = cached("release-3/conclave");
+    let (test, _program) = start_old_release(&format!("#!/bin/sh\nexec '{}' \"$@\"\n", old.display())).await;
+    let client = test.client(1);
+    let signals = test.dir().display();
+    let stack = Scripted::create(&client, "stack").await;
+    stack
+        .run(
+            &client,
+            "head -c 3M /dev/urandom > large; sha256sum large > sum; ln -s /bin/sh link; mkdir 0",
+        )
+        .await;
+    // Each run renames a directory to its own number, so a lost or repeated change shows.
+    let count = format!(
+        "echo >> {signals}/runs; runs=$(wc -l < {signals}/runs); mv $((runs - 1)) $runs; echo >> $runs/lines
+        [ $(wc -l < $runs/lines) = $runs ]; [ $(ls | wc -l) = 4 ]; sha256sum -c sum; ./link -c true"
+    );
+    stack.run_on_each(&client, &[1, 2, 3], &count).await;
+    let long = Scripted::create(&client, "long").await;
+    let script = format!("echo >> starts; until [ -e {signals}/go ]; do sleep 1; done; echo kept > state");
+    let running = long.start(&client, &script).await;
+    test.wait_for_stored_file(1, "long", "starts").await;
+    for number in [2, 1, 3] {
+        test.stop(number).await;
+        start(&test, number).await;
+        wait_healthy(&test).await;
+        for writer in 1..=3 {
+            let path = "/resources/deployments/default_tenant/stack/uploaded";
+            let content = json!([number, writer]);
+            call(&test.client(writer), "PUT", path, content.clone()).await.unwrap();
+            wait_for("the upload on the next node", TIMEOUT, || async {
+                let read = call(&test.client(writer % 3 + 1), "GET", path, Value::Null).await;
+                read.ok().filter(|read| *read == content)
+            })
+            .await;
+            stack.run_on_each(&test.client(1), &[writer], &count).await;
+        }
+    }
+    let client = test.client(1);
+    std::fs::write(test.dir().join("go"), "").unwrap();
+    assert!(Scripted::finish(&client, &running).await.succeeded);
+    long.run_on_each(&client, &[1, 2, 3], "grep kept state; [ $(wc -l < starts) = 1 ]")
+        .await;
+    let mirror = test
+        .cluster
+        .node(1)
+        .data_dir
+        .join("resources/workdirs/default_tenant/stack");
+    wait_for("the end of the mirror", TIMEOUT, || async {
+        (!mirror.exists()).then_some(())
+    })
+    .await;
+}
+
+/// Starts three nodes with a script that runs an old release. A node that restarts runs this build.
+async fn start_old_release(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let installed = dir.path().join("conclave");
+    std::fs::write(&installed, wrapper_script).unwrap();
+    std::fs::set_permissions(&installed, Permissions::from_mode(0o755)).unwrap();
+    let test = TestCluster::three_with_program(&installed).await;
+    std::fs::remove_file(&installed).unwrap();
+    std::fs::copy(program(), &installed).unwrap();
+    (test, dir)
+}
+
+async fn upgrade_node_by_node(wrapper_script: &str) {
+    let (test, _program) = start_old_release(wrapper_script).await;
+    let upgrade = async {
+        for number in [2, 1, 3] {
+            test.stop(number).await;
+            start(&test, number).await;
+            wait_healthy(&test).await;
+            // Old and new nodes serve requests side by side.
+            for via_node in 1..=3 {
+                let created = tenant_request(&test, via_node, "POST", &format!("mixed-{number}-{via_node}")).await;
+                created.unwrap_or_else(|error| test.fail(&error));
+                for list in [
+                    "blueprints",
+                    "deployments",
+                    "nodes",
+                    "node-instances",
+                    "executions",
+                    "events",
+                ] {
+                    let listed = call(&test.client(via_node), "GET", &format!("/api/v3.1/{list}"), Value::Null).await;
+                    listed.unwrap_or_else(|error| test.fail(&error));
+                }
+            }
+        }
+    };
+    assert_no_writes_lost_during(&test, upgrade).await;
+    let deployment = Scripted::create(&test.client(1), "upgraded").await;
+    deployment.run(&test.client(1), "echo kept > state").await;
+    deployment.run(&test.client(2), "grep kept state").await;
+}
+
+/// Runs `work` while a client writes through all nodes in turn, and asserts that no acknowledged write is lost.
+async fn assert_no_writes_lost_during(test: &TestCluster, work: impl Future<Output = ()>) {
+    let is_done = Cell::new(false);
+    let work = async {
+        work.await;
+        is_done.set(true);
+    };
+    let write = async {
+        let mut acknowledged = Vec::new();
+        for (count, number) in (1..=3).cycle().enumerate().take_while(|_| !is_done.get()) {
+            let name = format!("tenant-{count}");
+            if tenant_request(test, number, "POST", &name).await.is_ok() {
+                acknowledged.push(name);
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        acknowledged
+    };
+    let ((), acknowledged) = tokio::join!(work, write);
+    assert!(acknowledged.len() > 30, "{acknowledged:?}");
+    for name in acknowledged {
+        tenant_request(test, 1, "GET", &name).await.unwrap();
+    }
+}
+
+/// Restarts a node with the newer PostgreSQL configured, and returns its major version.
+async fn install_newer_postgres(test: &TestCluster, number: u8) -> String {
+    let newer = std::env::var("CONCLAVE_NEWER_POSTGRES")
+        .expect("set CONCLAVE_NEWER_POSTGRES to the bin directory of a newer PostgreSQL");
+    test.stop(number).await;
+    test.configure(number, &format!("postgres_bin_dir: {newer}\n"));
+    start(test, number).await;
+    wait_healthy(test).await;
+    wait_for("the newer version in the status", TIMEOUT, || async {
+        let status = test.client(1).get_status("/v1/cluster/status").await.ok()?;
+        let details = &status["nodes"][usize::from(number) - 1]["report"]["parts"]["postgres"]["details"];
+        Some(details["newer_version"].as_u64()?.to_string())
+    })
+    .await
+}
+
+async fn runs_postgres_version(test: &TestCluster, version: &str) -> bool {
+    wait_healthy(test).await;
+    test.database(1).run("SHOW server_version").await.unwrap()[0].starts_with(version)
+}
+
+/// Runs `conclave database upgrade` without blocking the test, and returns its output or its error message.
+async fn upgrade_database(test: &TestCluster) -> Result<Value, String> {
+    let mut command = test.cluster.command(1);
+    command.args(["database", "upgrade", "--json", "--config"]);
+    command.arg(test.cluster.layout().node(1).config_file());
+    let output = tokio::process::Command::from(command).output().await.unwrap();
+    serde_json::from_slice(&output.stdout).map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a newer PostgreSQL: deploy/test --extended"]
+async fn the_database_is_upgraded_through_a_standby_or_left_unchanged() {
+    let test = TestCluster::three().await;
+    let set_active = |number| {
+        let moved = test.conclave(1, &["cluster", "set-active", &format!("node{number}")]);
+        moved.unwrap_or_else(|error| test.fail(&error));
+    };
+    assert_no_writes_lost_during(&test, async {
+        let version = install_newer_postgres(&test, 1).await;
+        assert!(
+            upgrade_database(&test)
+                .await
+                .unwrap_err()
+                .contains("node2 has no newer")
+        );
+        install_newer_postgres(&test, 2).await;
+        install_newer_postgres(&test, 3).await;
+
+        set_active(1);
+        wait_healthy(&test).await;
+        test.database(1).run("CREATE TABLE odd (name regproc)").await.unwrap();
+        let rejected = upgrade_database(&test).await.unwrap_err();
+        assert!(
+            rejected.contains("keeps running unchanged") && rejected.contains("reg*"),
+            "{rejected}"
+        );
+        assert!(!runs_postgres_version(&test, &version).await);
+        test.database(1).run("DROP TABLE odd").await.unwrap();
+
+        // Node 2 is killed once while it fills the new database, and once after that database has replaced its data
+        // directory.
+        let postgres = test.cluster.node(2).data_dir.join("postgres");
+        let is_filling = || postgres.join("upgrade/data/postmaster.pid").exists();
+        let is_replaced =
+            || std::fs::read_to_string(postgres.join("data/PG_VERSION")).is_ok_and(|text| text.trim() == version);
+        for is_kill_point in [&is_filling as &dyn Fn() -> bool, &is_replaced] {
+            set_active(1);
+            wait_healthy(&test).await;
+            let kill = async {
+                wait_for("the upgrade", TIMEOUT, || async { is_kill_point().then_some(()) }).await;
+                test.cluster.manager(2).unwrap().kill().await.unwrap();
+            };
+            let (interrupted, ()) = tokio::join!(upgrade_database(&test), kill);
+            assert!(interrupted.unwrap_err().contains("keeps running unchanged"));
+            start(&test, 2).await;
+            assert!(!runs_postgres_version(&test, &version).await && !postgres.join("upgrade").exists());
+        }
+
+        let upgraded = upgrade_database(&test).await.unwrap_or_else(|error| test.fail(&error));
+        println!("upgraded in {} ms", upgraded["milliseconds"]);
+        for number in [3, 1, 2] {
+            assert!(runs_postgres_version(&test, &version).await);
+            set_active(number);
+        }
+        test.cluster.kill(2);
+        test.assert_status_matches_loss_of(2).await;
+        start(&test, 2).await;
+        assert!(runs_postgres_version(&test, &version).await);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a newer PostgreSQL: deploy/test --extended"]
+async fn the_database_of_a_single_node_is_upgraded_offline() {
+    let test = TestCluster::one().await;
+    let version = install_newer_postgres(&test, 1).await;
+    tenant_request(&test, 1, "POST", "before").await.unwrap();
+    assert!(
+        upgrade_database(&test)
+            .await
+            .unwrap_err()
+            .contains("in a single-node cluster")
+    );
+    test.stop(1).await;
+    upgrade_database(&test).await.unwrap();
+    assert!(
+        upgrade_database(&test)
+            .await
+            .unwrap_err()
+            .contains("no newer PostgreSQL")
+    );
+    start(&test, 1).await;
+    assert!(runs_postgres_version(&test, &version).await);
+    tenant_request(&test, 1, "GET", "before").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a newer RabbitMQ: deploy/test --extended"]
+async fn the_brokers_are_upgraded_to_a_newer_rabbitmq() {
+    let newer = std::env::var("CONCLAVE_NEWER_RABBITMQ")
+        .expect("set CONCLAVE_NEWER_RABBITMQ to the directory of a newer RabbitMQ");
+    let test = TestCluster::three().await;
+    for number in 1..=3 {
+        test.stop(number).await;
+        test.configure(number, &format!("rabbitmq_dir: {newer}\n"));
+        start(&test, number).await;
+        wait_healthy(&test).await;
+        let broker = test.cluster.broker(number).unwrap().pid;
+        let environment = std::fs::read_to_string(format!("/proc/{broker}/environ")).unwrap();
+        assert!(environment.contains(&format!("RABBITMQ_HOME={newer}")), "{environment}");
+    }
+    let example = package_dir().join("../docs/examples/hello-world");
+    run_demo(
+        &test.client(1),
+        &example,
+        json!({"work_dir": test.dir().join("page")}),
+        &Quiet,
+    )
+    .await
+    .unwrap();
+}
