@@ -170,9 +170,10 @@ class Server(object):
         self.me = os.getpid()
         self.orders = orders
         self.answers = answers
-        # Operations write here what they found out about their module; signals wake the loop through it, too.
+        # Operations write here what they found out about their module.
         self.reports, self.reporting = os.pipe()
-        for end in (self.reports, self.reporting):
+        self.wakeup_reader, self.wakeup_writer = os.pipe()
+        for end in (self.reports, self.reporting, self.wakeup_writer):
             os.set_blocking(end, False)
         self.children = {}
         self.known = set()
@@ -186,7 +187,9 @@ class Server(object):
             data = data[os.write(self.answers, data):]
 
     def serve(self):
-        signal.signal(signal.SIGCHLD, lambda *_: os.write(self.reporting, b'\n'))
+        # Python runs a handler only between instructions, so a handler would miss a signal just before `select`.
+        signal.set_wakeup_fd(self.wakeup_writer)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
         # The end of the input is noticed during an import as well.
         signal.signal(signal.SIGIO, lambda *_: self.look_for_end())
         fcntl.fcntl(self.orders, fcntl.F_SETOWN, self.me)
@@ -194,13 +197,15 @@ class Server(object):
         self.answer(ready=self.me)
         received = {self.orders: b'', self.reports: b''}
         while True:
-            ready, _, _ = select.select(list(received), [], [], 0 if self.wanted else None)
+            ready, _, _ = select.select(list(received) + [self.wakeup_reader], [], [], 0 if self.wanted else None)
             if not ready:
                 self.prepare(self.wanted.pop())
             for source in ready:
                 data = os.read(source, 65536)
                 if not data:
                     self.end()
+                if source == self.wakeup_reader:
+                    continue
                 lines = (received[source] + data).split(b'\n')
                 received[source] = lines.pop()
                 for line in filter(None, lines):
@@ -274,6 +279,7 @@ class Server(object):
         """The rest of the life of a child."""
         code = 1
         try:
+            signal.set_wakeup_fd(-1)
             for number in (signal.SIGCHLD, signal.SIGIO):
                 signal.signal(number, signal.SIG_DFL)
             os.setpgid(0, 0)
@@ -281,7 +287,7 @@ class Server(object):
                 self.libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
             if os.getppid() != self.me:
                 os._exit(1)
-            for end in (self.orders, self.answers, self.reports):
+            for end in (self.orders, self.answers, self.reports, self.wakeup_reader, self.wakeup_writer):
                 os.close(end)
             log = open_log(order['log'])
             os.dup2(log, 1)

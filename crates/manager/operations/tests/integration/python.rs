@@ -357,6 +357,25 @@ async fn only_resumable_functions_see_the_resume_flag() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_exit_is_noticed_when_its_signal_interrupts_no_system_call() {
+    // Delivery to another thread has the same effect as a signal that arrives just before the fork server's `select`.
+    let divert_signals = "
+import signal, threading
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
+";
+    let fixture = Fixture::new();
+    std::fs::write(fixture.root.path().join("modules/sitecustomize.py"), divert_signals).unwrap();
+    for round in 0..3 {
+        let inputs = json!({"round": round});
+        assert_eq!(
+            fixture.run("plugin.echo", inputs.clone()).await,
+            Outcome::Succeeded(inputs)
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn timeout_and_cancel_kill_child_processes() {
     let fixture = Arc::new(Fixture::new());
     let limited = |name: &str| json!({"path": shared(fixture.root.path()).join(name)});
