@@ -9,6 +9,8 @@ use conclave_chaos_tests::{Cfy, Scripted, TestCluster, call, install, upload, wa
 use conclave_runtime::clock;
 use serde_json::{Value, json};
 
+use crate::faults::files::directories::request_collection;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_5
@@ -311,6 +313,12 @@ async fn point_in_time_restore_includes_files_and_keys_and_retention_prunes_them
     uninstall(&test, 1).await;
 
     api(&test, 1, "DELETE", "deployments/app", Value::Null).await;
+    wait_for("the collection of the deployment's pack", TIMEOUT, || async {
+        request_collection(&test).await;
+        let packs = run(&test, 1, &["files", "ls", "directory-packs"]);
+        (packs["entries"] == json!([])).then_some(())
+    })
+    .await;
     assert!(!large_chunks(&target).is_empty());
     // A backup needs the full record that follows the backup before it.
     for _ in 0..2 {

@@ -11,6 +11,15 @@ fn files(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
     test.conclave(1, &[&["files"], arguments].concat())
 }
 
+/// Makes a garbage collection due. It starts after a change of the file store, if the last one is an hour old.
+pub(crate) async fn request_collection(test: &TestCluster) {
+    let backdate = "UPDATE directories.state SET collected_at = '2000-01-01'";
+    test.database(1).run(backdate).await.unwrap();
+    files(test, &["put", "/etc/passwd", "global-resources/change"]).unwrap();
+    files(test, &["rm", "global-resources/change"]).unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_files_command_changes_and_restores_a_working_directory() {
     let test = TestCluster::minimal(1).await;
@@ -88,14 +97,7 @@ async fn unused_copies_and_objects_are_deleted_and_the_rest_stays_readable() {
     let before = test.database(1).run("SELECT pg_current_wal_lsn()").await.unwrap();
     test.api(1).send("DELETE /deployments/deleted", Value::Null).await;
     wait_for("the garbage collections", TIMEOUT, || async {
-        // A collection starts after a change of the file store, if the last one is an hour old.
-        test.database(1)
-            .run("UPDATE directories.state SET collected_at = '2000-01-01'")
-            .await
-            .unwrap();
-        files(&test, &["put", "/etc/passwd", "global-resources/change"]).unwrap();
-        files(&test, &["rm", "global-resources/change"]).unwrap();
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        request_collection(&test).await;
         (packed_megabytes() == 1).then_some(())
     })
     .await;

@@ -1,6 +1,6 @@
 //! File replication.
 
-mod directories;
+pub(crate) mod directories;
 mod large;
 mod limits;
 mod replication;
