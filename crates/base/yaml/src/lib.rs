@@ -20,6 +20,7 @@ mod node;
 mod parse;
 mod scalar;
 mod scanner;
+mod spaces;
 mod tag;
 mod timestamp;
 mod token;
@@ -29,6 +30,7 @@ pub use decode::decode;
 pub use error::{Stage, YamlError};
 pub use node::{Kind, Node, SharedStr, SourcePosition};
 pub use parse::{Limits, duplicate_keys, parse, parse_source};
+pub use spaces::explain_unusual_space;
 
 /// Parses YAML into JSON, discarding source positions.
 ///

@@ -1,7 +1,7 @@
 //! The parser's entry points and resource limits.
 
 use crate::compose::Composer;
-use crate::{DuplicateKey, Kind, Node, SourcePosition, Stage, YamlError};
+use crate::{DuplicateKey, Kind, Node, SourcePosition, Stage, YamlError, explain_unusual_space};
 
 /// Resource limits for parsing one input.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,10 @@ pub fn parse_source(text: &str, source: u16, limits: &Limits) -> Result<Node, Ya
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     check_characters(text, source)?;
-    let root = Composer::new(text, source, limits).run()?;
+    let root = Composer::new(text, source, limits).run().map_err(|mut error| {
+        explain_unusual_space(&mut error.message, text, error.position.line);
+        error
+    })?;
     Ok(root.unwrap_or(Node::new(Kind::Null, start)))
 }
 

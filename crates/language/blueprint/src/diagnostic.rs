@@ -176,7 +176,10 @@ impl ErrorReport {
             return;
         }
         let rank = rank(self.stage, &error);
-        let diagnostic = self.diagnostic(error, position, suggestion);
+        let mut diagnostic = self.diagnostic(error, position, suggestion);
+        if let Some(source) = self.sources.get(usize::from(position.source)) {
+            conclave_yaml::explain_unusual_space(&mut diagnostic.message, &source.text, position.line);
+        }
         let is_known = |known: &Diagnostic| {
             (&known.file, known.line, known.column, &known.message)
                 == (

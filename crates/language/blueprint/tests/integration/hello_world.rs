@@ -150,3 +150,19 @@ fn contained_instance_count_is_multiplied_by_the_container_count() {
         assert_eq!(app.host_id.as_ref(), Some(&app.relationships[0].target_id));
     }
 }
+
+#[test]
+fn a_no_break_space_in_place_of_any_space_is_named() {
+    let valid = "tosca_definitions_version: cloudify_dsl_1_5\nimports:\n  - cloudify/types/types.yaml\n\
+                 node_templates:\n  web:\n    type: cloudify.nodes.Root\n";
+    for (offset, _) in valid.match_indices(' ') {
+        // At this position, the character is a valid start of the node's name.
+        if valid[offset..].starts_with(" web") {
+            continue;
+        }
+        let mut text = valid.to_owned();
+        text.replace_range(offset..=offset, "\u{a0}");
+        let message = errors_of(&text).remove(0).message;
+        assert_eq!(message.matches("no-break space").count(), 1, "{text:?}: {message}");
+    }
+}
