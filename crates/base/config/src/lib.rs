@@ -9,6 +9,7 @@ mod monitoring;
 mod node;
 #[cfg(test)]
 mod reference;
+mod type_errors;
 
 pub use host::Host;
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};

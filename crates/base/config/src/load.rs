@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::type_errors::describe;
 use crate::{NodeConfig, OPTIONAL_PORTS};
 
 /// Default path of the node's configuration file.
@@ -41,26 +42,17 @@ pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
 /// # Errors
 /// Fails if a key or value is invalid.
 pub fn from_text(text: &str, path: &Path) -> Result<NodeConfig, ConfigError> {
-    let invalid = |reason: String| ConfigError::Invalid {
-        path: path.to_owned(),
-        reason,
+    let invalid = |mut reason: String| {
+        conclave_yaml::explain_unusual_space(&mut reason, text, 0);
+        ConfigError::Invalid {
+            path: path.to_owned(),
+            reason,
+        }
     };
     let json = conclave_yaml::to_json(text).map_err(|error| invalid(error.to_string()))?;
-    let config: NodeConfig = serde_path_to_error::deserialize(json).map_err(|error| invalid(reason(&error)))?;
+    let config: NodeConfig = serde_path_to_error::deserialize(json).map_err(|error| invalid(describe(&error)))?;
     validate(&config).map_err(invalid)?;
     Ok(config)
-}
-
-/// Formats a deserialization error as the key followed by the problem with its value.
-fn reason(error: &serde_path_to_error::Error<serde_json::Error>) -> String {
-    let (key, message) = (error.path().to_string(), error.inner().to_string());
-    let message = message.replace("expected u16", "expected a number from 0 to 65535");
-    // The error for a missing top-level key has no path.
-    if key == "." {
-        message
-    } else {
-        format!("{key}: {message}")
-    }
 }
 
 fn validate(config: &NodeConfig) -> Result<(), String> {
@@ -283,7 +275,7 @@ mod tests {
         );
         assert!(with("ports: {rest: 8500}").contains("ports.status: ports.rest also uses port 8500"));
         assert!(with("ports: {rest: 70000}").contains("ports.rest: "));
-        assert!(with("backup: {}").contains("backup: missing field `target`"));
+        assert!(with("backup: {}").contains("backup: missing key `target`"));
     }
 
     #[test]
