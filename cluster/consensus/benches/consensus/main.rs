@@ -84,7 +84,9 @@ const NODE_FLAG: &str = "--conclave-node";
 
 fn main() -> anyhow::Result<()> {
     conclave_net::install_crypto_provider();
-    let arguments: Vec<String> = std::env::args().collect();
+    let arguments: Vec<String> = std::env::args_os()
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
     if arguments.get(1).is_some_and(|argument| argument == NODE_FLAG) {
         return node::main(&arguments[2..]);
     }

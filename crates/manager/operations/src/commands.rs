@@ -20,7 +20,10 @@ pub fn run_as_command() -> Option<i32> {
     let name = std::env::args_os().next()?;
     let name = Path::new(&name).file_name()?.to_str()?;
     match name {
-        "ctx" => Some(ctx_command::run(std::env::args().skip(1))),
+        "ctx" => {
+            let words = std::env::args_os().skip(1);
+            Some(ctx_command::run(words.map(|word| word.to_string_lossy().into_owned())))
+        }
         supervisor::NAME => Some(supervisor::main()),
         fetch::NAME => Some(fetch::main()),
         render::NAME => Some(render::main()),

@@ -119,7 +119,9 @@ impl ProgramRunner {
 }
 
 fn inherited() -> impl Iterator<Item = (String, String)> {
-    std::env::vars().filter(|(name, _)| INHERITED_VARIABLES.contains(&name.as_str()) || name.starts_with("PIP_"))
+    let text = |raw: &OsStr| raw.to_string_lossy().into_owned();
+    let variables = std::env::vars_os().map(move |(name, value)| (text(&name), text(&value)));
+    variables.filter(|(name, _)| INHERITED_VARIABLES.contains(&name.as_str()) || name.starts_with("PIP_"))
 }
 
 fn tail(output: &mut std::fs::File) -> std::io::Result<String> {

@@ -18,6 +18,11 @@ async fn scripts_from_other_systems_run_or_fail_with_a_reason() {
         ),
         ("caf\u{e9}.sh", "#!/bin/sh\ntrue", None),
         ("nul.sh", "#!/bin/sh\nprintf 'a\\0b' >&2; exit 1", Some("a<NUL>b")),
+        (
+            "latin1.sh",
+            "#!/bin/sh\nctx abort-operation \"$(printf 'caf\\351!')\"",
+            Some("caf\u{fffd}!"),
+        ),
         ("large.sh", "#!/bin/sh\ntrue", Some("128 KiB")),
     ];
     for (number, (path, script, error)) in cases.into_iter().enumerate() {
