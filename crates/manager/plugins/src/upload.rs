@@ -2,6 +2,7 @@
 //! plugins.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use conclave_archive::{ArchiveError, Limits, single_dir, unpack};
@@ -96,12 +97,18 @@ pub fn read_directory(root: &Path, work: &Path) -> Result<UploadedPlugin, Upload
             .extension()
             .and_then(|extension| extension.to_str())
             .unwrap_or_default();
-        files.entry(extension.to_owned()).or_insert_with(Vec::new).push(path);
+        files
+            .entry(extension.to_ascii_lowercase())
+            .or_insert_with(Vec::new)
+            .push(path);
     }
-    let (wagons, mut yamls) = (
-        files.remove(WAGON_EXTENSION).unwrap_or_default(),
-        files.remove("yaml").unwrap_or_default(),
-    );
+    let wagons = files.remove(WAGON_EXTENSION).unwrap_or_default();
+    let mut yamls = files.remove("yaml").unwrap_or_default();
+    // Other files, such as a README or `.travis.yml`, are ignored.
+    let is_for_plugin = |name: &OsStr| name.as_encoded_bytes().starts_with(b"plugin");
+    let mut ymls = files.remove("yml").unwrap_or_default();
+    ymls.retain(|path| yamls.is_empty() || path.file_name().is_some_and(is_for_plugin));
+    yamls.extend(ymls);
     yamls.sort();
     let [wagon] = wagons.as_slice() else {
         return invalid(format!(
@@ -109,6 +116,19 @@ pub fn read_directory(root: &Path, work: &Path) -> Result<UploadedPlugin, Upload
             wagons.len()
         ));
     };
+    let mut unused = files
+        .values()
+        .flatten()
+        .filter(|path| path.is_file())
+        .filter_map(|path| path.file_name());
+    if yamls.is_empty()
+        && let Some(name) = unused.find(|name| is_for_plugin(name))
+    {
+        return invalid(format!(
+            "{}: a plugin's YAML file must end in .yaml or .yml",
+            name.display()
+        ));
+    }
     let icon = Some(root.join(ICON)).filter(|icon| icon.is_file());
     read_plugin(wagon, &yamls, icon.as_deref(), work, 0)
 }
@@ -252,7 +272,11 @@ fn assemble(
     let mut yaml_files = Vec::new();
     let mut documents = Vec::new();
     for yaml in yamls {
-        let name = yaml.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        // Imports and Cloudify's clients look only for this extension.
+        let name = format!("{}.yaml", yaml.file_stem().unwrap_or_default().display());
+        if yaml_files.contains(&name) {
+            return invalid(format!("two files of the plugin would be stored as {name}: remove one"));
+        }
         let text = std::fs::read(yaml)
             .and_then(conclave_yaml::decode)
             .map_err(io_error(yaml))?;
@@ -382,6 +406,7 @@ mod tests {
             ("plugin.yaml", yaml),
             ("plugin_1_4.yaml", b"plugins: {x: {package_name: p}}"),
             ("icon.png", b"png"),
+            (".travis.yml", b"language: python"),
         ]);
         let (_work, both) = read(&both);
         let both = both.unwrap().remove(0);
@@ -391,6 +416,23 @@ mod tests {
             (Some(json!({"k": ["v"]})), Some(json!({"t": 1})))
         );
         assert!(both.dir.join("icon.png").is_file() && both.dir.join("p-1.0.wgn").is_file());
+    }
+
+    #[test]
+    fn a_yaml_file_is_used_or_rejected_by_name() {
+        let wagon = wagon("p", WHEELS);
+        for name in ["plugin.yml", "plugin.YML", "plugin.Yaml"] {
+            let (_work, plugins) = read(&zip(&[("a.wgn", &wagon), (name, b"plugins: {}")]));
+            let plugin = plugins.unwrap().remove(0);
+            assert_eq!(plugin.yaml_files, ["plugin.yaml"]);
+            assert!(plugin.dir.join("plugin.yaml").is_file());
+        }
+        for name in ["plugin", "plugin.yaml.txt", "plugin.json"] {
+            let (_work, plugins) = read(&zip(&[("a.wgn", &wagon), (name, b"plugins: {}")]));
+            assert!(plugins.unwrap_err().to_string().contains(&format!("{name}: ")));
+        }
+        let twice = zip(&[("a.wgn", &wagon), ("plugin.yml", b"{}"), ("plugin.yaml", b"{}")]);
+        assert!(read(&twice).1.unwrap_err().to_string().contains("two files"));
     }
 
     #[test]
