@@ -22,6 +22,7 @@ mod privilege_escalation;
 mod progress;
 mod references;
 mod resources;
+mod scale_in;
 mod snapshot_uploads;
 mod tokens;
 mod tutorial;

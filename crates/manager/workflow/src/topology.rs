@@ -106,6 +106,15 @@ impl Topology {
         self.text(instance, "node_id").unwrap_or_default()
     }
 
+    /// Returns the name and the instance ID of each scaling group that an instance is a member of.
+    pub(crate) fn groups_of(&self, instance: &str) -> impl Iterator<Item = (&str, &str)> {
+        let groups = self
+            .instance(instance)
+            .and_then(|instance| instance["scaling_groups"].as_array());
+        let groups = groups.into_iter().flatten();
+        groups.filter_map(|group| group["name"].as_str().zip(group["id"].as_str()))
+    }
+
     pub(crate) fn state_of(&self, instance: &str) -> &str {
         self.text(instance, "state").unwrap_or("uninitialized")
     }

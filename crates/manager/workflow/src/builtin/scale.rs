@@ -1,6 +1,8 @@
 //! The scale workflow. It adds or removes instances with a deployment modification, and installs or uninstalls them
 //! while the modification is open. A partial failure is rolled back.
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::Value;
 
 use super::{Effect, NextAction, Phase, PlanError, is_set};
@@ -132,58 +134,57 @@ pub(super) fn requested_scaling(parameters: &Value, topology: &Topology, groups:
             min.unwrap_or(0)
         ));
     }
-    let unknown: Vec<&str> = include
-        .iter()
-        .chain(&exclude)
-        .map(String::as_str)
-        .filter(|id| !topology.has(id))
-        .collect();
-    if !unknown.is_empty() {
-        return rejected(format!("These instances do not exist: {}", unknown.join(", ")));
-    }
-    let is_member = |node: &str| {
-        node == entity
-            || groups[entity]["members"]
-                .as_array()
-                .is_some_and(|members| members.iter().any(|member| member == node))
-    };
-    if let Some(other) = include
-        .iter()
-        .chain(&exclude)
-        .find(|id| !is_member(topology.node_of(id)))
-    {
-        return rejected(format!(
-            "Instance {other} belongs to {}, but {entity} is being scaled: name instances of {entity} instead",
-            topology.node_of(other)
-        ));
-    }
-    let count_of = |ids: &[String], node: &str| ids.iter().filter(|id| topology.node_of(id) == node).count() as i64;
-    // The count applies to each container, so a node in several containers keeps a multiple of it.
-    let containers = |node: &str| {
-        (topology
-            .instance_ids()
-            .filter(|id| topology.node_of(id) == node)
-            .count() as i64
-            / current.max(1))
-        .max(1)
-    };
-    if let Some(node) = exclude
-        .iter()
-        .map(|id| topology.node_of(id))
-        .find(|node| count_of(&exclude, node) > instances * containers(node))
-    {
-        return rejected(format!(
-            "exclude_instances names {} instances of {node}, but only {instances} would remain",
-            count_of(&exclude, node)
-        ));
-    }
-    if let Some(both) = include.iter().find(|id| exclude.contains(id)) {
-        return rejected(format!("Instance {both} was both excluded and included"));
-    }
-    Ok(Scaling {
+    let scaling = Scaling {
         entity: entity.to_owned(),
         instances,
         include,
         exclude,
-    })
+    };
+    check_named_instances(&scaling, current, topology).map_err(PlanError::Parameter)?;
+    Ok(scaling)
+}
+
+/// Checks the included and excluded instances. An instance of a group is named by its own ID or by that of a member.
+fn check_named_instances(scaling: &Scaling, current: i64, topology: &Topology) -> Result<(), String> {
+    let Scaling { entity, instances, .. } = scaling;
+    // The node or group that each ID belongs to.
+    let mut owners = HashMap::new();
+    // The instance of the scaled entity that each acceptable ID stands for.
+    let mut scaled = HashMap::new();
+    for id in topology.instance_ids() {
+        let own = (topology.node_of(id), id);
+        for (owner, instance) in topology.groups_of(id).chain([own]) {
+            owners.insert(instance, owner);
+            if owner == entity {
+                scaled.extend([(id, instance), (instance, instance)]);
+            }
+        }
+    }
+    let named = || scaling.include.iter().chain(&scaling.exclude).map(String::as_str);
+    let unknown: Vec<&str> = named().filter(|id| !owners.contains_key(id)).collect();
+    if !unknown.is_empty() {
+        return Err(format!("These instances do not exist: {}", unknown.join(", ")));
+    }
+    if let Some(other) = named().find(|id| !scaled.contains_key(id)) {
+        return Err(format!(
+            "Instance {other} belongs to {}, but {entity} is being scaled: name instances of {entity} instead",
+            owners[other]
+        ));
+    }
+    let excluded: HashSet<&str> = scaling.exclude.iter().map(|id| scaled[id.as_str()]).collect();
+    let total = owners.values().filter(|owner| **owner == entity).count() as i64;
+    // The count applies to each container, so an entity in several containers keeps a multiple of it.
+    let containers = (total / current.max(1)).max(1);
+    let remaining = instances.saturating_mul(containers);
+    if excluded.len() as i64 > remaining {
+        return Err(format!(
+            "exclude_instances names {} instances of {entity}, but only {remaining} would remain",
+            excluded.len()
+        ));
+    }
+    let mut included = scaling.include.iter().map(|id| scaled[id.as_str()]);
+    match included.find(|id| excluded.contains(id)) {
+        Some(both) => Err(format!("Instance {both} was both excluded and included")),
+        None => Ok(()),
+    }
 }
