@@ -38,9 +38,10 @@ fn blueprint(random: &mut StdRng) -> String {
         }
         let mut relationships = Vec::new();
         for target in nodes.keys().skip(1) {
-            if random.random_bool(0.5) {
+            let count = random.random_range(0..=2);
+            for kind in ["connected_to", "depends_on"].choose_multiple(random, count) {
                 relationships.push(json!({
-                    "type": "cloudify.relationships.connected_to", "target": target,
+                    "type": format!("cloudify.relationships.{kind}"), "target": target,
                     "source_interfaces": {"custom": some_of(random, &["ping"], &operations)},
                 }));
             }

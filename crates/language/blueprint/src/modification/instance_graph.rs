@@ -70,6 +70,15 @@ impl InstanceGraph {
         self.vertices.get(id)
     }
 
+    pub(super) fn into_relationships(self) -> HashMap<Text, Vec<InstanceRelationship>> {
+        let mut by_instance = HashMap::default();
+        for (id, vertex) in self.vertices {
+            let relationships = vertex.links.into_iter().filter_map(|link| link.relationship);
+            by_instance.insert(id, relationships.collect());
+        }
+        by_instance
+    }
+
     /// Builds the graph of the existing instances, which were created from the templates in `graph`.
     pub(super) fn before(instances: &[Instance], graph: &Graph<'_>) -> Result<Self, BlueprintError> {
         let mut instance_graph = Self::default();

@@ -14,7 +14,7 @@ use rustc_hash::FxHashMap as HashMap;
 use serde::ser::{Serialize, Serializer};
 
 use crate::plan::Node;
-use crate::topology::{Graph, IdSource, Instance, Template, expand};
+use crate::topology::{Graph, IdSource, Instance, InstanceRelationship, Template, expand};
 use crate::{BlueprintError, Map, Text};
 
 pub use request::{Change, Changes};
@@ -88,6 +88,9 @@ pub struct Modification {
     /// Removed instances with all their relationships, and related instances with their relationships to the removed
     /// ones.
     pub removed_and_related: Vec<ModifiedInstance>,
+    /// All relationships of each instance afterwards. The lists above compare only the targets, and not the types.
+    #[serde(skip)]
+    pub relationships: HashMap<Text, Vec<InstanceRelationship>>,
 }
 
 /// Computes a modification.
@@ -129,6 +132,7 @@ pub fn modify(
         extended_and_related,
         reduced_and_related,
         removed_and_related,
+        relationships: after.into_relationships(),
     })
 }
 

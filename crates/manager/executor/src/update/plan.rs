@@ -87,7 +87,7 @@ pub(super) fn build_update_plan(
         instances: &instances,
     };
     let modification = modify(&situation, &rescaled(rows, &plan), &mut RandomSuffix)?;
-    let changes = InstanceChanges::new(&plan, &instances, &modification);
+    let changes = InstanceChanges::new(&instances, &modification);
     let dependencies = deployment_dependencies(&plan, &changes.instances(&modification))?;
     let old_relationships: HashMap<&str, &Value> =
         rows.nodes.iter().map(|row| (&*row.id, &row.relationships)).collect();
@@ -266,36 +266,20 @@ struct InstanceChanges<'i> {
 }
 
 impl<'i> InstanceChanges<'i> {
-    fn new(plan: &Plan, instances: &'i [Instance], modification: &'i Modification) -> Self {
+    fn new(instances: &'i [Instance], modification: &'i Modification) -> Self {
         let marked = |list: &'i [ModifiedInstance], mark: ModificationKind| -> BTreeSet<&'i str> {
             let marked = list.iter().filter(|modified| modified.kind == Some(mark));
             marked.map(|modified| &*modified.instance.id).collect()
         };
-        let by_instance = |lists: [&'i [ModifiedInstance]; 2]| {
-            let mut found: HashMap<&str, Vec<&InstanceRelationship>> = HashMap::new();
-            for ModifiedInstance { instance, .. } in lists.into_iter().flatten() {
-                found.entry(&instance.id).or_default().extend(&instance.relationships);
-            }
-            found
-        };
-        let gained = by_instance([&modification.added_and_related, &modification.extended_and_related]);
-        let lost = by_instance([&modification.removed_and_related, &modification.reduced_and_related]);
-        let nodes: HashMap<&str, &Node> = plan.nodes.iter().map(|node| (&*node.name, node)).collect();
         let removed = marked(&modification.removed_and_related, ModificationKind::Removed);
         let kept = instances.iter().filter(|instance| !removed.contains(&*instance.id));
-        let kept = kept.map(|current| {
-            let [gained, lost] =
-                [&gained, &lost].map(|found| found.get(&*current.id).map(Vec::as_slice).unwrap_or_default());
-            let retained = current
+        let kept = kept.map(|current| KeptInstance {
+            current,
+            relationships: modification
                 .relationships
-                .iter()
-                .filter(|candidate| !lost.contains(candidate));
-            let all: Vec<&InstanceRelationship> = retained.chain(gained.iter().copied()).collect();
-            let node = nodes.get(&*current.node_id);
-            KeptInstance {
-                current,
-                relationships: node.map(|node| in_declared_order(node, &all)).unwrap_or_default(),
-            }
+                .get(&current.id)
+                .unwrap_or(&current.relationships)
+                .clone(),
         });
         Self {
             kept: kept.collect(),
@@ -400,42 +384,4 @@ impl<'i> InstanceChanges<'i> {
             instances: kept.map(instance).collect::<Result<_, UpdateError>>()?,
         })
     }
-}
-
-/// Returns the relationships that the node declares, in declaration order. A relationship whose declared type has
-/// changed gets the new type.
-fn in_declared_order(node: &Node, all: &[&InstanceRelationship]) -> Vec<InstanceRelationship> {
-    let is_declared = |candidate: &InstanceRelationship| {
-        let mut declared = node.relationships.iter();
-        declared
-            .any(|declared| declared.target_id == candidate.target_name && declared.type_name == candidate.type_name)
-    };
-    let mut ordered: Vec<InstanceRelationship> = Vec::new();
-    for declared in &node.relationships {
-        let existing = || {
-            all.iter()
-                .filter(|candidate| candidate.target_name == declared.target_id)
-        };
-        let mut same = existing()
-            .filter(|candidate| candidate.type_name == declared.type_name)
-            .peekable();
-        let found: Vec<InstanceRelationship> = if same.peek().is_some() {
-            same.map(|candidate| (*candidate).clone()).collect()
-        } else {
-            let retyped =
-                existing()
-                    .filter(|candidate| !is_declared(candidate))
-                    .map(|candidate| InstanceRelationship {
-                        type_name: declared.type_name.clone(),
-                        ..(*candidate).clone()
-                    });
-            retyped.collect()
-        };
-        for relationship in found {
-            if !ordered.contains(&relationship) {
-                ordered.push(relationship);
-            }
-        }
-    }
-    ordered
 }
