@@ -117,8 +117,8 @@ fn plan(file: &Path, input_args: &[String], resolve: &[PathBuf], deployment: boo
         }
     };
     let request = DeploymentRequest {
-        inputs: inputs.values,
-        auto_correct: inputs.has_untyped_strings,
+        inputs,
+        auto_correct: true,
         ..DeploymentRequest::default()
     };
     match deployment_plan(&plan, &request, &NoManager, &mut RandomSuffix) {
@@ -296,6 +296,19 @@ mod tests {
         assert_eq!(underline("\tähre: 'a b' # c", 8), "\t      ^^^^^");
         assert_eq!(underline("土: {土: x}", 5), "     ^^");
         assert_eq!(underline("", 1), "^");
+    }
+
+    #[test]
+    fn a_plan_converts_text_inputs_in_every_form() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("blueprint.yaml");
+        let text = "tosca_definitions_version: cloudify_dsl_1_5\ninputs: {port: {type: integer}}\n\
+                    node_types: {t: {}}\nnode_templates: {a: {type: t}}\n";
+        std::fs::write(&file, text).unwrap();
+        for inputs in ["port=80", "port: '80'", r#"{"port": "80"}"#] {
+            assert_eq!(plan(&file, &[inputs.into()], &[], true), ExitCode::SUCCESS, "{inputs}");
+        }
+        assert_eq!(plan(&file, &["port: http".into()], &[], true), ExitCode::FAILURE);
     }
 
     #[test]

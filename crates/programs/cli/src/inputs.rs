@@ -6,15 +6,6 @@ use std::path::Path;
 use conclave_blueprint::{Map, Value};
 use serde_json::Value as Json;
 
-/// The merged values of all `--inputs` arguments.
-#[derive(Debug, Default)]
-pub(crate) struct Inputs {
-    pub(crate) values: Map,
-    /// Whether some values were given as `key=value` strings, which must be converted to the declared number or boolean
-    /// types.
-    pub(crate) has_untyped_strings: bool,
-}
-
 /// An error in the inputs, with its position.
 #[derive(Debug)]
 pub(crate) struct InputsError {
@@ -34,8 +25,8 @@ impl InputsError {
 }
 
 /// Reads and merges all arguments. If a name occurs more than once, the last value wins.
-pub(crate) fn read(arguments: &[String]) -> Result<Inputs, InputsError> {
-    let mut inputs = Inputs::default();
+pub(crate) fn read(arguments: &[String]) -> Result<Map, InputsError> {
+    let mut inputs = Map::new();
     for argument in arguments {
         let path = Path::new(argument);
         if path.is_dir() {
@@ -48,15 +39,14 @@ pub(crate) fn read(arguments: &[String]) -> Result<Inputs, InputsError> {
             files.retain(|file| file.is_file());
             files.sort();
             for file in files {
-                merge(&mut inputs.values, from_file(&file)?);
+                merge(&mut inputs, from_file(&file)?);
             }
         } else if path.is_file() {
-            merge(&mut inputs.values, from_file(path)?);
+            merge(&mut inputs, from_file(path)?);
         } else if let Some(pairs) = pairs(argument) {
-            inputs.has_untyped_strings = true;
-            inputs.values.extend(pairs);
+            inputs.extend(pairs);
         } else if argument.contains([':', '{']) && !argument.ends_with(".yaml") && !argument.ends_with(".json") {
-            merge(&mut inputs.values, from_text(argument, "--inputs")?);
+            merge(&mut inputs, from_text(argument, "--inputs")?);
         } else {
             return Err(InputsError::new(format!(
                 "{argument} is not a file, a key=value list, or inline YAML or JSON"
@@ -133,7 +123,7 @@ mod tests {
     fn values(arguments: &[&str]) -> Result<Json, String> {
         let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
         let inputs = read(&arguments).map_err(|error| error.message)?;
-        Ok(Value::from(inputs.values).to_json())
+        Ok(Value::from(inputs).to_json())
     }
 
     #[test]
