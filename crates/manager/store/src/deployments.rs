@@ -118,7 +118,8 @@ pub struct DeploymentChange {
 
 /// Locks a deployment's row until the transaction ends, and returns its row ID.
 pub(crate) async fn lock_deployment(transaction: &Transaction<'_>, tenant: &str, id: &str) -> Result<i64, StoreError> {
-    let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
+    // `FOR UPDATE` would also block the foreign key checks of running workflows.
+    let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE";
     let row = transaction.read_opt(find, &[&tenant, &id]).await?;
     Ok(row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
 }
@@ -201,9 +202,14 @@ impl Store {
     /// with the reason why it cannot be deleted.
     pub async fn deployment_delete(&self, target: &WritableResource, force: bool) -> Result<(), StoreError> {
         let (tenant, id) = (target.tenant(), target.id());
+        // A killed operation could otherwise write into the directories of a new deployment with the same ID.
+        self.directory_wait_for_stopping(tenant, id).await?;
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        let row_id = lock_deployment(&transaction, tenant, id).await?;
+        // Unlike `lock_deployment`, this also excludes new rows that refer to the deployment.
+        let lock = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
+        let row = transaction.read_opt(lock, &[&tenant, &id]).await?;
+        let row_id: i64 = row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0);
         let running = "SELECT id::text FROM executions WHERE deployment_row_id = $1
             AND status NOT IN ('terminated', 'failed', 'cancelled') LIMIT 1";
         if let Some(row) = transaction.read_opt(running, &[&row_id]).await? {

@@ -186,6 +186,7 @@ impl Store {
 
     /// Applies the outcome of an occurrence and advances the schedule to `next`. Returns `false` if the schedule has
     /// changed since it was read, because another manager handled the occurrence first or a user edited the schedule.
+    /// It also returns `false` while the deployment is locked; the occurrence then stays due.
     ///
     /// # Errors
     /// Fails like [`Store::execution_create`]. The schedule is unchanged in that case.
@@ -197,7 +198,14 @@ impl Store {
     ) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        lock_deployment(&transaction, &schedule.owner.tenant, &schedule.deployment).await?;
+        // Waiting for a long request would hold up all other schedules.
+        let lock = "SELECT FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE SKIP LOCKED";
+        let locked = transaction
+            .read_opt(lock, &[&schedule.owner.tenant, &schedule.deployment])
+            .await?;
+        if locked.is_none() {
+            return Ok(false);
+        }
         let reason = match occurrence {
             Occurrence::Started(..) => None,
             Occurrence::Missed(reason) => Some(reason),
