@@ -147,6 +147,49 @@ async fn the_next_execution_waits_until_a_cancelled_operation_has_saved_its_stat
     }
 }
 
+/// Starts a script, and kills its execution once the script has created the file `STARTED`.
+async fn start_and_kill(test: &TestCluster, deployment: &Scripted, script: &str) {
+    let started = test.dir().join("started");
+    let script = script.replace("STARTED", started.to_str().unwrap());
+    let execution = deployment.start(&test.client(1), &script).await;
+    wait_for("the script", TIMEOUT, || async { std::fs::remove_file(&started).ok() }).await;
+    test.api(1)
+        .send(&format!("POST /executions/{execution}"), json!({"action": "kill"}))
+        .await;
+    Scripted::finish(&test.client(1), &execution).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_children_of_a_cancelled_operation_save_their_state_and_end() {
+    let test = TestCluster::standalone().await;
+    let client = test.client(1);
+    let stack = Scripted::create(&client, "stack").await;
+    let tool = "trap 'sleep 0.5; echo saved > state; exit 1' TERM; touch STARTED; while :; do sleep 0.1; done";
+    let python = format!(
+        "import fcntl, signal, subprocess, sys\nfrom cloudify import ctx\n# HANDLER\n\
+         lock = open('lock', 'w')\nfcntl.flock(lock, fcntl.LOCK_EX)\n\
+         subprocess.Popen(['sleep', '600'], stdout=lock, start_new_session=True)\n\
+         subprocess.Popen(['bash', '-c', {tool:?}]).wait()"
+    );
+    let with_handler = python.replace("# HANDLER", "signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))");
+    for script in [format!("bash -c {tool:?}; true"), python, with_handler] {
+        start_and_kill(&test, &stack, &script).await;
+        stack
+            .run(&client, "grep saved state; rm state; flock --wait 30 lock true")
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_waits_until_a_killed_operation_has_ended() {
+    let test = TestCluster::standalone().await;
+    let stack = Scripted::create(&test.client(1), "stack").await;
+    let script = "trap 'sleep 2; touch STARTED.end; exit 1' TERM; touch STARTED; while :; do sleep 0.1 || true; done";
+    start_and_kill(&test, &stack, script).await;
+    test.api(1).send("DELETE /deployments/stack", Value::Null).await;
+    assert!(test.dir().join("started.end").exists());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_quota_blocks_an_uninstall() {
     let config = json!({"operations": {"workdir_files": 10, "workdir_size": 1, "tenant_disk": 50}});

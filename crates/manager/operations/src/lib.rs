@@ -48,6 +48,7 @@ mod scripts;
 mod services;
 mod session;
 mod suspension;
+mod termination;
 
 pub use api::ApiAccess;
 pub use call::{

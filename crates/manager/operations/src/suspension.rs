@@ -125,7 +125,7 @@ impl Drop for Suspension {
     }
 }
 
-fn children_by_parent() -> HashMap<i32, Vec<Process>> {
+pub(crate) fn children_by_parent() -> HashMap<i32, Vec<Process>> {
     let mut children: HashMap<i32, Vec<Process>> = HashMap::new();
     for process in process::find(|_| true) {
         if let Some(parent) = process.parent() {
@@ -136,7 +136,7 @@ fn children_by_parent() -> HashMap<i32, Vec<Process>> {
 }
 
 /// Returns a process and its descendants, parents first.
-fn process_tree(root: Process, children: &HashMap<i32, Vec<Process>>) -> Vec<Process> {
+pub(crate) fn process_tree(root: Process, children: &HashMap<i32, Vec<Process>>) -> Vec<Process> {
     let mut tree = vec![root];
     let mut next = 0;
     while let Some(parent) = tree.get(next) {

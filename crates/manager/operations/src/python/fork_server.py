@@ -49,6 +49,7 @@ IMPORT_LIMIT = 10
 OUTPUT_LIMIT = 32 << 20
 LOG_LIMIT = 10 << 20
 CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
+KILL_GRACE_SECONDS = 5
 PR_SET_PDEATHSIG = 1
 PR_SET_NO_NEW_PRIVS = 38
 MARK = 'CONCLAVE_OPERATION'
@@ -148,6 +149,14 @@ def end_what_they_started(orders):
         time.sleep(0.01)
 
 
+def has_members(group):
+    try:
+        os.killpg(group, 0)
+    except OSError:
+        return False
+    return True
+
+
 def take_output(directory):
     """What the operation has left for whoever ordered it; its folder goes."""
     path = os.path.join(directory, 'output.json')
@@ -176,6 +185,8 @@ class Server(object):
         for end in (self.reports, self.reporting, self.wakeup_writer):
             os.set_blocking(end, False)
         self.children = {}
+        # The children that died from SIGTERM, each with the time until which its process group may save its state.
+        self.deadlines = {}
         self.known = set()
         self.crashed = set()
         self.wanted = []
@@ -197,8 +208,9 @@ class Server(object):
         self.answer(ready=self.me)
         received = {self.orders: b'', self.reports: b''}
         while True:
-            ready, _, _ = select.select(list(received) + [self.wakeup_reader], [], [], 0 if self.wanted else None)
-            if not ready:
+            timeout = 0.02 if self.deadlines else None
+            ready, _, _ = select.select(list(received) + [self.wakeup_reader], [], [], 0 if self.wanted else timeout)
+            if self.wanted and not ready:
                 self.prepare(self.wanted.pop())
             for source in ready:
                 data = os.read(source, 65536)
@@ -228,19 +240,29 @@ class Server(object):
         os._exit(0)
 
     def reap(self):
-        while self.children:
+        for child, deadline in list(self.deadlines.items()):
+            if time.monotonic() >= deadline or not has_members(child):
+                del self.deadlines[child]
+                self.finish(child, -signal.SIGTERM)
+        while len(self.children) > len(self.deadlines):
             child, status = os.waitpid(-1, os.WNOHANG)
             if not child:
                 return
-            order = self.children.pop(child, None)
-            if order is None:
+            if child not in self.children:
                 continue
             code = -os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
-            if -code in CRASHES:
-                self.crashed.add(order['module'])
-            if code < 0:
-                end_what_they_started([order])
-            self.answer(id=order['id'], code=code, output=take_output(order['directory']))
+            if code == -signal.SIGTERM and has_members(child):
+                self.deadlines[child] = time.monotonic() + KILL_GRACE_SECONDS
+            else:
+                self.finish(child, code)
+
+    def finish(self, child, code):
+        order = self.children.pop(child)
+        if -code in CRASHES:
+            self.crashed.add(order['module'])
+        if code < 0:
+            end_what_they_started([order])
+        self.answer(id=order['id'], code=code, output=take_output(order['directory']))
 
     def start(self, order):
         order['directory'] = order['environment'][MARK] = new_directory(order['cwd'])

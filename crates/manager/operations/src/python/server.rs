@@ -22,6 +22,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use crate::execution_environment::ExecutionEnvironment;
 use crate::sandbox::file_access::FileAccess;
 use crate::sandbox::{Program, signal_group};
+use crate::termination::{Descendants, wait_for_group};
 
 /// Timeout for starting a server. Startup normally takes a quarter of a second, but can take much longer under load.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -359,11 +360,16 @@ impl ForkedProcess {
 
     /// Stops the process group with `SIGTERM`, followed by `SIGKILL`.
     pub(super) async fn kill(&mut self) {
+        let descendants = Descendants::of(self.group);
         self.signal(Signal::SIGTERM);
-        if tokio::time::timeout(KILL_GRACE_PERIOD, &mut self.exit).await.is_err() {
+        let exits = futures::future::join(&mut self.exit, wait_for_group(self.group));
+        if tokio::time::timeout(KILL_GRACE_PERIOD, exits).await.is_err() {
             tracing::info!(pid = self.group, "an operation ignored SIGTERM; killing it");
         }
         self.signal(Signal::SIGKILL);
+        if let Err(error) = descendants.kill(self.ids) {
+            tracing::warn!(pid = self.group, %error, "failed to kill the child processes of an operation");
+        }
         self.has_exited = true;
     }
 

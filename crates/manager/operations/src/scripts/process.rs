@@ -20,6 +20,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use super::supervisor::{NAME, ScriptSpec, SupervisorReport, SupervisorRequest};
 use crate::execution_environment::ExecutionEnvironment;
 use crate::sandbox::Program;
+use crate::termination::wait_for_group;
 
 /// Grace period between `SIGTERM` and `SIGKILL`.
 pub(crate) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -179,6 +180,7 @@ impl RunningProcess {
     /// Returns the script's output pipes and a handle for waiting on it concurrently.
     pub(crate) fn parts(&mut self) -> (&mut ChildStdout, &mut ChildStderr, ScriptWatcher<'_>) {
         let watch = ScriptWatcher {
+            group: self.id,
             connection: &mut self.supervisor.connection,
             exited: &mut self.exited,
         };
@@ -206,6 +208,7 @@ impl RunningProcess {
 
 /// Waits for a script and signals it.
 pub(crate) struct ScriptWatcher<'p> {
+    group: i32,
     connection: &'p mut Connection,
     exited: &'p mut Option<(i32, bool)>,
 }
@@ -227,16 +230,18 @@ impl ScriptWatcher<'_> {
         }
     }
 
-    /// Sends `SIGTERM` to the script's process group, and waits up to [`KILL_GRACE_PERIOD`] for the script to exit.
+    /// Sends `SIGTERM` to the script's process group, and waits up to [`KILL_GRACE_PERIOD`] for the group to exit.
     pub(crate) async fn terminate(&mut self) {
         let signal_and_wait = async {
             self.connection
                 .send_request(&SupervisorRequest::Signal(Signal::SIGTERM as i32))
                 .await?;
-            self.wait().await
+            self.wait().await?;
+            wait_for_group(self.group).await;
+            std::io::Result::Ok(())
         };
         match tokio::time::timeout(KILL_GRACE_PERIOD, signal_and_wait).await {
-            Ok(Ok(_)) => {}
+            Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::info!(%error, "failed to send SIGTERM to a script"),
             Err(_) => tracing::info!("a script ignored SIGTERM; killing it"),
         }
