@@ -1,9 +1,11 @@
-//! Python operations send their requests to another manager while their own is hung.
+//! Python operations send their requests to another manager while their own is hung, and the code of a custom
+//! workflow is suspended.
 
 use std::time::Duration;
 
 use conclave_chaos_tests::suspended_processes::FrozenProcesses;
 use conclave_chaos_tests::{Scripted, TestCluster, wait_for};
+use serde_json::json;
 
 /// After the manager hangs, the script uses an open connection, the file server and a new client.
 const SCRIPT: &str = "import os, time
@@ -43,4 +45,33 @@ async fn python_operation_finishes_through_another_manager() {
     assert_eq!(starts(), format!("node{node}"));
     let instances = api.instances("hung", "node").await;
     assert_eq!(instances[0]["runtime_properties"]["done"], "yes");
+}
+
+const WORKFLOW: &str = "import os, pathlib, time
+pathlib.Path('SIGNALS', os.environ['MANAGER_NAME']).write_text(str(os.getpid()))
+time.sleep(600)
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_code_of_a_workflow_is_suspended_while_its_manager_hangs() {
+    let timeout = Duration::from_secs(120);
+    let test = TestCluster::minimal(3).await;
+    let workflow = WORKFLOW.replace("SIGNALS", test.dir().to_str().unwrap());
+    let blueprint = "node_templates: {node: {type: cloudify.nodes.Root}}\nworkflows: {custom: custom.py}";
+    test.api(1)
+        .deploy("custom", blueprint, &[("custom.py", &workflow)])
+        .await;
+    test.api(1).start("custom", "custom", json!({})).await;
+    let process_on = |node: u8| {
+        let text = std::fs::read_to_string(test.dir().join(format!("node{node}"))).ok()?;
+        Some((node, text.parse::<i32>().ok()?))
+    };
+    let (node, pid) = wait_for("the workflow", timeout, || async { (1..=3).find_map(process_on) }).await;
+    let status = || std::fs::read_to_string(format!("/proc/{pid}/status"));
+    let mut frozen = FrozenProcesses::default();
+    frozen.freeze(test.cluster.manager(node).unwrap());
+    wait_for("the suspension", timeout, || async {
+        status().unwrap().find("T (stopped)")
+    })
+    .await;
 }

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use conclave_agent_protocol::TaskRequest;
 use conclave_operations::{Outcome, SubmittedOperation, WorkflowMessage};
 use conclave_runtime::FailureTimeout;
 use tokio::sync::{mpsc, oneshot};
 
+use super::lease::{RENEWAL_INTERVAL, renew_workflow};
 use super::spool::{self, SpooledResult};
 use super::task::{Response, Task};
 use super::{FinishedOperation, Worker};
@@ -104,10 +105,17 @@ async fn receive(
     } else {
         PING_TIMEOUT.get()
     };
+    let mut previous_ping = Instant::now();
     loop {
         let (message, payload) = tokio::time::timeout(timeout, reader.receive()).await??;
         match message {
-            FromManager::Ping(stored) => task.output.confirm(stored),
+            FromManager::Ping(stored) => {
+                task.output.confirm(stored);
+                if workflow_messages.is_some() {
+                    // At its first ping after a hang, a manager does not know yet whether it still owns the execution.
+                    renew_workflow(task, std::mem::replace(&mut previous_ping, Instant::now()));
+                }
+            }
             FromManager::Cancel => task.cancel.fire(),
             FromManager::Response(number, result) => {
                 let respond = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
@@ -120,7 +128,11 @@ async fn receive(
             FromManager::Word(workflow_message) => {
                 if let Some(workflow_messages) = &workflow_messages {
                     // The workflow's process may have exited; its result follows.
-                    let _exited = workflow_messages.send(workflow_message).await;
+                    let mut sending = std::pin::pin!(workflow_messages.send(workflow_message));
+                    // A full queue holds up the pings, and a suspended process would never empty it.
+                    while tokio::time::timeout(RENEWAL_INTERVAL, &mut sending).await.is_err() {
+                        renew_workflow(task, Instant::now());
+                    }
                 }
             }
         }

@@ -1,5 +1,6 @@
 //! Renews the leases of operations, and suspends an operation before another node may repeat it.
 
+use std::convert::Infallible;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use super::task::Task;
 use crate::{ManagerError, ManagerRequest, TaskInfo};
 
 /// The interval between lease renewals. Operations that finish sooner never renew their lease.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The time at which an operation was last known to be allowed to run.
@@ -39,7 +40,20 @@ fn lease(task: &Task) -> MutexGuard<'_, Lease> {
     task.lease.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Renews the lease of a workflow's code, whose manager was responsive at `time`.
+pub(super) fn renew_workflow(task: &Task, time: Instant) {
+    lease(task).renewed = time;
+}
+
 impl Worker {
+    /// Suspends the code of a workflow while its manager hangs, because another manager may call it again.
+    pub(super) async fn enforce_workflow_lease(&self, task: &Arc<Task>) -> Infallible {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            enforce(vec![Arc::clone(task)], self.managers.access.hosts().len()).await;
+        }
+    }
+
     /// Runs until the worker's directory is deleted, which means that the node has been wiped.
     pub(super) async fn renew_leases(&self) {
         let renewing = async {

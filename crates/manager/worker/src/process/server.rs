@@ -167,7 +167,10 @@ impl Worker {
                 handed_over,
                 workflow_messages: message_sender,
             };
-            attachment.serve(&task, Some(link)).await;
+            tokio::select! {
+                () = attachment.serve(&task, Some(link)) => {}
+                never = self.enforce_workflow_lease(&task) => match never {},
+            }
             task.cancel.fire();
         };
         tokio::join!(running, serving);
