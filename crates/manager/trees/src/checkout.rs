@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conclave_attempts::{CommitVerdict, Position, keeps_leftovers};
-use conclave_cluster_state::files::FilePath;
+use conclave_cluster_state::files::{Entry, FilePath};
 use conclave_filesync::FileSyncError;
 use uuid::Uuid;
 
@@ -58,6 +58,7 @@ pub struct Checkout {
     lock_dir: PathBuf,
     node: String,
     warnings: Vec<String>,
+    rewritten_bytes: u64,
 }
 
 struct LockGuard(File);
@@ -79,6 +80,7 @@ impl Checkout {
             lock_dir,
             node,
             warnings: Vec::new(),
+            rewritten_bytes: 0,
         }
     }
 
@@ -198,6 +200,11 @@ impl Checkout {
         }
     }
 
+    /// Returns how much the last commit stored beyond the growth of its files. No quota limits that amount.
+    pub fn rewritten_bytes(&self) -> u64 {
+        self.rewritten_bytes
+    }
+
     /// Moves local changes away, unless they are leftovers that are still the newest state.
     fn clean(&mut self, repository: &dyn Repository, head: Head, interrupted_in: Option<i64>) -> Result<()> {
         let mut stored: Vec<Entries> = Vec::new();
@@ -234,6 +241,7 @@ impl Checkout {
     }
 
     fn commit_locked(&mut self, repository: &dyn Repository, commit: &Commit<'_>) -> Result<CommitReport> {
+        self.rewritten_bytes = 0;
         let mut captures = Vec::new();
         for (_, copy) in &mut self.copies {
             captures.push(Capture::start(copy, commit.quota)?);
@@ -273,6 +281,8 @@ impl Checkout {
                 purpose: &commit.purpose,
             };
             self.propose(repository, head, &draft, &mut writer, &mut report)?;
+            let added_bytes = draft.changes.iter().map(growth).sum();
+            self.rewritten_bytes = writer.written_bytes.saturating_sub(added_bytes);
         }
         for (_, copy) in &mut self.copies {
             if !report.is_fenced && copy.has_pending_commit() {
@@ -331,6 +341,11 @@ impl Checkout {
             }
         }
     }
+}
+
+fn growth(change: &Change) -> u64 {
+    let size = |entry: &Option<Entry>| entry.as_ref().and_then(Entry::file).map_or(0, |file| file.size);
+    size(&change.after).saturating_sub(size(&change.before))
 }
 
 struct Draft<'a> {

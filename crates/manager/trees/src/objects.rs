@@ -180,6 +180,8 @@ pub struct ObjectWriter<'a> {
     seen: HashSet<ContentHash>,
     unchecked: Batch,
     missing: Batch,
+    /// The size of the objects that this writer has sent to the store.
+    pub(crate) written_bytes: u64,
 }
 
 impl<'a> ObjectWriter<'a> {
@@ -189,6 +191,7 @@ impl<'a> ObjectWriter<'a> {
             seen: HashSet::new(),
             unchecked: Batch::default(),
             missing: Batch::default(),
+            written_bytes: 0,
         }
     }
 
@@ -241,6 +244,7 @@ impl<'a> ObjectWriter<'a> {
         if batch.objects.is_empty() {
             return Ok(());
         }
+        self.written_bytes += batch.bytes as u64;
         self.store
             .write(batch.objects.into_iter().map(|(_, object)| object).collect())
     }

@@ -416,6 +416,17 @@ fn a_directory_over_its_quota_keeps_its_state_files_and_can_shrink() {
 }
 
 #[test]
+fn only_replaced_contents_count_as_rewritten() {
+    let store = Memory::default();
+    let mut copy = Copy::new(&store, "a");
+    for (seed, expected_mebibytes) in [(1, 0), (2, 2), (2, 0)] {
+        copy.write("data", random_bytes(2 << 20, seed));
+        copy.push();
+        assert_eq!(copy.copy.rewritten_bytes() >> 20, expected_mebibytes);
+    }
+}
+
+#[test]
 fn equal_contents_are_stored_once() {
     let store = Memory::default();
     let mut copy = Copy::new(&store, "a");

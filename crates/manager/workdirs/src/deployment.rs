@@ -226,10 +226,13 @@ impl Session {
         &self.deployment.next_checkpoint
     }
 
-    /// Exchanges changes with the store while the operation runs.
-    pub(crate) async fn checkpoint(&self) -> Result<()> {
+    /// Exchanges changes with the store while the operation runs. Returns [`Checkout::rewritten_bytes`].
+    pub(crate) async fn checkpoint(&self) -> Result<u64> {
         self.deployment
-            .locked(|deployment, checkout| deployment.exchange(checkout, true))
+            .locked(|deployment, checkout| {
+                deployment.exchange(checkout, true)?;
+                Ok(checkout.rewritten_bytes())
+            })
             .await
     }
 

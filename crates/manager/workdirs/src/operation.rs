@@ -23,6 +23,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 /// After a slow checkpoint, the next one waits for this multiple of its duration, up to the maximum.
 const CHECKPOINT_PAUSE_FACTOR: u32 = 3;
 const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+/// Replaced contents occupy every node's disk until they are collected, so checkpoints store them at a limited rate.
+const REWRITTEN_BYTES_PER_SECOND: u64 = 512 << 10;
+const MAX_REWRITE_PAUSE: Duration = Duration::from_secs(600);
 const WORKFLOW_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Workdirs {
@@ -213,15 +216,21 @@ async fn checkpoint_periodically(session: &Session) -> Infallible {
         let started = Instant::now();
         if *next <= started {
             let pause = match session.checkpoint().await {
-                Ok(()) => started.elapsed() * CHECKPOINT_PAUSE_FACTOR,
+                Ok(rewritten_bytes) => pause_after(started.elapsed(), rewritten_bytes),
                 // The commit at the end of the operation reports a persistent failure to the user.
                 Err(error) => {
                     tracing::info!(%error, "failed to store a checkpoint of a running operation; retrying");
-                    Duration::ZERO
+                    CHECKPOINT_INTERVAL
                 }
             };
-            *next = Instant::now() + pause.clamp(CHECKPOINT_INTERVAL, MAX_CHECKPOINT_INTERVAL);
+            *next = Instant::now() + pause;
         }
         due = *next;
     }
+}
+
+fn pause_after(duration: Duration, rewritten_bytes: u64) -> Duration {
+    let for_duration = (duration * CHECKPOINT_PAUSE_FACTOR).clamp(CHECKPOINT_INTERVAL, MAX_CHECKPOINT_INTERVAL);
+    let for_size = Duration::from_secs(rewritten_bytes / REWRITTEN_BYTES_PER_SECOND).min(MAX_REWRITE_PAUSE);
+    for_duration.max(for_size)
 }
