@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::Instrument;
 
+use crate::admission::Writer;
 use crate::audit::PendingAuditRecord;
 use crate::authentication::authenticate;
 use crate::body_budget::Payer;
@@ -301,6 +302,12 @@ async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<
                 .read(Payer::User(user), request.body, route.body_limit)
                 .await?;
             (request.body, _charge) = (Body::from(bytes), Some(charge));
+        }
+        // An upload spends most of its time without a connection, and a console form may already have one.
+        let mut _write_permit = None;
+        if route.is_atomic && !route.is_file && !request_transaction::holds_connection() {
+            let is_execution = session.principal.execution.is_some();
+            _write_permit = Some(state.admission.acquire_write(Writer { user, is_execution }).await?);
         }
         Ok::<_, Rejection>(route.call(request).await)
     };

@@ -97,5 +97,12 @@ impl Services {
 
 /// Runs a CPU-heavy part of a request on the blocking thread pool, inside the request's transaction.
 async fn on_blocking_pool<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
-    spawn_blocking_future(request_transaction::inherit(work)).await?
+    let work = request_transaction::inherit(work);
+    if !request_transaction::holds_connection() {
+        return spawn_blocking_future(work).await?;
+    }
+    // The requests that have the pool's permits may be waiting for this connection. Connections limit the threads too.
+    let runtime = tokio::runtime::Handle::current();
+    let finished = tokio::task::spawn_blocking(move || runtime.block_on(work)).await;
+    finished.map_err(|error| Error::internal(format!("a request's thread failed: {error}")))?
 }

@@ -21,6 +21,7 @@ CREATE TABLE requests.file_cleanups (
     resource    jsonb NOT NULL,
     due_at      timestamptz NOT NULL
 );
+CREATE INDEX file_cleanups_resource ON requests.file_cleanups USING hash (resource);
 
 -- This table has no committed rows. An uncommitted row locks a resource ID.
 CREATE TABLE requests.id_locks (key bigint PRIMARY KEY);

@@ -155,6 +155,11 @@ pub fn is_active() -> bool {
     RequestTransaction::current().is_some()
 }
 
+/// Returns whether the caller's transaction has begun, and so holds one of the connections for requests.
+pub fn holds_connection() -> bool {
+    RequestTransaction::current().is_some_and(|request| request.connection().is_some())
+}
+
 /// Makes `work` use the caller's transaction, even if another task or thread runs it. The caller must await it.
 pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(RequestTransaction::current(), Box::pin(work))
