@@ -26,7 +26,8 @@ pub(crate) fn arrange(unpacked: &Path, files: &Path) -> Result<HashMap<String, V
         .map(|first| sorted_entries(first))
         .transpose()?
         .is_some_and(|children| children.iter().any(|one| one.is_file()));
-    for root in paths::ROOTS.into_iter().filter(|root| unpacked.join(root).is_dir()) {
+    let roots = paths::ROOTS.into_iter().chain(["deployments"]);
+    for root in roots.filter(|root| unpacked.join(root).is_dir()) {
         let to = files.join(root);
         move_path(
             &unpacked.join(root),
