@@ -11,6 +11,7 @@ use crate::connection::{INSERT_BATCH_SIZE, Transaction};
 use crate::dependencies::{NewDependency, insert_dependencies, reject_if_depended_on};
 use crate::deployment_groups::join_default_group;
 use crate::events::insert_system_execution;
+use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
 use crate::schedules::{ScheduleSpec, insert_schedule};
 use crate::sites::assign_site;
@@ -122,6 +123,20 @@ pub(crate) async fn lock_deployment(transaction: &Transaction<'_>, tenant: &str,
     let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE";
     let row = transaction.read_opt(find, &[&tenant, &id]).await?;
     Ok(row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
+}
+
+/// Checks that a claim is current, and locks its deployment. It fails instead of waiting: a group request can hold its
+/// locks for minutes, and the waiting workflows would occupy all connections.
+pub(crate) async fn lock_claimed_deployment(
+    transaction: &Transaction<'_>,
+    claim: &ClaimedExecution,
+) -> Result<(), StoreError> {
+    fence(transaction, claim).await?;
+    let lock = "SELECT FROM deployments WHERE row_id = $1 FOR NO KEY UPDATE SKIP LOCKED";
+    match transaction.read_opt(lock, &[&claim.deployment_row_id]).await? {
+        Some(_) => Ok(()),
+        None => Err(StoreError::Unavailable("a request is changing the deployment".into())),
+    }
 }
 
 impl Store {

@@ -7,8 +7,8 @@ use uuid::Uuid;
 use crate::access::WritableResource;
 use crate::connection::Transaction;
 
-use crate::deployments::{insert_instances, lock_deployment};
-use crate::execution_ownership::{ClaimedExecution, fence};
+use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment};
+use crate::execution_ownership::ClaimedExecution;
 use crate::{NewInstance, Store, StoreError};
 
 /// A deployment modification to start.
@@ -70,7 +70,7 @@ impl Store {
     pub async fn abandoned_modification_roll_back(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        fence(&transaction, claim).await?;
+        lock_claimed_deployment(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
         if let Some(row) = transaction
             .read_opt(&format!("SELECT m.id {ABANDONED}"), &[&claim.id.0])
@@ -89,7 +89,7 @@ impl Store {
     pub async fn modification_start(&self, claim: &ClaimedExecution, new: &NewModification) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        fence(&transaction, claim).await?;
+        lock_claimed_deployment(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
         let creator = "SELECT created_by FROM executions WHERE id = $1";
         let creator = transaction.read_one(creator, &[&claim.id.0]).await?;
@@ -153,7 +153,7 @@ impl Store {
     pub async fn modification_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        fence(&transaction, claim).await?;
+        lock_claimed_deployment(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
         end(&transaction, claim.id.0, deployment, is_finished).await?;
         transaction.commit().await

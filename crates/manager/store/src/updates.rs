@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::dependencies::{NewDependency, insert_dependencies};
-use crate::deployments::{insert_instances, lock_deployment, put_nodes};
-use crate::execution_ownership::{ClaimedExecution, fence};
+use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment, put_nodes};
+use crate::execution_ownership::ClaimedExecution;
 use crate::executions::{NewExecution, insert_execution};
 use crate::modifications::reconcile_instance_counts;
 use crate::{NewInstance, NewNode, Store, StoreError};
@@ -208,7 +208,7 @@ impl Store {
     pub async fn update_start(&self, claim: &ClaimedExecution, start: &UpdateStart) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        fence(&transaction, claim).await?;
+        lock_claimed_deployment(&transaction, claim).await?;
         let save_state_sql = format!(
             "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id, after = $2,
                 difference = $3, plan = $4, steps = $5, node_instances = $6, before = jsonb_build_object(
@@ -291,7 +291,7 @@ impl Store {
     pub async fn update_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        fence(&transaction, claim).await?;
+        lock_claimed_deployment(&transaction, claim).await?;
         let find = "SELECT deployment_row_id, before, after FROM deployment_updates WHERE execution_id = $1 AND before IS NOT NULL";
         let row = transaction.read_opt(find, &[&claim.id.0]).await?;
         if let Some(row) = row {

@@ -82,7 +82,9 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists the caller's API tokens. Administrators see all.
         GET "/tokens", "token_get" => tokens(selection: Raw);
         /// Creates an API token. Only this response contains its value.
-        POST "/tokens", "create_token" => Session::token_create(request: Body);
+        POST "/tokens", "create_token" =>
+            // A login must not queue behind write requests that wait for locks.
+            Session::token_create(request: Body).without_transaction();
         /// Returns an API token without its value.
         GET "/tokens/{id}", "list_token" => Session::token_get(id: Path);
         /// Revokes an API token.

@@ -9,7 +9,7 @@ use conclave_store::{
     ClaimableExecution, ClaimedExecution, InstanceCheckResult, InstancePatch, ListQuery, NewBlueprint, NewDependency,
     NewDeployment, NewExecution, NewInstance, NewNode, NewToken, NewUpdate, PlannedChanges, Progress, Resource, Store,
     StoreError, StoredOperation, TenantScope, TenantUser, Transition, UpdateEnd, UpdateStart, Visibility,
-    WritableResource,
+    WritableResource, request_transaction,
 };
 use conclave_testkit::TestDatabase;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
@@ -191,6 +191,30 @@ async fn lists_filter_sort_and_page() {
             .await,
         Err(StoreError::InUse(text)) if text.ends_with("ids: dep")
     ));
+}
+
+#[tokio::test]
+async fn a_workflow_holds_no_connection_while_a_request_locks_its_deployment() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let id = ExecutionId(Uuid::now_v7());
+    store.execution_create(&new_execution(id)).await.unwrap();
+    let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();
+    let request = async {
+        let queued = NewExecution {
+            queue: true,
+            token_hash: "other".into(),
+            ..new_execution(ExecutionId(Uuid::now_v7()))
+        };
+        store.execution_create(&queued).await?;
+        let update = request_transaction::outside(store.update_end(&claim, true)).await;
+        let scaling = request_transaction::outside(store.modification_end(&claim, true)).await;
+        assert!(update.unwrap_err().is_unavailable() && scaling.unwrap_err().is_unavailable());
+        Ok::<_, StoreError>(())
+    };
+    request_transaction::run(Box::pin(request)).await.unwrap();
+    store.update_end(&claim, true).await.unwrap();
 }
 
 #[tokio::test]
