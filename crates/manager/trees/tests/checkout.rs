@@ -145,7 +145,7 @@ impl<'a> Copy<'a> {
             state_dir: root.path().join("state"),
             public_path: FilePath::new("workdirs/files").unwrap(),
             owner: None,
-            is_excluded: |name| name == b"local.log",
+            is_excluded: |name| name == b"local.log" || name == b".tmp",
             node: name.to_owned(),
         };
         fs::create_dir(&options.directory).unwrap();
@@ -540,6 +540,25 @@ fn links_are_never_followed_and_unsupported_entries_are_reported() {
     ];
     assert_eq!(a.copy.take_warnings(), expected);
     assert_eq!(Copy::stored(&store).names(), ["directory", "directory/private", "file"]);
+}
+
+#[test]
+fn a_watched_copy_sees_a_write_through_an_excluded_hard_link() {
+    let store = Memory::default();
+    let mut copy = Copy::new(&store, "a");
+    for number in 0..300 {
+        copy.write(&number.to_string(), "old");
+    }
+    copy.push();
+    for text in ["in a new directory", "in an existing directory"] {
+        copy.push();
+        fs::create_dir_all(copy.path(".tmp/build")).unwrap();
+        fs::hard_link(copy.path("7"), copy.path(".tmp/build/link")).unwrap();
+        copy.write(".tmp/build/link", text);
+        fs::remove_file(copy.path(".tmp/build/link")).unwrap();
+        copy.push();
+        assert_eq!(Copy::stored(&store).read("7"), text);
+    }
 }
 
 #[test]

@@ -44,6 +44,7 @@ impl WorkingCopy {
         let limit = quota.entries.max(self.baseline.paths.len()).saturating_add(1);
         let mut local = Vec::with_capacity(self.baseline.paths.len());
         let mut pending = VecDeque::from([None]);
+        let mut excluded = Vec::new();
         while let Some(parent) = pending.pop_front() {
             let failed = || directory.error("list", parent.as_ref().map_or(b"".as_slice(), FilePath::as_bytes));
             let opened = match directory.open_directory(parent.as_ref()) {
@@ -53,6 +54,9 @@ impl WorkingCopy {
             watch = watch.and_then(|watch| watch.with(&opened));
             let collect = |name: &[u8], stamp: Stamp| {
                 let Some(path) = self.storable_path(parent.as_ref(), name) else {
+                    if parent.is_none() && stamp.is_directory() {
+                        excluded.extend(FilePath::new(name).ok());
+                    }
                     return;
                 };
                 if local.len() < limit || self.baseline.paths.contains_key(&path) {
@@ -62,6 +66,7 @@ impl WorkingCopy {
             };
             list(&opened, collect).map_err(failed())?;
         }
+        let watch = watch.and_then(|watch| watch_excluded(watch, directory, excluded));
         let mut changes = LocalChanges::between(&self.baseline.paths, local);
         if changes.is_empty() {
             self.watch = watch;
@@ -117,6 +122,27 @@ impl WorkingCopy {
             self.warnings.push(format!("{path:?} was not replicated: {reason}"));
         }
     }
+}
+
+/// Watches directories that are not replicated, because inotify reports a write through a hard link only where that
+/// link is. Returns `None` if that fails, which makes the next use scan again.
+fn watch_excluded(mut watch: ChangeWatch, directory: &Directory, mut pending: Vec<FilePath>) -> Option<ChangeWatch> {
+    // No quota limits these directories.
+    const DIRECTORIES_MAX: usize = 1000;
+    for _ in 0..DIRECTORIES_MAX {
+        let Some(parent) = pending.pop() else {
+            return Some(watch);
+        };
+        let opened = directory.open_directory(Some(&parent)).ok()?;
+        watch = watch.with(&opened)?;
+        let collect = |name: &[u8], stamp: Stamp| {
+            if stamp.is_directory() && pending.len() < DIRECTORIES_MAX {
+                pending.extend(parent.join(name).ok());
+            }
+        };
+        list(&opened, collect).ok()?;
+    }
+    None
 }
 
 /// Passes the files, links and subdirectories of a directory to `visit`. Entries that disappear meanwhile are left out.

@@ -6,7 +6,7 @@
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -45,7 +45,7 @@ impl ChangeWatch {
         Some(self)
     }
 
-    /// Empties the queue, and returns whether it held an event about a path that is not excluded.
+    /// Empties the queue, and returns whether a replicated file may have changed.
     pub(super) fn take_changes(&self, is_excluded: fn(&[u8]) -> bool) -> bool {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut events = inotify::Reader::new(&self.inotify, &mut buffer);
@@ -55,7 +55,9 @@ impl ChangeWatch {
             match events.next() {
                 Ok(event) => {
                     let is_excluded = event.file_name().is_some_and(|name| is_excluded(name.to_bytes()));
-                    has_changed |= !(is_excluded && self.root == Some(event.wd()));
+                    // A new excluded entry may be or contain a hard link to a replicated file.
+                    let is_new = event.events().intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO);
+                    has_changed |= is_new || !(is_excluded && self.root == Some(event.wd()));
                 }
                 Err(Errno::AGAIN) => return has_changed,
                 Err(_) => break,
