@@ -8,6 +8,7 @@ use conclave_operations::{Area, DirectoryName};
 use conclave_trees::{Checkout, CommitReport, Purpose};
 use tokio::time::Instant;
 
+use crate::checkpoints::CheckpointSchedule;
 use crate::conclusion::Committed;
 use crate::state_dir::StateDir;
 use crate::storage::{DeploymentKey, RESOURCES, Storage, StoredDirectories};
@@ -25,7 +26,7 @@ pub(crate) struct Deployment {
     writers: Mutex<Vec<Arc<StoredDirectories>>>,
     /// The last generation in which all open sessions had their leases.
     generation: AtomicI64,
-    next_checkpoint: tokio::sync::Mutex<Instant>,
+    next_checkpoint: tokio::sync::Mutex<CheckpointSchedule>,
 }
 
 /// One operation's use of a deployment's directories.
@@ -48,7 +49,7 @@ impl Workdirs {
                 checkout: Arc::new(self.shared.node.checkout(directories, key)?.into()),
                 writers: Mutex::default(),
                 generation: AtomicI64::new(-1),
-                next_checkpoint: Instant::now().into(),
+                next_checkpoint: CheckpointSchedule::new(Instant::now()).into(),
             })
         };
         self.deployments.open(&name, |open| open.key == *key, create)
@@ -222,7 +223,7 @@ impl Deployment {
 }
 
 impl Session {
-    pub(crate) fn next_checkpoint(&self) -> &tokio::sync::Mutex<Instant> {
+    pub(crate) fn next_checkpoint(&self) -> &tokio::sync::Mutex<CheckpointSchedule> {
         &self.deployment.next_checkpoint
     }
 

@@ -29,7 +29,11 @@ enum LeaseState {
 }
 
 #[derive(Default)]
-pub(crate) struct LeaseRenewal(Mutex<HashMap<String, LeaseState>>);
+pub(crate) struct LeaseRenewal {
+    leases: Mutex<HashMap<String, LeaseState>>,
+    /// The end of the last round of renewals that succeeded.
+    renewed_at: Mutex<Option<Instant>>,
+}
 
 /// Keeps a lease renewed until it is dropped.
 pub struct RenewedLease {
@@ -57,6 +61,12 @@ impl LeaseRenewal {
         }
     }
 
+    pub(crate) fn is_current(&self) -> bool {
+        let limit = 2 * RENEWAL_INTERVAL * conclave_runtime::timeout_scale();
+        let renewed_at = *self.renewed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        renewed_at.is_some_and(|time| time.elapsed() < limit)
+    }
+
     pub(crate) async fn run(&self, store: &Store) {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
@@ -79,6 +89,7 @@ impl LeaseRenewal {
         if !due.is_empty() {
             store.leases_renew(&due).await?;
         }
+        *self.renewed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         for token_hash in abandoned {
             store.directory_release(&token_hash).await?;
             self.lock().remove(&token_hash);
@@ -87,6 +98,6 @@ impl LeaseRenewal {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, LeaseState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

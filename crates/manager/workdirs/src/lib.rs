@@ -12,6 +12,7 @@
 mod blueprint;
 mod cache;
 mod checkout;
+mod checkpoints;
 mod conclusion;
 mod deployment;
 mod leases;

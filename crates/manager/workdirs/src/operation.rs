@@ -1,6 +1,5 @@
 //! Synchronizes an operation's directories before, during and after the operation.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use conclave_attempts::{Delivery, delivery};
@@ -10,28 +9,25 @@ use conclave_store::{ClaimedExecution, retry_on_unavailable};
 use conclave_trees::Purpose;
 use conclave_worker::TaskInfo;
 use serde_json::json;
-use tokio::time::Instant;
 
+use crate::checkpoints::with_checkpoints;
 use crate::conclusion::{Retries, assess, conclude, is_outage, log_warnings};
 use crate::deployment::Session;
 use crate::leases::RenewedLease;
 use crate::storage::DeploymentKey;
 use crate::{Lease, Result, Workdirs};
 
-/// The shortest time between two checkpoints of a running operation.
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
-/// After a slow checkpoint, the next one waits for this multiple of its duration, up to the maximum.
-const CHECKPOINT_PAUSE_FACTOR: u32 = 3;
-const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Replaced contents occupy every node's disk until they are collected, so checkpoints store them at a limited rate.
-const REWRITTEN_BYTES_PER_SECOND: u64 = 512 << 10;
-const MAX_REWRITE_PAUSE: Duration = Duration::from_secs(600);
 const WORKFLOW_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Workdirs {
     /// Starts renewing a lease.
     pub fn hold(&self, lease: Lease) -> RenewedLease {
         self.leases.hold(lease)
+    }
+
+    /// Returns whether this manager has renewed its leases recently.
+    pub fn has_current_leases(&self) -> bool {
+        self.leases.is_current()
     }
 
     /// Runs `operation` with up-to-date directories. Returns its outcome once its changes are stored and its lease has
@@ -198,39 +194,4 @@ impl Inherited {
             .finish(self.session, &self.renewed.lease, outcome, self.is_uninstall, services)
             .await
     }
-}
-
-async fn with_checkpoints(session: &Session, operation: impl Future<Output = Outcome>) -> Outcome {
-    tokio::select! {
-        outcome = operation => outcome,
-        never = checkpoint_periodically(session) => match never {},
-    }
-}
-
-async fn checkpoint_periodically(session: &Session) -> Infallible {
-    let mut due = Instant::now() + CHECKPOINT_INTERVAL;
-    loop {
-        tokio::time::sleep_until(due).await;
-        // The operations of a deployment share its checkpoints.
-        let mut next = session.next_checkpoint().lock().await;
-        let started = Instant::now();
-        if *next <= started {
-            let pause = match session.checkpoint().await {
-                Ok(rewritten_bytes) => pause_after(started.elapsed(), rewritten_bytes),
-                // The commit at the end of the operation reports a persistent failure to the user.
-                Err(error) => {
-                    tracing::info!(%error, "failed to store a checkpoint of a running operation; retrying");
-                    CHECKPOINT_INTERVAL
-                }
-            };
-            *next = Instant::now() + pause;
-        }
-        due = *next;
-    }
-}
-
-fn pause_after(duration: Duration, rewritten_bytes: u64) -> Duration {
-    let for_duration = (duration * CHECKPOINT_PAUSE_FACTOR).clamp(CHECKPOINT_INTERVAL, MAX_CHECKPOINT_INTERVAL);
-    let for_size = Duration::from_secs(rewritten_bytes / REWRITTEN_BYTES_PER_SECOND).min(MAX_REWRITE_PAUSE);
-    for_duration.max(for_size)
 }
