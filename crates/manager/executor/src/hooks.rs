@@ -224,4 +224,9 @@ impl LocalServices for HookLog {
     fn stored_position(&self) -> u64 {
         0
     }
+
+    /// A hook has no directories, and so no lease.
+    fn has_current_lease(&self) -> bool {
+        false
+    }
 }

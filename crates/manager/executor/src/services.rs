@@ -138,6 +138,10 @@ impl LocalServices for Services {
     fn stored_position(&self) -> u64 {
         self.logs.status().recorded
     }
+
+    fn has_current_lease(&self) -> bool {
+        self.workdirs.has_current_leases()
+    }
 }
 
 #[async_trait::async_trait]

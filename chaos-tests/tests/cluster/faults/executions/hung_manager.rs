@@ -52,8 +52,8 @@ pathlib.Path('SIGNALS', os.environ['MANAGER_NAME']).write_text(str(os.getpid()))
 time.sleep(600)
 ";
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_code_of_a_workflow_is_suspended_while_its_manager_hangs() {
+/// Starts a custom workflow, freezes some managers, and waits until the workflow's process is suspended.
+async fn assert_workflow_is_suspended(select_managers: fn(u8) -> Vec<u8>) {
     let timeout = Duration::from_secs(120);
     let test = TestCluster::minimal(3).await;
     let workflow = WORKFLOW.replace("SIGNALS", test.dir().to_str().unwrap());
@@ -69,9 +69,21 @@ async fn the_code_of_a_workflow_is_suspended_while_its_manager_hangs() {
     let (node, pid) = wait_for("the workflow", timeout, || async { (1..=3).find_map(process_on) }).await;
     let status = || std::fs::read_to_string(format!("/proc/{pid}/status"));
     let mut frozen = FrozenProcesses::default();
-    frozen.freeze(test.cluster.manager(node).unwrap());
+    for manager in select_managers(node) {
+        frozen.freeze(test.cluster.manager(manager).unwrap());
+    }
     wait_for("the suspension", timeout, || async {
         status().unwrap().find("T (stopped)")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_code_of_a_workflow_is_suspended_while_its_manager_hangs() {
+    assert_workflow_is_suspended(|owner| vec![owner]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_code_of_a_workflow_is_suspended_while_its_manager_has_no_quorum() {
+    assert_workflow_is_suspended(|owner| (1..=3).filter(|node| *node != owner).collect()).await;
 }

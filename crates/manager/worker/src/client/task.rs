@@ -35,6 +35,9 @@ pub trait LocalServices: OperationServices {
 
     /// Returns the position up to which queued lines are stored.
     fn stored_position(&self) -> u64;
+
+    /// Returns whether this manager has recently renewed the task's lease in the database.
+    fn has_current_lease(&self) -> bool;
 }
 
 /// The reason why a worker no longer holds a task. It may have delivered the result to another manager.
@@ -242,6 +245,7 @@ impl Session<'_> {
         workflow_messages: Option<mpsc::Receiver<WorkflowMessage>>,
         cancel: &Shutdown,
     ) -> Infallible {
+        let is_workflow = workflow_messages.is_some();
         let mut workflow_messages = workflow_messages.unwrap_or_else(|| mpsc::channel(1).1);
         let mut pings = tokio::time::interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
         pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -259,7 +263,13 @@ impl Session<'_> {
                     is_cancelled = true;
                     (FromManager::Cancel, Bytes::new())
                 }
-                _ = pings.tick() => (FromManager::Ping(self.confirm_lines()), Bytes::new()),
+                _ = pings.tick() => {
+                    // Without pings, the worker suspends the code of a workflow.
+                    if is_workflow && !self.services.has_current_lease() {
+                        continue;
+                    }
+                    (FromManager::Ping(self.confirm_lines()), Bytes::new())
+                }
             };
             if let Err(error) = writer.send_with(&message, &payload).await {
                 // The reader still gets the messages that the worker sent before it disconnected.
