@@ -147,12 +147,13 @@ async fn create_group(test: &TestCluster) {
 }
 
 #[test]
-fn only_queries_and_workflow_reports_run_without_a_transaction() {
+fn only_queries_logins_and_workflow_reports_run_without_a_transaction() {
     let exempt = [
         "POST /searches/",
         "POST /metrics/",
         "POST /evaluate/functions",
         "POST /events",
+        "POST /tokens",
         "POST /tasks_graphs",
         "PUT /operations/",
         "PATCH /operations/",

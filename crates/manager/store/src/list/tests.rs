@@ -19,7 +19,8 @@ async fn empty_store(server: &TestPostgres) -> Store {
         user: TestPostgres::USER.into(),
         password: TestPostgres::PASSWORD.into(),
         database: TestPostgres::DATABASE.into(),
-        connections: 2,
+        // One of these is reserved for write requests.
+        connections: 3,
         timeout: Duration::from_secs(10),
         pause: tokio::sync::watch::channel(false).1,
     })
