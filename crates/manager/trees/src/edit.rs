@@ -81,6 +81,8 @@ impl Tree {
             }
             editor.write(&change.path, change.before.as_ref(), entry)?;
         }
+        // If the listings were lost with a pack of contents, they would take every other file with them.
+        writer.end_large_batch()?;
         let tree = editor.store(writer)?;
         writer.flush()?;
         Ok((tree, editor.messages))

@@ -213,6 +213,14 @@ impl<'a> ObjectWriter<'a> {
         self.write()
     }
 
+    /// Ends the current batch unless it is small, so that later objects are not in the same pack.
+    pub(crate) fn end_large_batch(&mut self) -> Result<()> {
+        if self.unchecked.bytes + self.missing.bytes > SMALL_BATCH_BYTES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
     fn add_object(&mut self, hash: ContentHash, object: Bytes) -> Result<()> {
         if self.seen.insert(hash) {
             self.unchecked.push(hash, object);

@@ -237,7 +237,7 @@ async fn a_new_machine_restores_everything_after_all_nodes_are_lost() {
     std::fs::write(&chunk, &intact[1..]).unwrap();
     for damaged in [restore(&[]), test.conclave(2, &["backup", "verify"])].map(Result::unwrap_err) {
         assert!(
-            damaged.contains("missing or damaged") && damaged.contains("/files/state"),
+            damaged.contains("missing or damaged") && damaged.contains("holds files of deployments"),
             "{damaged}"
         );
     }
@@ -328,6 +328,32 @@ async fn point_in_time_restore_includes_files_and_keys_and_retention_prunes_them
     }
     wait_for_condition("the removal of unused chunks", || large_chunks(&target).is_empty()).await;
     run(&test, 1, &["backup", "verify"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_pack_costs_only_its_own_files() {
+    let test = TestCluster::minimal(1).await;
+    let target = test.dir().join("backups");
+    configure(&test, &format!("target: {}", target.display())).await;
+    let stack = Scripted::create(&test.client(1), "stack").await;
+    stack.run(&test.client(1), "echo created > state").await;
+    stack.run(&test.client(1), "head -c 1M /dev/urandom > download").await;
+    let download = format!("{}/download", test.working_directory(1, "stack").unwrap());
+    run(&test, 1, &["backup", "create"]);
+    wipe(&test).await;
+    std::fs::write(large_chunks(&target).pop().unwrap(), "damaged").unwrap();
+    run(&test, 1, &["backup", "restore", "--allow-missing-files"]);
+    start(&test, 1).await;
+
+    let client = test.client(1);
+    let failed = Scripted::finish(&client, &stack.start(&client, "true").await).await;
+    assert!(
+        !failed.succeeded && failed.log.contains("directory-packs/"),
+        "{}",
+        failed.log
+    );
+    run(&test, 1, &["files", "rm", &download]);
+    stack.run(&client, "grep created state").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,7 +49,7 @@ pub(crate) struct RestoreCommand {
     #[arg(long)]
     give_up_other_nodes: bool,
     /// Restore only the database, and leave the files and Consul keys as they are.
-    #[arg(long, conflicts_with = "allow_missing_files")]
+    #[arg(long)]
     database_only: bool,
     /// Restore even if some files are missing or damaged in the backup target. They are left out.
     #[arg(long)]
@@ -128,12 +128,20 @@ impl RestoreSource {
     }
 }
 
+fn is_pack(path: &FilePath) -> bool {
+    path.first_component() == PACKS_DIR.as_bytes()
+}
+
 pub(super) fn describe_missing(missing: &[FilePath]) -> String {
     const MAX_LISTED: usize = 5;
     let names: Vec<String> = missing.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     let more = if missing.len() > MAX_LISTED { ", …" } else { "" };
+    let note = match missing.iter().any(is_pack) {
+        true => " (a pack holds files of deployments, whose operations fail without it)",
+        false => "",
+    };
     format!(
-        "the contents of {} files are missing or damaged in the backup target: {}{more}",
+        "the contents of {} files are missing or damaged in the backup target: {}{more}{note}",
         missing.len(),
         names.join(", ")
     )
@@ -228,7 +236,7 @@ impl RestoreCommand {
         };
         if self.database_only {
             // The restored database refers to the packs of its own time, which may have been collected since.
-            snapshot.retain_files(|path| path.first_component() == PACKS_DIR.as_bytes());
+            snapshot.retain_files(is_pack);
         } else if let Some(end) = ends_early_at.filter(|_| !self.allow_missing_files) {
             bail!(
                 "the database reaches {}, but files are archived only up to {end}: restore to that position with \
