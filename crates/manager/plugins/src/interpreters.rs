@@ -1,6 +1,7 @@
 //! Finds the Python interpreters on this machine.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -38,12 +39,17 @@ pub fn python_check(configured: &[PathBuf]) -> impl Fn(&Package) -> Result<(), S
 }
 
 fn candidates(configured: &[PathBuf]) -> Vec<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&path).flat_map(|dir| python_executables(&dir));
+    candidates_on(&std::env::var_os("PATH").unwrap_or_default(), configured)
+}
+
+/// Links to one interpreter are all returned, because the account may be unable to reach some of them.
+fn candidates_on(path: &OsStr, configured: &[PathBuf]) -> Vec<PathBuf> {
     let mut seen = HashSet::new();
     // `/bin` and `/usr/bin` are the same directory on many machines.
-    let is_new = |path: &PathBuf| seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone()));
-    configured.iter().cloned().chain(on_path).filter(is_new).collect()
+    let is_new = |dir: &PathBuf| dir.canonicalize().is_ok_and(|real| seen.insert(real));
+    let dirs = std::env::split_paths(path).filter(is_new);
+    let on_path = dirs.flat_map(|dir| python_executables(&dir));
+    configured.iter().cloned().chain(on_path).collect()
 }
 
 /// Queries an interpreter's version and architecture. Returns `None` if the account cannot run it.
@@ -79,4 +85,24 @@ fn python_executables(dir: &Path) -> Vec<PathBuf> {
         .collect();
     found.sort();
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_virtualenv_on_the_path_does_not_hide_its_interpreter() {
+        let root = tempfile::tempdir().unwrap();
+        let [venv, system] = ["venv", "system"].map(|name| root.path().join(name));
+        std::fs::create_dir(&venv).unwrap();
+        std::fs::create_dir(&system).unwrap();
+        std::fs::write(system.join("python3"), "").unwrap();
+        std::os::unix::fs::symlink(system.join("python3"), venv.join("python3")).unwrap();
+        let path = std::env::join_paths([&venv, &system, &system]).unwrap();
+        assert_eq!(
+            candidates_on(&path, &[]),
+            [venv.join("python3"), system.join("python3")]
+        );
+    }
 }
