@@ -416,6 +416,20 @@ fn a_directory_over_its_quota_keeps_its_state_files_and_can_shrink() {
 }
 
 #[test]
+fn a_renamed_file_is_not_lost_in_a_directory_over_its_quota() {
+    for (bytes, entries) in [(20, 100), (100, 4)] {
+        let store = Memory::default();
+        let mut copy = Copy::new(&store, "a");
+        copy.write("plugin/state.new", "large state");
+        copy.push();
+        fs::rename(copy.path("plugin/state.new"), copy.path("plugin/state")).unwrap();
+        (0..10).for_each(|number| copy.write(&format!("cache{number}"), "cache"));
+        assert!(copy.try_push(Quota { bytes, entries }).unwrap().exceeded.is_some());
+        assert_eq!(Copy::stored(&store).read("plugin/state"), "large state");
+    }
+}
+
+#[test]
 fn only_replaced_contents_count_as_rewritten() {
     let store = Memory::default();
     let mut copy = Copy::new(&store, "a");

@@ -1,6 +1,6 @@
 //! The state in which a working copy and the store last agreed, kept on disk across restarts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -46,6 +46,11 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
+    pub(super) fn file_inodes(&self) -> HashSet<u64> {
+        let inode = |synced: &Synced| synced.stamp?.file_inode();
+        self.paths.values().filter_map(inode).collect()
+    }
+
     /// Reads a baseline. Without one, no file counts as deleted and every difference is a conflict, so nothing is lost.
     fn load(path: &Path) -> Self {
         let loaded = match std::fs::read(path) {

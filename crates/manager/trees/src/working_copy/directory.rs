@@ -47,6 +47,13 @@ pub(super) struct FileStamp {
 }
 
 impl Stamp {
+    pub(super) fn file_inode(&self) -> Option<u64> {
+        match self {
+            Self::File(file) => Some(file.inode),
+            _ => None,
+        }
+    }
+
     pub(super) fn of(stat: &Stat) -> Self {
         let changed = Modified {
             seconds: stat.st_ctime,

@@ -34,8 +34,8 @@ impl Quota {
         entries: usize::MAX,
     };
 
-    /// Removes the changes that do not fit. State files are small and near the top, so existing paths come first, then
-    /// shallow ones, then small ones. A directory that is already over its quota may stay that large.
+    /// Removes the changes that do not fit. State files are small and near the top, so renamed and existing paths come
+    /// first, then shallow ones, then small ones. A directory that is already over its quota may stay that large.
     pub(super) fn trim(self, baseline: &Baseline, changes: &mut LocalChanges) -> Option<QuotaExceeded> {
         let old_size = |path: &FilePath| {
             let file = baseline.paths.get(path).and_then(|synced| synced.entry.file());
@@ -60,15 +60,17 @@ impl Quota {
 
         let excess = stored_bytes.saturating_sub(self.bytes);
         let headroom = i128::from((self.bytes / HEADROOM_DIVISOR).saturating_sub(excess));
+        let renamed = renamed_paths(baseline, changes);
         changes.changed.sort_by_cached_key(|(path, stamp)| {
-            let depth = is_new(path).then(|| path.ancestors().count());
-            (depth, growth(path, stamp))
+            let is_renamed = renamed.contains(path);
+            let depth = (is_renamed || is_new(path)).then(|| path.ancestors().count());
+            (!is_renamed, depth, growth(path, stamp))
         });
         let mut skipped = HashSet::new();
         changes.changed.retain(|(path, stamp)| {
             let entries = usize::from(is_new(path));
             let bytes = growth(path, stamp);
-            let allowed_bytes = if is_new(path) {
+            let allowed_bytes = if is_new(path) && !renamed.contains(path) {
                 spare_bytes
             } else {
                 spare_bytes + headroom
@@ -86,4 +88,17 @@ impl Quota {
         changes.changed.sort_unstable_by(|left, right| left.0.cmp(&right.0));
         Some(exceeded)
     }
+}
+
+/// Returns the new paths of renamed files, with their parents. The removal of the old path is always committed.
+fn renamed_paths(baseline: &Baseline, changes: &LocalChanges) -> HashSet<FilePath> {
+    let old_inode = |path: &FilePath| baseline.paths.get(path)?.stamp?.file_inode();
+    let removed_inodes: HashSet<u64> = changes.removed.iter().filter_map(old_inode).collect();
+    let mut renamed = HashSet::new();
+    for (path, stamp) in &changes.changed {
+        if stamp.file_inode().is_some_and(|inode| removed_inodes.contains(&inode)) {
+            renamed.extend(std::iter::successors(Some(path.clone()), FilePath::parent));
+        }
+    }
+    renamed
 }

@@ -40,11 +40,13 @@ impl WorkingCopy {
             None if self.baseline.paths.len() >= WATCH_FROM_ENTRIES => ChangeWatch::new(),
             watch => watch,
         };
-        // Beyond this number, which exceeds the quota, only known paths are collected. That bounds the memory.
+        // Beyond this number, which exceeds the quota, only known paths and files are collected. That bounds the
+        // memory.
         let limit = quota.entries.max(self.baseline.paths.len()).saturating_add(1);
         let mut local = Vec::with_capacity(self.baseline.paths.len());
         let mut pending = VecDeque::from([None]);
         let mut excluded = Vec::new();
+        let mut known_inodes = None;
         while let Some(parent) = pending.pop_front() {
             let failed = || directory.error("list", parent.as_ref().map_or(b"".as_slice(), FilePath::as_bytes));
             let opened = match directory.open_directory(parent.as_ref()) {
@@ -59,7 +61,14 @@ impl WorkingCopy {
                     }
                     return;
                 };
-                if local.len() < limit || self.baseline.paths.contains_key(&path) {
+                let is_known_file = |inode| {
+                    let inodes = known_inodes.get_or_insert_with(|| self.baseline.file_inodes());
+                    inodes.contains(&inode)
+                };
+                if local.len() < limit
+                    || self.baseline.paths.contains_key(&path)
+                    || stamp.file_inode().is_some_and(is_known_file)
+                {
                     pending.extend(stamp.is_directory().then(|| Some(path.clone())));
                     local.push((path, stamp));
                 }
