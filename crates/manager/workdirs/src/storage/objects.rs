@@ -40,17 +40,18 @@ impl Storage {
         Ok(self.files.entry(&path).is_some())
     }
 
-    /// Reads neighbouring objects of one pack.
-    fn read_packed(&self, pack: &str, objects: &[StoredObject]) -> Result<Vec<Bytes>> {
+    /// Returns whether a pack exists and has its contents, which a lost disk may have taken.
+    fn is_pack_readable(&self, name: &str) -> Result<bool> {
+        match self.read_pack_range(name, 0, 1) {
+            Err(FileSyncError::ContentMissing(_)) => Ok(false),
+            read => read.map(|_| true),
+        }
+    }
+
+    fn read_pack_range(&self, pack: &str, start: i32, end: i32) -> Result<Vec<u8>> {
         if !self.has_pack(pack)? {
             return Err(FileSyncError::ContentMissing(pack_path(pack)));
         }
-        let start = objects.first().map_or(0, |first| first.start);
-        let end = objects
-            .iter()
-            .map(|object| object.start + object.length)
-            .max()
-            .unwrap_or(start);
         let pieces: Vec<Bytes> = self.wait(async {
             let reader = self.files.open(pack_path(pack)).await?;
             reader
@@ -58,7 +59,18 @@ impl Storage {
                 .try_collect()
                 .await
         })?;
-        let range = pieces.concat();
+        Ok(pieces.concat())
+    }
+
+    /// Reads neighbouring objects of one pack.
+    fn read_packed(&self, pack: &str, objects: &[StoredObject]) -> Result<Vec<Bytes>> {
+        let start = objects.first().map_or(0, |first| first.start);
+        let end = objects
+            .iter()
+            .map(|object| object.start + object.length)
+            .max()
+            .unwrap_or(start);
+        let range = self.read_pack_range(pack, start, end)?;
         let extract = |object: &StoredObject| {
             let offset = (object.start - start) as usize;
             range
@@ -102,8 +114,8 @@ impl ObjectStore for Storage {
         let keys = keys(hashes);
         let known = self.query(|| self.store.objects_reserve(&keys))?;
         let mut packs: HashMap<&String, bool> = known.values().flatten().map(|pack| (pack, false)).collect();
-        for (pack, exists) in &mut packs {
-            *exists = self.has_pack(pack)?;
+        for (pack, is_readable) in &mut packs {
+            *is_readable = self.is_pack_readable(pack)?;
         }
         let is_missing = |hash: &ContentHash| match known.get(hash.0.as_slice()) {
             None => true,
