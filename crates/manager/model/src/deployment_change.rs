@@ -45,9 +45,13 @@ pub struct DeploymentUpdate {
     pub schedules_to_create: Value,
     pub schedules_to_delete: Value,
     pub labels_to_create: Value,
-    /// What the update is expected to do to instances. Only the response that starts or previews it has this field.
+    /// What the update does to instances, also to those of components. Only the response that starts or previews it
+    /// has this field and the next.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub affected_instances: Vec<AffectedInstances>,
+    /// The instances that are reinstalled or removed only under the condition that `reason` names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub possibly_affected_instances: Vec<AffectedInstances>,
     /// Always null, like the remaining fields.
     pub deployment_update_nodes: Value,
     pub deployment_update_deployment: Value,
@@ -66,6 +70,9 @@ string_enum! {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AffectedInstances {
     pub action: InstanceAction,
+    /// The child deployment that has the node. It is absent for the updated deployment's own nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployment_id: Option<DeploymentId>,
     pub node_id: String,
     pub instance_ids: Vec<String>,
     pub reason: String,
@@ -79,6 +86,9 @@ pub struct StartUpdate {
     pub blueprint_id: Option<BlueprintId>,
     /// The inputs that change.
     pub inputs: JsonObject,
+    /// The inputs that return to the blueprint's defaults, unless `inputs` sets them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reset_inputs: Vec<String>,
     /// Only computes the steps.
     pub preview: bool,
     /// Node instances to reinstall even if they have not changed.

@@ -11,6 +11,7 @@ string_enum! {
     ErrorCode {
         BadParameters = "bad_parameters_error",
         Constraint = "constraint_error",
+        DeletionProtected = "deletion_protected_error",
         DependentExists = "dependent_exists_error",
         DeploymentCreation = "deployment_creation_error",
         ExistingRunningExecution = "existing_running_execution_error",

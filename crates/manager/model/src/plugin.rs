@@ -140,7 +140,7 @@ pub struct PluginsUpdate {
     pub all_tenants: bool,
     pub deployments_to_update: Vec<DeploymentId>,
     pub deployments_per_tenant: BTreeMap<String, Vec<DeploymentId>>,
-    /// The reason for each deployment that failed.
+    /// The reason for each deployment that failed. One of another tenant is named `TENANT/ID`.
     pub deployments_not_updated: BTreeMap<String, String>,
 }
 
@@ -154,6 +154,8 @@ pub struct StartPluginsUpdate {
     pub to_minor: Vec<String>,
     pub all_to_latest: bool,
     pub all_to_minor: bool,
+    /// Also updates the deployments that a global blueprint has in other tenants.
+    pub all_tenants: bool,
     pub force: bool,
     pub auto_correct_types: bool,
     /// Has no effect.
