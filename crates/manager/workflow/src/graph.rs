@@ -6,6 +6,8 @@ use conclave_types::{OperationId, OperationState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::lifecycle::LIFECYCLE;
+
 /// Generator of task IDs.
 pub trait IdSource {
     /// Returns a new ID.
@@ -128,7 +130,7 @@ pub struct OperationTask {
 impl OperationTask {
     /// Returns whether this is a built-in operation that asks for a retry in order to wait for another deployment.
     pub fn waits_by_retrying(&self) -> bool {
-        self.function.starts_with("cloudify_types.")
+        self.is_built_in()
     }
 }
 
@@ -243,6 +245,26 @@ pub struct Task {
     pub failure: Option<String>,
 }
 
+impl Task {
+    /// Returns the instance that this task deletes, or whose child deployment it removes.
+    pub(crate) fn removed_instance(&self) -> Option<&str> {
+        match &self.kind {
+            TaskKind::Operation(call) => {
+                let name = call.operation.strip_prefix(LIFECYCLE);
+                let is_removal = matches!(name, Some(".delete" | ".postdelete")) || call.removes_child();
+                is_removal.then_some(&call.instance)
+            }
+            TaskKind::Milestones {
+                instance, milestones, ..
+            } => {
+                let is_removal = |milestone: &Milestone| matches!(milestone, Milestone::State(to) if to == "deleted");
+                milestones.iter().any(is_removal).then_some(instance)
+            }
+            TaskKind::Subgraph(_) => None,
+        }
+    }
+}
+
 /// The tasks of one phase of a workflow. Each task comes after its dependencies and its subgraph.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Graph {
@@ -262,10 +284,11 @@ impl Graph {
         events.collect()
     }
 
-    /// Makes the graph ignore the failure of any subgraph. The remaining tasks of a failed subgraph do not run.
-    pub(crate) fn ignoring_subgraph_failures(mut self) -> Self {
+    /// Makes the graph ignore the failure of these instances' subgraphs. The remaining tasks of a failed subgraph do
+    /// not run.
+    pub(crate) fn ignoring_subgraph_failures(mut self, is_ignored: impl Fn(&str) -> bool) -> Self {
         for task in &mut self.tasks {
-            if matches!(task.kind, TaskKind::Subgraph(_)) {
+            if matches!(&task.kind, TaskKind::Subgraph(subgraph) if is_ignored(&subgraph.instance)) {
                 task.on_failure = OnFailure::Ignore;
             }
         }

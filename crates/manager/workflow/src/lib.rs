@@ -11,6 +11,7 @@
 //! - The recorded steps contain everything that a resumed engine needs.
 
 mod builtin;
+mod composition;
 mod engine;
 mod graph;
 mod lifecycle;
@@ -22,6 +23,7 @@ mod topology;
 pub use builtin::{
     Effect, Link, NextAction, Phase, PlanError, Program, Scaling, UPDATE_OPERATIONS, UpdateDiff, WorkflowCall,
 };
+pub use composition::Composition;
 pub use engine::{
     CheckResult, Engine, Failure, FailureKind, GraphOutcome, InstanceStateChange, Settings, Step, TaskStateChange,
 };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::builtin::Link;
+use crate::composition::Composition;
 use crate::graph::{OperationTask, Placement, RelationshipSide};
 
 const COMPUTE: &str = "cloudify.nodes.Compute";
@@ -227,9 +228,53 @@ impl Topology {
         found
     }
 
+    /// Returns the instances that these instances depend on, directly or indirectly.
+    pub(crate) fn dependencies<'t>(&'t self, roots: impl IntoIterator<Item = &'t str>) -> HashSet<&'t str> {
+        let targets_of = |id: &str| Vec::from_iter(self.relationships(id).iter().map(|related| related.target));
+        reachable(roots, targets_of)
+    }
+
+    /// Returns the instances that depend on these instances, directly or indirectly.
+    pub(crate) fn dependents<'t>(&'t self, roots: impl IntoIterator<Item = &'t str>) -> HashSet<&'t str> {
+        let mut sources: HashMap<&str, Vec<&str>> = HashMap::new();
+        for id in self.instance_ids() {
+            for related in self.relationships(id) {
+                sources.entry(related.target).or_default().push(id);
+            }
+        }
+        reachable(roots, |id| sources.remove(id).unwrap_or_default())
+    }
+
+    /// Returns the way in which an instance stands for another deployment, if it does.
+    pub(crate) fn composition(&self, instance: &str) -> Option<Composition> {
+        let operations = &self.node(instance)["operations"];
+        Composition::of(|name| operations[name]["operation"].as_str())
+    }
+
+    pub(crate) fn is_composition(&self, instance: &str) -> bool {
+        self.composition(instance).is_some()
+    }
+
     /// Returns the call of an instance's operation, or `None` if the operation has no implementation.
     pub(crate) fn operation(&self, instance: &str, name: &str) -> Option<OperationTask> {
-        self.operation_task(&self.node(instance)["operations"][name], name, instance, None)
+        let declared = self.operation_task(&self.node(instance)["operations"][name], name, instance, None);
+        let Some(built_in) = self.composition_operation(instance, name) else {
+            return declared;
+        };
+        match declared {
+            Some(declared) if declared.function == built_in.function => Some(declared.with_default_inputs(built_in)),
+            declared => declared.or(Some(built_in)),
+        }
+    }
+
+    /// Returns the built-in update or heal of a component or shared resource. It has the inputs of the operation that
+    /// created the other deployment, because they override the node's properties.
+    fn composition_operation(&self, instance: &str, name: &str) -> Option<OperationTask> {
+        let composition = self.composition(instance)?;
+        let function = composition.implicit_function(name)?;
+        let (defining, _) = composition.defining_operation();
+        let template = self.operation_task(&self.node(instance)["operations"][defining], name, instance, None)?;
+        Some(OperationTask { function, ..template })
     }
 
     /// Returns the calls of a relationship operation on its source and its target.
@@ -300,4 +345,17 @@ impl Topology {
             execute_after_ms: 0,
         })
     }
+}
+
+/// Returns the instances that one or more calls of `neighbours` lead to from the roots.
+fn reachable<'t>(
+    roots: impl IntoIterator<Item = &'t str>,
+    mut neighbours: impl FnMut(&str) -> Vec<&'t str>,
+) -> HashSet<&'t str> {
+    let mut found = HashSet::new();
+    let mut unvisited = Vec::from_iter(roots);
+    while let Some(id) = unvisited.pop() {
+        unvisited.extend(neighbours(id).into_iter().filter(|next| found.insert(*next)));
+    }
+    found
 }

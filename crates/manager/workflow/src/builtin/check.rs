@@ -32,10 +32,11 @@ pub(super) fn status(
     })
 }
 
-/// Plans a drift check of each instance, followed by drift checks of its relationships.
+/// Plans a drift check of each instance for which `checks_instance` holds, followed by drift checks of the relationships.
 pub(super) fn drift(
     parameters: &Value,
     selected: &[&str],
+    checks_instance: impl Fn(&str) -> bool,
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
@@ -47,6 +48,7 @@ pub(super) fn drift(
     build_ordered_graph(order(parameters), on_failure, selected, topology, ids, |id| {
         let instance_check = topology
             .operation(id, DRIFT)
+            .filter(|_| checks_instance(id))
             .map(|call| check_task(call, id, &["configuration_drift"]));
         let mut relationship_checks = Vec::new();
         for related in topology.relationships(id) {

@@ -1,4 +1,5 @@
 //! The heal workflow. An unhealthy instance runs its heal operations, and is reinstalled if it has none or they fail.
+//! A component or shared resource that cannot be healed fails the workflow instead.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,8 @@ const CHECK: &str = "check_status";
 const HEALING: &str = "heal";
 const REINSTALL_UNINSTALL: &str = "reinstall-uninstall";
 const REINSTALL_INSTALL: &str = "reinstall-install";
+/// Repeats the failed heal operations of components and shared resources, once the other instances are healthy.
+const HEAL_COMPOSITION: &str = "heal-components";
 
 /// Returns whether a flag is on. These flags default to true, because older type definitions do not declare them.
 fn is_enabled_by_default(parameters: &Value, name: &str) -> bool {
@@ -26,8 +29,8 @@ pub(super) fn phases(parameters: &Value) -> Vec<&'static str> {
         is_enabled_by_default(parameters, "check_status"),
     ) {
         (true, _) => vec![REINSTALL_UNINSTALL, REINSTALL_INSTALL],
-        (false, true) => vec![CHECK, HEALING, REINSTALL_UNINSTALL, REINSTALL_INSTALL],
-        (false, false) => vec![HEALING, REINSTALL_UNINSTALL, REINSTALL_INSTALL],
+        (false, true) => vec![CHECK, HEALING, REINSTALL_UNINSTALL, REINSTALL_INSTALL, HEAL_COMPOSITION],
+        (false, false) => vec![HEALING, REINSTALL_UNINSTALL, REINSTALL_INSTALL, HEAL_COMPOSITION],
     }
 }
 
@@ -54,13 +57,17 @@ pub(super) fn graph(
         REINSTALL_UNINSTALL => {
             let to_uninstall = to_reinstall(parameters, &affected, completed, topology);
             check_reinstall_allowed(parameters, &to_uninstall)?;
+            check_outcomes_known(completed, topology)?;
             let to_uninstall: Vec<&str> = to_uninstall.into_iter().collect();
-            uninstall_all(
-                topology,
-                &to_uninstall,
-                is_enabled_by_default(parameters, "ignore_failure"),
-                ids,
-            )
+            let ignore_failure = is_enabled_by_default(parameters, "ignore_failure");
+            let graph = uninstall_all(topology, &to_uninstall, ignore_failure, ids)?;
+            Ok(graph.keeping_shared_deployments(|_| true))
+        }
+        HEAL_COMPOSITION => {
+            let reinstalled = completed.last().map(|phase| &phase.instances);
+            let mut failed = failed_to_heal(completed);
+            failed.retain(|id| topology.is_composition(id) && reinstalled.is_none_or(|all| !all.contains(*id)));
+            build_lifecycle_graph(topology, &failed, InstanceAction::Keep, OnFailure::Retry, ids, heal)
         }
         _ => {
             let removed = |id: &&str| completed.last().is_some_and(|phase| phase.instances.contains(*id));
@@ -122,14 +129,32 @@ fn to_reinstall<'t>(
         return affected.iter().copied().collect();
     }
     let (_, mut found) = classify_unhealthy(parameters, affected, topology);
-    let healing = completed.iter().find(|phase| phase.name == HEALING);
-    let failed: Vec<&str> = healing
-        .into_iter()
-        .flat_map(|phase| &phase.ignored_failures)
-        .map(String::as_str)
-        .collect();
+    let mut failed = failed_to_heal(completed);
+    failed.retain(|id| !topology.is_composition(id));
     found.extend(topology.contained(&failed));
     found
+}
+
+fn failed_to_heal(completed: &[Phase]) -> Vec<&str> {
+    let healing = completed.iter().filter(|phase| phase.name == HEALING);
+    let failed = healing.flat_map(|phase| &phase.ignored_failures);
+    failed.map(String::as_str).collect()
+}
+
+/// Refuses to reinstall an instance only because an operation has timed out.
+fn check_outcomes_known(completed: &[Phase], topology: &Topology) -> Result<(), PlanError> {
+    for phase in completed {
+        let is_decisive = |id: &&String| phase.name == HEALING || topology.operation(id, HEAL).is_none();
+        let mut timed_out = phase.ignored_timeouts.iter().filter(|id| !topology.is_composition(id));
+        if let Some(id) = timed_out.find(is_decisive) {
+            return Err(PlanError::Rejected(format!(
+                "the {} operation of instance {id} timed out, so its state is unknown; to reinstall it anyway, run \
+                 heal with force_reinstall",
+                phase.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn check_reinstall_allowed(parameters: &Value, instances: &BTreeSet<&str>) -> Result<(), PlanError> {

@@ -10,6 +10,7 @@ mod execute;
 mod heal;
 mod scale;
 mod update;
+mod update_selection;
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -64,10 +65,26 @@ pub struct Phase {
     pub outcome: GraphOutcome,
     /// The instances for which a failure was ignored.
     pub ignored_failures: BTreeSet<String>,
+    /// The instances for which the ignored failure was a timeout.
+    pub ignored_timeouts: BTreeSet<String>,
     /// The instances that the phase changed or was meant to change.
     pub instances: BTreeSet<String>,
     /// The changes of a deployment update. Set if the phase is one of the update's effects.
     pub difference: Option<UpdateDiff>,
+}
+
+impl Phase {
+    /// Returns a phase that has succeeded without acting on any instance.
+    pub fn succeeded(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            outcome: GraphOutcome::Succeeded,
+            ignored_failures: BTreeSet::new(),
+            ignored_timeouts: BTreeSet::new(),
+            instances: BTreeSet::new(),
+            difference: None,
+        }
+    }
 }
 
 /// A change to the deployment that a workflow requests. Every effect is idempotent.
@@ -199,6 +216,12 @@ impl Program {
         self.kind == Kind::Update && update::is_rolling_back(&self.call.parameters, completed)
     }
 
+    /// Returns whether the next phase only removes what a failed update or scaling has left incomplete.
+    pub fn is_undoing(&self, completed: &[Phase]) -> bool {
+        let undoes_scaling = || matches!(self.next(completed), NextAction::Graph(name) if name.ends_with("_rollback"));
+        self.is_rolling_back(completed) || self.kind == Kind::Scale && undoes_scaling()
+    }
+
     /// Returns the action that follows the completed phases.
     pub fn next(&self, completed: &[Phase]) -> NextAction {
         match self.kind {
@@ -234,7 +257,10 @@ impl Program {
         match self.kind {
             Kind::Install => install_all(topology, &selected(), ids),
             Kind::Uninstall => uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids),
-            Kind::Reinstall if is_first => uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids),
+            Kind::Reinstall if is_first => {
+                let graph = uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids)?;
+                Ok(graph.keeping_shared_deployments(|_| true))
+            }
             Kind::Reinstall => install_all(topology, &selected(), ids),
             Kind::Rollback if is_first => {
                 let mut incomplete = selected();
@@ -271,7 +297,7 @@ impl Program {
             Kind::ValidateAgents => agents::graph(false, parameters, topology, ids),
             Kind::InstallNewAgents => agents::graph(true, parameters, topology, ids),
             Kind::CheckStatus => check::status(parameters, &selected(), topology, ids),
-            Kind::CheckDrift => check::drift(parameters, &selected(), topology, ids),
+            Kind::CheckDrift => check::drift(parameters, &selected(), |_| true, topology, ids),
             Kind::ExecuteOperation => execute::execute_operation(parameters, &selected(), topology, ids),
             Kind::Start => execute::lifecycle("start", "operation_parms", parameters, &selected(), topology, ids),
             Kind::Stop => execute::lifecycle("stop", "operation_parms", parameters, &selected(), topology, ids),

@@ -58,7 +58,7 @@ impl Engine {
         for mut task in graph.tasks {
             if finished.contains(&task.id) {
                 if task.state == OperationState::Failed {
-                    self.ignored_failures.extend(instance(&task));
+                    self.note_ignored_failure(instance(&task), task.failure.as_deref().unwrap_or_default());
                 }
                 continue;
             }

@@ -6,6 +6,7 @@
 //! new one from the database.
 
 mod load;
+mod removals;
 mod retry;
 mod step;
 
@@ -23,6 +24,9 @@ pub use step::{CheckResult, Failure, FailureKind, GraphOutcome, InstanceStateCha
 
 /// Maximum number of task changes in one step, which is one transaction.
 const MAX_CHANGES_PER_STEP: usize = 2000;
+
+/// The text by which a failure, also a stored one, is recognized as a timeout.
+const TIMEOUT_MESSAGE: &str = "Process killed due to timeout";
 
 /// An operation's result that has not been recorded yet.
 enum OperationResult {
@@ -61,6 +65,8 @@ pub struct Engine {
     first_failure_ms: Option<i64>,
     /// The instances for which a failure was ignored.
     ignored_failures: BTreeSet<String>,
+    /// The instances for which the ignored failure was a timeout.
+    ignored_timeouts: BTreeSet<String>,
     /// The topology for planning lifecycle retries.
     topology: Topology,
     /// New tasks to record with the next step.
@@ -84,6 +90,7 @@ impl Engine {
             errors: Vec::new(),
             first_failure_ms: None,
             ignored_failures: BTreeSet::new(),
+            ignored_timeouts: BTreeSet::new(),
             topology: Topology::default(),
             added: Vec::new(),
         };
@@ -144,6 +151,18 @@ impl Engine {
     /// Returns the instances for which a failure was ignored, in this run or an earlier one.
     pub fn ignored_failures(&self) -> &BTreeSet<String> {
         &self.ignored_failures
+    }
+
+    /// Returns the instances for which the ignored failure was a timeout.
+    pub fn ignored_timeouts(&self) -> &BTreeSet<String> {
+        &self.ignored_timeouts
+    }
+
+    fn note_ignored_failure(&mut self, instance: Option<String>, reason: &str) {
+        if reason.contains(TIMEOUT_MESSAGE) {
+            self.ignored_timeouts.extend(instance.clone());
+        }
+        self.ignored_failures.extend(instance);
     }
 
     /// Reports that an operation has succeeded. Results of operations that are not running are ignored.
@@ -361,7 +380,8 @@ impl Engine {
         entry.task.state = OperationState::Failed;
         if entry.task.on_failure.is_ignored() {
             step.events.extend(report::failure_ignored(&entry.task));
-            self.ignored_failures.extend(instance(&entry.task));
+            let instance = instance(&entry.task);
+            self.note_ignored_failure(instance, &reason);
             self.abandon(id);
             return self.remove(id, step);
         }

@@ -43,6 +43,10 @@ pub(crate) struct StepBuilder<'t> {
 }
 
 impl<'t> StepBuilder<'t> {
+    pub(crate) fn instance(self) -> &'t str {
+        self.instance
+    }
+
     pub(crate) fn new(topology: &'t Topology, instance: &'t str) -> Self {
         let state = topology.state_of(instance);
         Self {
@@ -154,6 +158,15 @@ pub(crate) struct SubgraphPlan {
 }
 
 impl SubgraphPlan {
+    /// Plans a subgraph without tasks, through which an instance's dependents wait for its dependencies.
+    pub(crate) fn empty(instance: &str) -> Self {
+        Self {
+            name: instance.to_owned(),
+            lifecycle: None,
+            stages: Vec::new(),
+        }
+    }
+
     /// Adds the subgraph to a graph. Returns its ID and the tasks of each stage.
     fn add(
         self,

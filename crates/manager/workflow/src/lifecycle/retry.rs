@@ -16,6 +16,7 @@ pub(crate) fn retry_lifecycle(
     let steps = StepBuilder::new(topology, &failed.1.instance);
     let plan = match lifecycle {
         Lifecycle::Uninstall => uninstall::uninstall(steps),
+        Lifecycle::Install if topology.is_composition(steps.instance) => install::install(steps),
         Lifecycle::Install => SubgraphPlan {
             name: format!("reinstall_{}", steps.instance),
             lifecycle: Some(lifecycle),
@@ -38,9 +39,11 @@ pub(crate) fn retry_lifecycle(
     graph
 }
 
-/// Returns the install operation that an instance has started but not completed.
+/// Returns the install operation that an instance has started but not completed, if it must be undone before it runs
+/// again.
 pub(crate) fn incomplete_operation(topology: &Topology, instance: &str) -> Option<String> {
     let operation = match topology.state_of(instance) {
+        _ if topology.is_composition(instance) => return None,
         "creating" => "create",
         "starting" => "start",
         _ => return None,

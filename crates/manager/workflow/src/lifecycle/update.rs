@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::{LIFECYCLE, RELATIONSHIP, StepBuilder, SubgraphPlan, task};
 use crate::engine::is_falsy;
+use crate::graph::OperationTask;
 
 const OPERATIONS: [&str; 6] = [
     "preupdate",
@@ -22,10 +23,14 @@ pub(crate) fn update(steps: StepBuilder<'_>, has_changed: impl Fn(&str) -> bool)
     if has_changed(instance) {
         let run = |name: &&str| steps.operation(LIFECYCLE, name, Vec::new(), Vec::new());
         stages.extend(OPERATIONS.iter().flat_map(run));
+    } else {
+        // A built-in update compares the other deployment with the blueprint itself.
+        let update = topology.operation(instance, &format!("{LIFECYCLE}.update"));
+        stages.extend(update.filter(OperationTask::is_built_in).map(|call| vec![task(call)]));
     }
     let has_drift = |on: &str, end: &str, other: &str| -> bool {
         let found: &Value = &topology.check_results(on)[format!("{end}_relationships_configuration_drift")][other];
-        !is_falsy(&found["result"])
+        found["ok"] == true && !is_falsy(&found["result"])
     };
     for related in topology.relationships(instance) {
         let [source_has_drift, target_has_drift] = [

@@ -140,6 +140,7 @@ impl World {
             name: name.to_owned(),
             outcome,
             ignored_failures: engine.ignored_failures().clone(),
+            ignored_timeouts: engine.ignored_timeouts().clone(),
             instances: instances.clone(),
             difference: None,
         };

@@ -69,6 +69,7 @@ fn difference(old: &Blueprint, new: &Blueprint, changed: &[&str]) -> UpdateDiff 
         extended: links(new, old),
         reduced: links(old, new),
         changed: changed.iter().map(|name| instance(name)).collect(),
+        replaced: BTreeSet::new(),
         started: old.nodes.keys().map(|name| instance(name)).collect(),
     }
 }
@@ -168,11 +169,8 @@ impl Deployment {
                 NextAction::Effect(effect) => {
                     self.effect(effect);
                     Phase {
-                        name: name.clone(),
-                        outcome: GraphOutcome::Succeeded,
-                        ignored_failures: BTreeSet::new(),
-                        instances: BTreeSet::new(),
                         difference: Some(self.difference.clone()),
+                        ..Phase::succeeded(&name)
                     }
                 }
                 _ => {

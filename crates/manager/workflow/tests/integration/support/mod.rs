@@ -97,6 +97,7 @@ pub fn run_phase(
         name: name.to_owned(),
         outcome,
         ignored_failures: engine.ignored_failures().clone(),
+        ignored_timeouts: engine.ignored_timeouts().clone(),
         instances: touched,
         difference: None,
     }

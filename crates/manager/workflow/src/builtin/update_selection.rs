@@ -1,0 +1,274 @@
+//! Selects the instances and relationships that each phase of a deployment update acts on.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::heal::{HEAL as HEAL_OPERATION, is_healthy};
+use super::update::{
+    DRIFT, ESTABLISH, HEAL, INSTALL, Link, REINSTALL_INSTALL, REINSTALL_UNINSTALL, ROLLBACK_DEPENDENTS,
+    ROLLBACK_ESTABLISH, ROLLBACK_INSTALL, ROLLBACK_UNINSTALL, ROLLBACK_UNLINK, ROLLBACK_UPDATE, STATUS, UNINSTALL,
+    UNLINK, UPDATE, UPDATE_DEPENDENTS, UPDATE_OPERATIONS, UpdateDiff,
+};
+use super::{Phase, check, is_set};
+use crate::engine::is_falsy;
+use crate::topology::Topology;
+
+pub(super) fn is_installed(topology: &Topology, id: &str) -> bool {
+    !["uninitialized", "deleted"].contains(&topology.state_of(id))
+}
+
+/// Returns whether an update runs the instance's drift check. A built-in update does its own comparison.
+pub(super) fn has_drift_check(topology: &Topology, id: &str) -> bool {
+    topology
+        .operation(id, check::DRIFT)
+        .is_some_and(|call| !call.is_built_in())
+}
+
+/// The way in which an instance differs from the blueprint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Drift {
+    None,
+    Own,
+    /// Only the instance's relationships differ.
+    OfRelationships,
+}
+
+/// The instances that an update keeps and changes.
+struct Changed<'t> {
+    updatable: BTreeSet<&'t str>,
+    to_reinstall: BTreeSet<&'t str>,
+}
+
+/// The inputs for planning a phase.
+pub(super) struct PhasePlanner<'p> {
+    pub(super) parameters: &'p Value,
+    pub(super) completed: &'p [Phase],
+    pub(super) difference: &'p UpdateDiff,
+}
+
+impl PhasePlanner<'_> {
+    fn is_on(&self, name: &str) -> bool {
+        is_set(self.parameters, name)
+    }
+
+    fn phase(&self, name: &str) -> Option<&Phase> {
+        self.completed.iter().find(|phase| phase.name == name)
+    }
+
+    /// Returns the instances that a phase acts on.
+    pub(super) fn instances<'t>(&self, name: &str, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let empty = BTreeSet::new();
+        let touched = |phase: &str| self.phase(phase).map_or(&empty, |phase| &phase.instances);
+        let matching = |predicate: &dyn Fn(&str) -> bool| -> BTreeSet<&'t str> {
+            topology.instance_ids().filter(|id| predicate(id)).collect()
+        };
+        let is_started = |id: &str| topology.state_of(id) == "started";
+        let difference = self.difference;
+        match name {
+            UNINSTALL => matching(&|id| difference.removed.contains(id)),
+            DRIFT => self.kept(topology),
+            STATUS => self.checked(topology),
+            HEAL => self.unhealthy(topology, true),
+            UPDATE => {
+                let Changed {
+                    mut updatable,
+                    mut to_reinstall,
+                } = self.classify(topology);
+                let unhealed = self.unhealed(topology);
+                to_reinstall.extend(&unhealed);
+                let waiting = self.waiting_for_install(topology, to_reinstall);
+                updatable.retain(|id| !unhealed.contains(id) && !waiting.contains(id));
+                updatable
+            }
+            REINSTALL_UNINSTALL if self.is_on("skip_reinstall") => self.reinstall_list(topology),
+            REINSTALL_UNINSTALL => {
+                let mut roots = self.unhealed(topology);
+                roots.extend(self.classify(topology).to_reinstall);
+                let failed = self.phase(UPDATE).map_or(&empty, |phase| &phase.ignored_failures);
+                roots.extend(matching(&|id| failed.contains(id) && !topology.is_composition(id)));
+                self.with_contents(topology, roots)
+            }
+            REINSTALL_INSTALL => matching(&|id| touched(REINSTALL_UNINSTALL).contains(id)),
+            INSTALL => matching(&|id| difference.added.contains(id)),
+            UPDATE_DEPENDENTS => {
+                let reinstalled = matching(&|id| touched(REINSTALL_UNINSTALL).contains(id));
+                let waiting = self.waiting_for_install(topology, reinstalled.clone());
+                let mut due = self.kept(topology);
+                due.retain(|id| waiting.contains(id) || !touched(UPDATE).contains(*id));
+                due.retain(|id| topology.is_composition(id) && !reinstalled.contains(id));
+                due
+            }
+            // The rollback uninstalls the instances that the update installed or left incomplete.
+            ROLLBACK_UNINSTALL => matching(&|id| {
+                let is_new = difference.added.contains(id)
+                    || self.phase(REINSTALL_INSTALL).is_some() && touched(REINSTALL_UNINSTALL).contains(id);
+                let is_incomplete = difference.started.contains(id) && !is_started(id);
+                is_installed(topology, id) && (is_new || is_incomplete)
+            }),
+            ROLLBACK_UPDATE => {
+                let waiting = dependent_compositions(topology, self.instances(ROLLBACK_INSTALL, topology));
+                let was_updated = |id: &str| touched(UPDATE).contains(id) || touched(UPDATE_DEPENDENTS).contains(id);
+                matching(&|id| was_updated(id) && is_started(id) && !waiting.contains(id))
+            }
+            ROLLBACK_INSTALL => matching(&|id| difference.started.contains(id) && !is_started(id)),
+            ROLLBACK_DEPENDENTS => {
+                let reinstalled = matching(&|id| touched(ROLLBACK_INSTALL).contains(id));
+                let mut waiting = dependent_compositions(topology, reinstalled.clone());
+                waiting.retain(|id| !reinstalled.contains(id) && is_started(id));
+                // Their inputs would come from an instance that could not be restored.
+                waiting.retain(|_| reinstalled.iter().all(|id| is_started(id)));
+                waiting
+            }
+            _ => BTreeSet::new(),
+        }
+    }
+
+    /// Returns the components and shared resources whose inputs may come from an instance that is added, reinstalled or
+    /// newly related. They are updated last.
+    fn waiting_for_install<'t>(&self, topology: &'t Topology, mut pending: BTreeSet<&'t str>) -> BTreeSet<&'t str> {
+        let extended = BTreeSet::from_iter(self.difference.extended.iter().map(|link| link.source.as_str()));
+        let sources = BTreeSet::from_iter(topology.instance_ids().filter(|id| extended.contains(id)));
+        pending.extend(topology.instance_ids().filter(|id| self.difference.added.contains(*id)));
+        pending.extend(&sources);
+        let mut waiting = dependent_compositions(topology, pending);
+        waiting.extend(sources.into_iter().filter(|id| topology.is_composition(id)));
+        waiting
+    }
+
+    /// Returns whether a phase includes a relationship. Relationships that are not established yet, or are already
+    /// unlinked, are excluded.
+    pub(super) fn includes_link(&self, name: &str, link: &Link) -> bool {
+        let is_new = self.difference.extended.contains(link);
+        let is_old = self.difference.reduced.contains(link);
+        let has_run = |phase: &str| self.phase(phase).is_some();
+        match name {
+            UNLINK => is_old,
+            ESTABLISH => is_new,
+            ROLLBACK_UNLINK => is_new && has_run(ESTABLISH),
+            ROLLBACK_UNINSTALL => !(is_new || is_old && has_run(UNLINK)),
+            ROLLBACK_UPDATE | ROLLBACK_INSTALL | ROLLBACK_DEPENDENTS => true,
+            ROLLBACK_ESTABLISH => {
+                let reinstalled = self.phase(ROLLBACK_INSTALL).map(|phase| &phase.instances);
+                let is_done = |id: &String| reinstalled.is_some_and(|reinstalled| reinstalled.contains(id));
+                is_old && has_run(UNLINK) && !is_done(&link.source) && !is_done(&link.target)
+            }
+            _ => (!is_new || has_run(ESTABLISH)) && !(is_old && has_run(UNLINK)),
+        }
+    }
+
+    /// Returns the started instances that the update keeps.
+    fn kept<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let ids = topology.instance_ids().filter(|id| topology.state_of(id) == "started");
+        ids.filter(|id| !self.difference.added.contains(*id) && !self.difference.removed.contains(*id))
+            .collect()
+    }
+
+    fn with_contents<'t>(&self, topology: &'t Topology, roots: BTreeSet<&str>) -> BTreeSet<&'t str> {
+        let kept = self.kept(topology);
+        let roots: Vec<&str> = roots.into_iter().collect();
+        let contained = topology.contained(&roots).into_iter();
+        contained.filter(|id| kept.contains(id)).collect()
+    }
+
+    /// Returns the instances in the user's `reinstall_list`, with the instances that they contain.
+    fn reinstall_list<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let reinstall_list = self.parameters["reinstall_list"].as_array().into_iter().flatten();
+        self.with_contents(topology, reinstall_list.filter_map(Value::as_str).collect())
+    }
+
+    /// Returns what the drift checks have found. Without a check, or if it failed, only the blueprint's changes count.
+    pub(super) fn drift(&self, topology: &Topology, id: &str) -> Drift {
+        let is_checked = !self.is_on("skip_drift_check");
+        let found = topology.check_results(id);
+        let has_drift = |check: &Value| check["ok"] == true && !is_falsy(&check["result"]);
+        let own = &found["configuration_drift"];
+        let has_own_drift = match is_checked && has_drift_check(topology, id) && own["ok"] != false {
+            true => has_drift(own),
+            false => self.difference.changed.contains(id),
+        };
+        let mut of_relationships = ["source", "target"].iter().flat_map(|end| {
+            let found = found[format!("{end}_relationships_configuration_drift")].as_object();
+            found.into_iter().flat_map(serde_json::Map::values)
+        });
+        if has_own_drift {
+            Drift::Own
+        } else if is_checked && of_relationships.any(has_drift) {
+            Drift::OfRelationships
+        } else {
+            Drift::None
+        }
+    }
+
+    fn classify<'t>(&self, topology: &'t Topology) -> Changed<'t> {
+        let mut to_reinstall = BTreeSet::new();
+        let mut updatable = BTreeSet::new();
+        for id in self.kept(topology) {
+            let can_update = || {
+                UPDATE_OPERATIONS
+                    .iter()
+                    .any(|name| topology.operation(id, name).is_some())
+            };
+            match self.drift(topology, id) {
+                // With `skip_reinstall`, the update operation reports that it cannot apply the change.
+                _ if self.difference.replaced.contains(id) && !self.is_on("skip_reinstall") => to_reinstall.insert(id),
+                Drift::None if topology.is_composition(id) => updatable.insert(id),
+                Drift::None => false,
+                _ if self.is_on("force_reinstall") && !self.is_on("skip_reinstall") => to_reinstall.insert(id),
+                Drift::Own if !can_update() => to_reinstall.insert(id),
+                _ => updatable.insert(id),
+            };
+        }
+        if self.is_on("skip_reinstall") {
+            to_reinstall.clear();
+        }
+        to_reinstall.extend(self.reinstall_list(topology));
+        let to_reinstall = self.with_contents(topology, to_reinstall);
+        updatable.retain(|id| !to_reinstall.contains(id));
+        Changed {
+            updatable,
+            to_reinstall,
+        }
+    }
+
+    /// Returns the instances whose status is checked before they are updated. The update of a component's child does
+    /// its own checks.
+    fn checked<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let mut checked = self.classify(topology).updatable;
+        checked.retain(|id| !topology.is_composition(id));
+        checked
+    }
+
+    /// Returns the checked instances that are unhealthy. `can_heal` selects those with or those without a heal
+    /// operation.
+    fn unhealthy<'t>(&self, topology: &'t Topology, can_heal: bool) -> BTreeSet<&'t str> {
+        if self.phase(STATUS).is_none() {
+            return BTreeSet::new();
+        }
+        let checked = self.checked(topology).into_iter();
+        let unhealthy = checked.filter(|id| !is_healthy(&Value::Null, topology, id));
+        unhealthy
+            .filter(|id| topology.operation(id, HEAL_OPERATION).is_some() == can_heal)
+            .collect()
+    }
+
+    /// Returns the unhealthy instances that have no heal operation, or whose heal failed.
+    fn unhealed<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let mut unhealed = self.unhealthy(topology, false);
+        let failed = self.phase(HEAL).map(|phase| &phase.ignored_failures);
+        let failed = topology
+            .instance_ids()
+            .filter(|id| failed.is_some_and(|failed| failed.contains(*id)));
+        unhealed.extend(failed.filter(|id| !topology.is_composition(id)));
+        unhealed
+    }
+}
+
+/// Returns the components and shared resources that depend on any of these instances.
+fn dependent_compositions<'t>(topology: &'t Topology, targets: BTreeSet<&'t str>) -> BTreeSet<&'t str> {
+    if targets.is_empty() {
+        return targets;
+    }
+    let dependents = topology.dependents(targets).into_iter();
+    dependents.filter(|id| topology.is_composition(id)).collect()
+}
