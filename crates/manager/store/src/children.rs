@@ -2,11 +2,59 @@
 
 use serde_json::Value;
 
+use crate::access::row_visible_condition;
 use crate::connection::Transaction;
 use crate::execution_ownership::ClaimedExecution;
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, TenantUser};
+
+/// The installed instances of one node.
+#[derive(Debug, Clone)]
+pub struct NodeInstances {
+    pub deployment: String,
+    pub node: String,
+    pub instances: Vec<String>,
+}
 
 impl Store {
+    /// Returns the installed instances in the children of these component instances, at any depth. Children that the
+    /// reader cannot see are left out, and so are the adopted children that a reinstall keeps.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn instances_below(
+        &self,
+        reader: &TenantUser,
+        deployment: &str,
+        instances: &[String],
+        is_reinstall: bool,
+    ) -> Result<Vec<NodeInstances>, StoreError> {
+        let sql = format!(
+            "WITH RECURSIVE below (row_id) AS (
+                SELECT c.row_id FROM deployments d JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id
+                    JOIN deployments c ON c.tenant_name = $1 AND c.id = i.target_id
+                    WHERE d.tenant_name = $1 AND d.id = $3 AND i.dependency_creator LIKE 'component.%'
+                        AND substr(i.dependency_creator, length('component.') + 1) = ANY($4)
+                        AND NOT ($5 AND EXISTS (SELECT FROM node_instances n WHERE n.deployment_row_id = d.row_id
+                            AND 'component.' || n.id = i.dependency_creator AND n.runtime_properties ? '_adopted_by'))
+                UNION SELECT c.row_id FROM below b JOIN inter_deployment_dependencies i ON i.source_row_id = b.row_id
+                    JOIN deployments c ON c.tenant_name = $1 AND c.id = i.target_id
+                    WHERE i.dependency_creator LIKE 'component.%')
+            SELECT c.id AS deployment, n.node_id AS node, array_agg(n.id ORDER BY n.index) AS instances
+            FROM below JOIN deployments c USING (row_id) JOIN node_instances n ON n.deployment_row_id = c.row_id
+            WHERE n.state NOT IN ('uninitialized', 'deleted') AND {} GROUP BY 1, 2 ORDER BY 1, 2",
+            row_visible_condition("c", "$1", "$2")
+        );
+        let client = self.client().await?;
+        let rows = client
+            .read(
+                &sql,
+                &[&reader.tenant, &reader.user, &deployment, &instances, &is_reinstall],
+            )
+            .await?;
+        let node = |row: tokio_postgres::Row| from_row! { row => NodeInstances, deployment, node, instances };
+        Ok(rows.into_iter().map(node).collect())
+    }
+
     /// Returns the row ID of the user who started an execution, and the child deployments of the execution's
     /// deployment.
     ///

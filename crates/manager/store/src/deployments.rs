@@ -209,8 +209,8 @@ impl Store {
         }
     }
 
-    /// Deletes a deployment, unless it has an active execution, dependents or live instances. `force` skips the checks
-    /// for dependents and live instances.
+    /// Deletes a deployment, unless it is protected or has an active execution, dependents or live instances. `force`
+    /// skips the checks for dependents and live instances.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist; [`StoreError::Conflict`] or [`StoreError::InUse`]
@@ -225,6 +225,7 @@ impl Store {
         let lock = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
         let row = transaction.read_opt(lock, &[&tenant, &id]).await?;
         let row_id: i64 = row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0);
+        crate::protection::reject_deletion(&transaction, tenant, id).await?;
         let running = "SELECT id::text FROM executions WHERE deployment_row_id = $1
             AND status NOT IN ('terminated', 'failed', 'cancelled') LIMIT 1";
         if let Some(row) = transaction.read_opt(running, &[&row_id]).await? {

@@ -17,6 +17,9 @@ pub enum StoreError {
     /// The requested action is not allowed.
     #[error("{0}")]
     Illegal(String),
+    /// A deployment's deletion protection forbids the action.
+    #[error("{0}")]
+    Protected(String),
     /// Other blueprints import the blueprint.
     #[error("{0}")]
     Imported(String),

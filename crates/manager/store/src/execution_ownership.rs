@@ -367,6 +367,8 @@ impl Store {
             stop_schedule(&transaction, claim.id).await?;
         }
         add_deployment_to_outcome_group(&transaction, claim.id).await?;
+        // The operation of another deployment may be waiting for this execution.
+        crate::executions::notify(&transaction, claim.id).await?;
         transaction.commit().await
     }
 

@@ -9,6 +9,7 @@ use crate::connection::Transaction;
 
 use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment};
 use crate::execution_ownership::ClaimedExecution;
+use crate::protection::locked_protections;
 use crate::{NewInstance, Store, StoreError};
 
 /// A deployment modification to start.
@@ -129,6 +130,12 @@ impl Store {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, deployment.tenant(), deployment.id()).await?;
+        let started = "SELECT node_instances FROM deployment_modifications WHERE id = $1 AND status = 'started'";
+        if is_finished && let Some(modification) = transaction.read_opt(started, &[&id]).await? {
+            let lists: Value = modification.get(0);
+            let protections = locked_protections(&transaction, deployment.tenant(), deployment.id()).await?;
+            protections.check_uninstall(marked(&lists, "removed_and_related", "removed"))?;
+        }
         if !end(&transaction, id, row, is_finished).await? {
             let end = if is_finished { "finish" } else { "rollback" };
             return Err(StoreError::Conflict(format!(

@@ -249,6 +249,31 @@ impl Store {
         Ok(found.iter().map(|row| row.get(0)).collect())
     }
 
+    /// Returns the tenants whose deployments use this plugin's package and version, each with the number of those
+    /// deployments. A tenant that has another upload of that version does not need this one.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn plugin_deployment_counts(&self, plugin: &PluginRow) -> Result<Vec<(String, i64)>, StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT d.tenant_name, count(*) FROM deployments d
+            WHERE (d.tenant_name = $1 OR $2 AND NOT EXISTS (SELECT FROM plugins own WHERE own.tenant_name = d.tenant_name
+                    AND own.package_name = $4 AND own.package_version = $5))
+                AND EXISTS (SELECT FROM nodes n
+                    WHERE n.deployment_row_id = d.row_id AND (n.plugins @> $3 OR n.plugins_to_install @> $3))
+            GROUP BY 1 ORDER BY 1";
+        let package = &plugin.package;
+        let entry = serde_json::json!([{"package_name": package.name, "package_version": package.version}]);
+        let is_global = plugin.visibility.is_global();
+        let found = client
+            .read(
+                sql,
+                &[&plugin.tenant, &is_global, &entry, &package.name, &package.version],
+            )
+            .await?;
+        Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+
     /// Records the installation state of a plugin on a host.
     ///
     /// # Errors

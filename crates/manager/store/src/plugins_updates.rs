@@ -23,8 +23,37 @@ pub struct NewPluginsUpdate {
     pub is_forced: bool,
     /// Whether to convert inputs to their declared types.
     pub auto_correct_types: bool,
+    /// Whether the request included the deployments of other tenants.
+    pub all_tenants: bool,
+    /// The other tenants whose deployments are part of the update, each with the reason if they cannot be updated.
+    pub other_tenants: Vec<(String, Option<String>)>,
     /// The blueprint's plan with the new plugin versions, or `None` if no version changes.
     pub plan: Option<Value>,
+}
+
+/// A deployment of a blueprint whose plugins are about to be updated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BlueprintDeployment {
+    pub tenant: String,
+    /// Whether a node uses another version of one of the new packages.
+    pub is_outdated: bool,
+}
+
+/// A deployment in a plugins update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PluginsUpdateTarget {
+    /// The deployment's tenant, unless it is that of the update.
+    pub other_tenant: Option<String>,
+    pub id: String,
+}
+
+impl std::fmt::Display for PluginsUpdateTarget {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.other_tenant {
+            Some(tenant) => write!(formatter, "{tenant}/{}", self.id),
+            None => formatter.write_str(&self.id),
+        }
+    }
 }
 
 /// The progress of one deployment in a plugins update.
@@ -59,10 +88,31 @@ pub struct ActivePluginsUpdate {
     /// See [`NewPluginsUpdate`].
     pub auto_correct_types: bool,
     /// The state of each deployment, sorted by deployment ID.
-    pub deployments: Vec<(String, DeploymentPluginsState)>,
+    pub deployments: Vec<(PluginsUpdateTarget, DeploymentPluginsState)>,
 }
 
 impl Store {
+    /// Returns a blueprint's deployments in all tenants. `versions` maps packages to their new versions.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn blueprint_deployments(
+        &self,
+        tenant: &str,
+        blueprint: &str,
+        versions: &Value,
+    ) -> Result<Vec<BlueprintDeployment>, StoreError> {
+        let sql =
+            "SELECT d.tenant_name AS tenant, EXISTS (SELECT FROM nodes n, jsonb_path_query(n.plugins, '$[*]') used
+                WHERE n.deployment_row_id = d.row_id
+                    AND $3::jsonb ->> (used ->> 'package_name') <> used ->> 'package_version') AS is_outdated
+            FROM blueprints b JOIN deployments d ON d.blueprint_row_id = b.row_id
+            WHERE b.tenant_name = $1 AND b.id = $2";
+        let rows = self.client().await?.read(sql, &[&tenant, &blueprint, versions]).await?;
+        let deployment = |row: tokio_postgres::Row| from_row! { row => BlueprintDeployment, tenant, is_outdated };
+        Ok(rows.into_iter().map(deployment).collect())
+    }
+
     /// Stores a plugins update for all deployments of a blueprint. An update that changes no version is stored as
     /// already finished.
     ///
@@ -82,10 +132,17 @@ impl Store {
             .map_or("no_changes_required", |_| "executing_workflow");
         let status = new.plan.as_ref().map_or("terminated", |_| "started");
         let execution = "INSERT INTO executions (id, tenant_name, blueprint_id, workflow_id, status, created_by, started_at, ended_at,
-                is_system_workflow)
-            VALUES ($1, $2, $3, 'update_plugin', $4, $5, now(), CASE WHEN $4 = 'terminated' THEN now() END, true)";
-        let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 5] =
-            [&new.execution.0, &new.tenant, &new.blueprint, &status, &new.creator];
+                is_system_workflow, parameters)
+            VALUES ($1, $2, $3, 'update_plugin', $4, $5, now(), CASE WHEN $4 = 'terminated' THEN now() END, true,
+                CASE WHEN $6 THEN '{\"all_tenants\": true}' ELSE '{}' END::jsonb)";
+        let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 6] = [
+            &new.execution.0,
+            &new.tenant,
+            &new.blueprint,
+            &status,
+            &new.creator,
+            &new.all_tenants,
+        ];
         transaction.write(execution, &parameters).await?;
         let insert = "INSERT INTO plugins_updates (id, tenant_name, blueprint_row_id, execution_id, state, created_by, is_forced,
                 auto_correct_types, plan)
@@ -119,11 +176,13 @@ impl Store {
         let row = row.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
         if new.plan.is_some() {
             let blueprint: i64 = row.get(0);
-            let deployments_sql = "INSERT INTO plugins_update_parts (plugins_update_id, deployment_row_id)
-                SELECT $1, row_id FROM deployments WHERE blueprint_row_id = $2 AND tenant_name = $3";
-            transaction
-                .write(deployments_sql, &[&new.id, &blueprint, &new.tenant])
-                .await?;
+            let deployments_sql = "INSERT INTO plugins_update_parts (plugins_update_id, deployment_row_id, refusal)
+                SELECT $1, row_id, $4 FROM deployments WHERE blueprint_row_id = $2 AND tenant_name = $3";
+            for (tenant, refusal) in new.other_tenants.iter().chain([&(new.tenant.clone(), None)]) {
+                transaction
+                    .write(deployments_sql, &[&new.id, &blueprint, tenant, refusal])
+                    .await?;
+            }
         }
         insert_events(&transaction, events).await?;
         transaction.commit().await
@@ -150,14 +209,17 @@ impl Store {
                 p.is_forced, p.auto_correct_types
             FROM plugins_updates p JOIN executions e ON e.id = p.execution_id JOIN users u ON u.id = p.created_by
             JOIN blueprints b ON b.row_id = p.blueprint_row_id WHERE p.state = 'executing_workflow' ORDER BY p.created_at";
-        let deployments_sql = "SELECT d.id, x.refusal, x.execution_id, e.status, e.error FROM plugins_update_parts x
+        let deployments_sql =
+            "SELECT d.id, nullif(d.tenant_name, $2) AS other_tenant, x.refusal, x.execution_id, e.status, e.error
+            FROM plugins_update_parts x
             JOIN deployments d ON d.row_id = x.deployment_row_id LEFT JOIN executions e ON e.id = x.execution_id
-            WHERE x.plugins_update_id = $1 ORDER BY d.id";
+            WHERE x.plugins_update_id = $1 ORDER BY d.id, d.tenant_name";
         let mut active = Vec::new();
         for row in client.read(sql, &[]).await? {
             let id: Uuid = row.get("id");
-            let rows = client.read(deployments_sql, &[&id]).await?;
-            let deployment_state = |row: tokio_postgres::Row| -> Result<(String, DeploymentPluginsState), StoreError> {
+            let tenant: &str = row.get("tenant_name");
+            let rows = client.read(deployments_sql, &[&id, &tenant]).await?;
+            let deployment_state = |row: tokio_postgres::Row| -> Result<_, StoreError> {
                 let (rejection, execution): (Option<String>, Option<Uuid>) =
                     (row.get("refusal"), row.get("execution_id"));
                 let state = match (rejection, execution) {
@@ -172,7 +234,7 @@ impl Store {
                         _ => DeploymentPluginsState::Running(ExecutionId(execution)),
                     },
                 };
-                Ok((row.get("id"), state))
+                Ok((from_row! { row => PluginsUpdateTarget, other_tenant, id }, state))
             };
             active.push(from_row! { row => ActivePluginsUpdate,
                 id, creator, blueprint, is_forced, auto_correct_types,
@@ -202,8 +264,8 @@ impl Store {
         client.write(sql, &[&id, &tenant, &deployment, &reason]).await.map(drop)
     }
 
-    /// Ends a plugins update and its execution. If all deployments were updated, the blueprint gets the new versions
-    /// too. The call is idempotent.
+    /// Ends a plugins update and its execution. If all deployments in all tenants were updated, the blueprint gets the
+    /// new versions too. The call is idempotent.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
@@ -226,7 +288,10 @@ impl Store {
                 .write(execution, &[&update.execution.0, &to.as_str(), &error])
                 .await?;
             let blueprint = "UPDATE blueprints b SET plan = p.plan, updated_at = now() FROM plugins_updates p
-                WHERE p.id = $1 AND b.row_id = p.blueprint_row_id AND $2";
+                WHERE p.id = $1 AND b.row_id = p.blueprint_row_id AND $2 AND NOT EXISTS (
+                    SELECT FROM deployments d WHERE d.blueprint_row_id = b.row_id AND d.tenant_name <> p.tenant_name
+                        AND d.created_at < p.created_at AND NOT EXISTS (SELECT FROM plugins_update_parts x
+                            WHERE x.plugins_update_id = p.id AND x.deployment_row_id = d.row_id))";
             transaction.write(blueprint, &[&update.id, &is_successful]).await?;
             insert_events(&transaction, events).await?;
         }

@@ -109,7 +109,8 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the creator, ID and tenant of the active execution whose token has this hash.
+    /// Returns the creator, ID and tenant of the active execution whose token has this hash. The token of a killed
+    /// operation stays valid while its process ends, so that it can store its runtime properties.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
@@ -118,7 +119,9 @@ impl Store {
         let sql = format!(
             "SELECT {USER_COLUMNS}, e.id AS execution, e.tenant_name FROM executions e JOIN users u ON u.id = e.created_by
              WHERE (e.token_hash = $1 OR e.id = (SELECT execution_id FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL))
-                AND e.status NOT IN ('terminated', 'failed', 'cancelled')"
+                AND e.status NOT IN ('terminated', 'failed', 'cancelled')
+                OR e.id = (SELECT execution_id FROM directories.leases WHERE token_hash = $1)
+                AND e.status = 'cancelled' AND e.ended_at > now() - interval '1 minute'"
         );
         let row = client.read_opt(&sql, &[&hash]).await?;
         Ok(row.map(|row| {

@@ -10,7 +10,7 @@ use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deploym
 use crate::execution_ownership::ClaimedExecution;
 use crate::executions::{NewExecution, insert_execution};
 use crate::modifications::reconcile_instance_counts;
-use crate::{NewInstance, NewNode, Store, StoreError};
+use crate::{NewInstance, NewNode, PROTECTION_LABEL, Store, StoreError};
 
 /// A planned deployment update, for a preview or an execution.
 #[derive(Debug, Clone)]
@@ -182,6 +182,22 @@ impl Store {
         let sql = "SELECT plan FROM deployment_updates WHERE id = $1";
         let row = client.read_opt(sql, &[&id]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("DeploymentUpdate", id))?.get(0))
+    }
+
+    /// Returns the blueprints that a deployment had before its updates, and that still exist.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn former_blueprints(&self, deployment_row: i64) -> Result<Vec<String>, StoreError> {
+        // A blueprint that is younger than the update only has the same ID, and may be another user's.
+        let sql = "SELECT DISTINCT b.id FROM deployment_updates u JOIN deployments d ON d.row_id = u.deployment_row_id
+            JOIN blueprints b ON b.id IN (u.old_blueprint_id, u.new_blueprint_id) AND b.row_id <> d.blueprint_row_id
+                AND (b.tenant_name = d.tenant_name OR b.visibility = 'global') AND b.created_at <= u.created_at
+            WHERE u.deployment_row_id = $1 AND u.state <> 'preview' AND NOT EXISTS (
+                SELECT FROM blueprints own
+                WHERE own.tenant_name = d.tenant_name AND own.id = b.id AND own.row_id <> b.row_id)";
+        let rows = self.client().await?.read(sql, &[&deployment_row]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     /// Returns the update that an execution performs, if any.
@@ -385,8 +401,10 @@ async fn replace_schedules(transaction: &Transaction<'_>, claim: &ClaimedExecuti
 async fn roll_back(transaction: &Transaction<'_>, deployment: i64, before: &Value) -> Result<(), StoreError> {
     let sections = "UPDATE deployments d SET blueprint_row_id = b.blueprint_row_id, description = b.description, inputs = b.inputs,
             outputs = b.outputs, capabilities = b.capabilities, workflows = b.workflows, groups = b.groups,
-            scaling_groups = b.scaling_groups, runtime_only_evaluation = b.runtime_only_evaluation, labels = b.labels,
-            resource_tags = b.resource_tags
+            scaling_groups = b.scaling_groups, runtime_only_evaluation = b.runtime_only_evaluation,
+            resource_tags = b.resource_tags,
+            labels = jsonb_path_query_array(b.labels, '$[*] ? (@.key != $key)', jsonb_build_object('key', $3::text))
+                || jsonb_path_query_array(d.labels, '$[*] ? (@.key == $key)', jsonb_build_object('key', $3::text))
         FROM jsonb_populate_record(NULL::deployments, $2::jsonb -> 'deployment') b WHERE d.row_id = $1";
     // Nodes are only deleted when an update finishes, so all previous nodes still exist.
     let nodes = "UPDATE nodes n SET position = b.position, type = b.type, type_hierarchy = b.type_hierarchy, host_id = b.host_id,
@@ -400,7 +418,9 @@ async fn roll_back(transaction: &Transaction<'_>, deployment: i64, before: &Valu
         AND NOT coalesce(nullif($2::jsonb -> 'instances', 'null'), '{}') ? id";
     let new_nodes = "DELETE FROM nodes WHERE deployment_row_id = $1 AND NOT EXISTS (
         SELECT FROM jsonb_array_elements(coalesce(nullif($2::jsonb -> 'nodes', 'null'), '[]')) b WHERE b ->> 'id' = nodes.id)";
-    for sql in [sections, nodes, new_instances, new_nodes] {
+    // Deletion protection stays as it is now, because a user may have set it during the update.
+    execute(transaction, sections, &[&deployment, before, &PROTECTION_LABEL]).await?;
+    for sql in [nodes, new_instances, new_nodes] {
         execute(transaction, sql, &[&deployment, before]).await?;
     }
     if before["instances"].is_object() {
