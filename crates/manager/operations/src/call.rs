@@ -120,6 +120,9 @@ pub struct OperationContext {
     pub blueprint_id: Option<String>,
     /// The tenant that owns the blueprint. It differs from `tenant` only for another tenant's global blueprint.
     pub blueprint_tenant: Option<String>,
+    /// The blueprints that the deployment had before its updates. Plugins keep paths into them.
+    #[serde(default)]
+    pub former_blueprints: Vec<String>,
     pub tenant: Option<String>,
     /// The name in the form `interface.operation`.
     pub operation_name: Option<String>,
@@ -187,6 +190,7 @@ impl OperationContext {
             deployment_number: None,
             blueprint_id: string_field(fields, "blueprint_id")?,
             blueprint_tenant: tenant.clone(),
+            former_blueprints: Vec::new(),
             tenant,
             operation_name: operation
                 .map(|operation| string_field(operation, "name"))

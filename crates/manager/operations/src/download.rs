@@ -93,7 +93,10 @@ async fn get_following_redirects(client: &HttpsClient, url: &str) -> Result<Inco
         let location = response.headers().get(header::LOCATION);
         match (response.status(), location.and_then(|location| location.to_str().ok())) {
             (StatusCode::OK, _) => return Ok(response.into_body()),
-            (status, Some(location)) if status.is_redirection() => target = resolve_redirect(&target, location),
+            (status, Some(location)) if status.is_redirection() => {
+                target =
+                    resolve_url(&target, location).ok_or_else(|| DownloadError::InvalidUrl(location.to_owned()))?;
+            }
             (status, _) => {
                 return Err(DownloadError::HttpStatus {
                     url: request_url,
@@ -140,23 +143,11 @@ fn split_credentials(url: &str) -> Result<(String, Option<String>), DownloadErro
     Ok((format!("{scheme}://{host}{path}"), credentials))
 }
 
-/// Resolves the `Location` of a redirect, which is an absolute URL or a path on the same server.
-fn resolve_redirect(from: &str, location: &str) -> String {
-    if location.contains("://") {
-        return location.to_owned();
-    }
-    let authority = from.find("://").map_or(0, |scheme| scheme + 3);
-    if let Some(host) = location.strip_prefix("//") {
-        return format!("{}{host}", &from[..authority]);
-    }
-    let end = from[authority..]
-        .find(['/', '?'])
-        .map_or(from.len(), |path| authority + path);
-    if location.starts_with('/') {
-        return format!("{}{location}", &from[..end]);
-    }
-    let dir = from.rfind('/').filter(|slash| *slash >= end).unwrap_or(end);
-    format!("{}/{location}", &from[..dir])
+/// Resolves a reference, such as the `Location` of a redirect, against the URL of the document that contains it.
+/// Returns `None` if either is invalid.
+pub fn resolve_url(base: &str, reference: &str) -> Option<String> {
+    let resolved = url::Url::parse(base).ok()?.join(reference).ok()?;
+    Some(resolved.into())
 }
 
 #[cfg(test)]
@@ -165,12 +156,16 @@ mod tests {
 
     #[test]
     fn resolves_absolute_and_relative_redirects() {
-        let from = "https://host:1/a/b.zip";
-        assert_eq!(resolve_redirect(from, "http://other/x"), "http://other/x");
-        assert_eq!(resolve_redirect(from, "//other/x"), "https://other/x");
-        assert_eq!(resolve_redirect(from, "/x"), "https://host:1/x");
-        assert_eq!(resolve_redirect(from, "x"), "https://host:1/a/x");
-        assert_eq!(resolve_redirect("http://host", "x"), "http://host/x");
+        let from = "https://host:1/a/b.zip?mirror=eu/west";
+        for (location, expected) in [
+            ("http://other/x", "http://other/x"),
+            ("//other/x", "https://other/x"),
+            ("/x", "https://host:1/x"),
+            ("x", "https://host:1/a/x"),
+            ("/get?from=https://other/x", "https://host:1/get?from=https://other/x"),
+        ] {
+            assert_eq!(resolve_url(from, location).as_deref(), Some(expected));
+        }
     }
 
     #[test]

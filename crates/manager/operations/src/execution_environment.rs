@@ -118,14 +118,19 @@ impl ExecutionEnvironment {
         self.options.work_dir.join("commands")
     }
 
-    /// Returns the sandbox of an operation: its deployment's directories, and its blueprint for reading.
+    /// Returns the sandbox of an operation: its deployment's directories, and its present and former blueprints for
+    /// reading.
     pub(crate) fn sandbox(&self, context: &OperationContext) -> std::io::Result<Sandbox> {
         let deployment = DirectoryName::of_deployment(context);
-        let blueprint = DirectoryName::of_blueprint(context);
+        let former = context.former_blueprints.iter();
+        let former = former.map(|id| DirectoryName::new(deployment.tenant(), id));
+        let blueprints = former.chain([DirectoryName::of_blueprint(context)]);
         self.sandbox_with(
             deployment.tenant(),
             [Area::Work, Area::Resources].map(|area| self.directories.path(area, &deployment)),
-            self.directories.path(Area::Blueprints, &blueprint),
+            blueprints
+                .map(|name| self.directories.path(Area::Blueprints, &name))
+                .collect(),
         )
     }
 
@@ -135,14 +140,19 @@ impl ExecutionEnvironment {
         self.sandbox_with(
             tenant,
             [Area::Work, Area::Resources].map(of_tenant),
-            of_tenant(Area::Blueprints),
+            vec![of_tenant(Area::Blueprints)],
         )
     }
 
-    fn sandbox_with(&self, tenant: &str, writable: [PathBuf; 2], readable: PathBuf) -> std::io::Result<Sandbox> {
+    fn sandbox_with(
+        &self,
+        tenant: &str,
+        writable: [PathBuf; 2],
+        mut readable: Vec<PathBuf>,
+    ) -> std::io::Result<Sandbox> {
         let account = self.sandboxes().accounts().get(tenant)?;
-        self.sandboxes()
-            .sandbox(&account, writable.into(), vec![readable, self.commands()])
+        readable.push(self.commands());
+        self.sandboxes().sandbox(&account, writable.into(), readable)
     }
 
     /// Returns the account that an operation runs under.
@@ -178,6 +188,8 @@ impl ExecutionEnvironment {
             .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)));
         let mut environment: BTreeMap<String, String> = inherited.collect();
         environment.insert("HOME".into(), home.to_string_lossy().into_owned());
+        // Ansible's default is below the account's own home, which does not exist. The shell of each host expands this.
+        environment.insert("ANSIBLE_REMOTE_TMP".into(), "$HOME/.ansible/tmp".into());
         // If the account is missing, starting the operation fails later.
         if let Ok(account) = self.account(context) {
             environment.extend(["USER", "LOGNAME"].map(|name| (name.to_owned(), account.name().to_owned())));

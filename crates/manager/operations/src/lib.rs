@@ -57,7 +57,7 @@ pub use call::{
 pub use commands::run_as_command;
 pub use directories::{Area, Directories, DirectoryName, is_node_local};
 pub use dispatcher::{Dispatcher, SCRIPT_TASK};
-pub use download::{DownloadError, DownloadLimits, download};
+pub use download::{DownloadError, DownloadLimits, download, resolve_url};
 pub use environment::{Environment, Environments, PluginSpec};
 pub use execution_environment::{ExecutionEnvironmentError, ExecutionEnvironmentOptions};
 pub use outcome::{ErrorCause, ErrorKind, OperationError, Outcome};

@@ -90,8 +90,8 @@ macro_rules! sources {
 
 /// The package that implements components and shared resources, by file.
 const CLOUDIFY_TYPES: &[(&str, &str)] = sources! {
-    "__init__.py" "_executions.py" "_manager.py" "_resources.py" "blueprint.py" "password_secret.py"
-    "component/__init__.py" "component/polling.py"
+    "__init__.py" "_blueprints.py" "_executions.py" "_lifecycle.py" "_manager.py" "_plugins.py" "_secrets.py"
+    "blueprint.py" "password_secret.py" "component/__init__.py" "component/_child.py" "component/polling.py"
     "shared_resource/__init__.py" "shared_resource/constants.py" "shared_resource/execute_shared_resource_workflow.py" "shared_resource/operations.py"
 };
 

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod component_lifecycle;
 mod python;
 mod scripts;
 mod support;

@@ -1,36 +1,44 @@
-"""Runs a workflow of another deployment exactly once, and waits for it.
+"""Starts executions on another deployment, and waits for them.
 
 An operation waits by asking for a retry that names the execution. The manager holds that retry until the execution has
-ended, without a process or an operation slot. A runtime property tells the next attempt which execution it follows.
+ended, without a process or an operation slot. A note in the runtime properties tells the next attempt which execution
+it has started, so that it starts no second one. The note ends with the operation.
 """
 
-import calendar
 import time
 import uuid
-from typing import Any, Callable, Optional
+from typing import Any, Optional
 
-from cloudify import ctx
+from cloudify import ctx, logs, utils
 from cloudify.exceptions import NonRecoverableError, OperationRetry
+from cloudify_rest_client.exceptions import CloudifyClientError
 
-from cloudify_types._manager import Json, Manager, if_exists
+from cloudify_types._manager import Json, Manager, if_exists, is_rejection
 
 NOTES = "_followed_executions"
 ENDED = ("terminated", "failed", "cancelled")
+ACTIVE = ["pending", "queued", "started", "cancelling", "force_cancelling", "kill_cancelling"]
+# These workflows continue from the deployment's state, so they can start again after a timeout.
+REPEATABLE = ("install", "uninstall", "update", "heal", "check_status", "check_drift")
 DEFAULT_TIMEOUT = 1800
 COPIED_LINES_MAX = 2000
+LINES_PER_REQUEST = 200
+
+
+class ExecutionTimeout(NonRecoverableError):  # type: ignore[misc]
+    """An execution has not ended in time, and continues."""
 
 
 def own_instance() -> Any:
     return ctx.source.instance if ctx.type == "relationship-instance" else ctx.instance
 
 
-def wait_for(manager: Manager, execution: Json, timeout: float) -> Json:
+def wait_for(manager: Manager, execution: Json, timeout: float, since: float) -> Json:
     """Returns the execution once it has ended. A negative timeout means no limit."""
     while execution["status"] not in ENDED:
-        created = calendar.timegm(time.strptime(execution["created_at"][:19], "%Y-%m-%dT%H:%M:%S"))
-        remaining = created + timeout - time.time() if timeout >= 0 else DEFAULT_TIMEOUT
+        remaining = since + timeout - time.time() if timeout >= 0 else DEFAULT_TIMEOUT
         if remaining <= 0:
-            raise NonRecoverableError(f"{describe(execution)} has not ended within {timeout} seconds; it continues")
+            raise ExecutionTimeout(f"{describe(execution)} has not ended within {timeout} seconds; it continues")
         if ctx.task_name.startswith("cloudify_types."):
             raise OperationRetry(f"Waiting for execution {execution['id']}", retry_after=remaining)
         # The operation of another plugin has called this function, and may not be safe to repeat.
@@ -39,10 +47,9 @@ def wait_for(manager: Manager, execution: Json, timeout: float) -> Json:
     return execution
 
 
-def wait_until_idle(manager: Manager, deployment: str, timeout: float) -> None:
-    for execution in if_exists(manager.client.executions.list, deployment_id=deployment) or []:
-        if execution["status"] != "scheduled":
-            wait_for(manager, execution, timeout)
+def active_execution(manager: Manager, deployment: str) -> Optional[Json]:
+    active = manager.client.executions.list(deployment_id=deployment, status=ACTIVE, _size=1)
+    return active[0] if len(active) else None
 
 
 def describe(execution: Json) -> str:
@@ -51,64 +58,140 @@ def describe(execution: Json) -> str:
     )
 
 
-def is_following() -> bool:
-    """Returns whether an earlier attempt of this operation has started an execution."""
-    return _note_key() in own_instance().runtime_properties.get(NOTES, {})
-
-
-def _note_key() -> str:
-    target = ctx.target.instance.id if ctx.type == "relationship-instance" else ""
-    return f"{ctx.execution_id} {ctx.operation.name} {target}"
-
-
-def _set_note(note: Optional[Json]) -> None:
-    instance = own_instance()
-    notes = instance.runtime_properties.get(NOTES, {})
-    notes = {key: value for key, value in notes.items() if key != _note_key() and key.startswith(ctx.execution_id)}
-    if note:
-        notes[_note_key()] = note
-    instance.runtime_properties[NOTES] = notes
-    if not notes:
-        del instance.runtime_properties[NOTES]
-
-
-def run_workflow(manager: Manager, request: Json, timeout: float = DEFAULT_TIMEOUT, copies_logs: bool = True) -> Json:
-    """Runs a workflow until it ends, and returns its execution. `request` is the body of `POST /executions`."""
-    note = own_instance().runtime_properties.get(NOTES, {}).get(_note_key())
-    execution = note and if_exists(manager.client.executions.get, note["id"])
-    # An execution that was cancelled together with this one starts again when this one is resumed.
-    is_cancelled = bool(execution) and execution["status"] == "cancelled" and not note.get("is_restart")
-    is_restart = is_cancelled and manager.local.executions.get(ctx.execution_id).get("resume")
-    if not note or is_restart:
-        note, execution = {"id": str(uuid.uuid4()), "is_restart": bool(is_restart)}, None
-        _set_note(note)
-        own_instance().update()
-    if not execution:
-        body = dict({"queue": True}, id=note["id"], **request)
-        execution = manager.client._client.post("/executions", data=body, expected_status_code=201)
-        ctx.logger.info("Started %s", describe(execution))
-        # Cloudify's own manager chooses the ID itself.
-        _set_note(dict(note, id=execution["id"]))
-    execution = wait_for(manager, execution, timeout)
-    _set_note(None)
-    if copies_logs:
-        _copy_logs(manager, execution["id"])
-    return dict(execution)
-
-
 def require_success(execution: Json, expected: str = "terminated") -> None:
     if execution["status"] != expected:
         raise NonRecoverableError(f"{describe(execution)} ended as {execution['status']}: {execution.get('error')}")
 
 
-def _copy_logs(manager: Manager, execution: str) -> None:
+class Progress:
+    """The note of the current operation, as a context manager that removes it when the operation ends."""
+
+    def __init__(self, manager: Manager, timeout: float, copies_logs: bool = True, target: str = "") -> None:
+        """A note with another `target` is ignored. It comes from an update that is now being rolled back."""
+        self.manager = manager
+        self.timeout = timeout
+        self.copies_logs = copies_logs
+        related = ctx.target.instance.id if ctx.type == "relationship-instance" else ""
+        self.key = f"{ctx.execution_id} {ctx.operation.name} {related}"
+        note = own_instance().runtime_properties.get(NOTES, {}).get(self.key, {})
+        self.note: Json = dict(note) if note.get("target", "") == target else {}
+        self.target = target
+
+    def __enter__(self) -> "Progress":
+        return self
+
+    def __exit__(self, kind: Any, error: Optional[BaseException], traceback: Any) -> None:
+        is_final = isinstance(error, NonRecoverableError) or is_rejection(error)
+        if isinstance(error, ExecutionTimeout) and self.note.get("workflow", "install") not in REPEATABLE:
+            # A resumed operation waits for the same execution again.
+            self.note.pop("since", None)
+        elif error is None or is_final:
+            self.note = {}
+        self._save()
+
+    def has_started(self) -> bool:
+        return "id" in self.note
+
+    def forget(self) -> None:
+        self.note = {}
+
+    def own_execution(self) -> Optional[Json]:
+        """Returns the last execution that this operation has started, once it has ended."""
+        execution = self.has_started() and if_exists(self.manager.client.executions.get, self.note["id"])
+        if not execution:
+            return None
+        if execution["status"] == "cancelled" and self._was_cancelled_with_parent():
+            self.note = {"is_restart": True}
+            return None
+        execution = self.wait_for(execution)
+        if self.copies_logs and not self.note.get("is_logged"):
+            copy_logs(self.manager, execution["id"])
+            self.note["is_logged"] = True
+        return execution
+
+    def _was_cancelled_with_parent(self) -> bool:
+        """Returns whether this operation's own execution was cancelled too, and is now resumed or rolled back."""
+        if self.note.get("is_restart"):
+            return False
+        parent = self.manager.local.executions.get(ctx.execution_id)
+        return bool(parent.get("resume") or parent["status"] == "cancelling")
+
+    def wait_for(self, execution: Json) -> Json:
+        ended = wait_for(self.manager, execution, self.timeout, self.note.setdefault("since", time.time()))
+        del self.note["since"]
+        return dict(ended)
+
+    def start(self, request: Json) -> None:
+        """Starts a workflow. `request` is the body of `POST /executions`."""
+        self._note_execution(str(uuid.uuid4()), request["workflow_id"])
+        own_instance().update()
+        body = dict({"queue": True}, id=self.note["id"], **request)
+        execution = self.manager.client._client.post("/executions", data=body, expected_status_code=201)
+        # Cloudify's own manager chooses the ID itself.
+        self.note["id"] = execution["id"]
+        ctx.logger.info("Started %s", describe(execution))
+
+    def follow_update(self, update: Json) -> None:
+        self._note_execution(update["execution_id"], "update")
+        ctx.logger.info("Started the update of deployment %s", update["deployment_id"])
+
+    def _note_execution(self, execution_id: str, workflow: str) -> None:
+        self.note = {"id": execution_id, "workflow": workflow, "is_restart": self.note.get("is_restart", False)}
+        self._save()
+
+    def _save(self) -> None:
+        properties = own_instance().runtime_properties
+        stored = properties.get(NOTES, {})
+        notes = {key: note for key, note in stored.items() if key != self.key and key.startswith(ctx.execution_id)}
+        if self.note:
+            notes[self.key] = dict(self.note, target=self.target)
+        if notes and notes != stored:
+            properties[NOTES] = notes
+        elif not notes and NOTES in properties:
+            del properties[NOTES]
+
+
+def run_workflow(manager: Manager, request: Json, timeout: float = DEFAULT_TIMEOUT, copies_logs: bool = True) -> Json:
+    """Runs a workflow once until it ends, and returns its execution."""
+    with Progress(manager, timeout, copies_logs) as progress:
+        while True:
+            execution = progress.own_execution()
+            if execution:
+                return execution
+            progress.start(request)
+
+
+def run_if_declared(manager: Manager, request: Json, timeout: float, copies_logs: bool) -> None:
+    """Runs a check, which the blueprints of old Cloudify releases lack."""
+    try:
+        run_workflow(manager, request, timeout, copies_logs)
+    except CloudifyClientError as error:
+        if error.error_code != "nonexistent_workflow_error":
+            raise
+        ctx.logger.info("Deployment %s has no workflow %s", request["deployment_id"], request["workflow_id"])
+
+
+def copy_logs(manager: Manager, execution: str) -> None:
+    """Adds the log of an execution to that of this operation. `ctx.logger` would send a request for each line."""
     lines = manager.client.events.list(execution_id=execution, include_logs=True, _size=COPIED_LINES_MAX)
-    for line in lines:
-        place = (
-            line.get("node_instance_id")
-            and f"[{line['node_instance_id']}.{(line.get('operation') or '').split('.')[-1]}] "
-        )
-        log: Callable[..., None] = getattr(ctx.logger, line.get("level") or "info", ctx.logger.info)
-        log("%s %s%s", line["reported_timestamp"], place or "", line["message"])
+    context = logs.message_context_from_cloudify_context(ctx)
+    context["plugin"] = ctx.plugin.name
+    messages = [_copied_message(line, context) for line in lines]
+    for start in range(0, len(messages), LINES_PER_REQUEST):
+        batch = messages[start : start + LINES_PER_REQUEST]
+        manager.local.events.create(logs=batch, execution_id=ctx.execution_id, manager_name=utils.get_manager_name())
     if len(lines) == COPIED_LINES_MAX:
         ctx.logger.info("See execution %s for the rest of its log", execution)
+
+
+def _copied_message(line: Json, context: Json) -> Json:
+    operation = (line.get("operation") or "").split(".")[-1]
+    place = f"[{line['node_instance_id']}.{operation}] " if line.get("node_instance_id") else ""
+    message = {
+        "context": context,
+        "logger": ctx.logger.name,
+        "level": line.get("level") or "info",
+        "message": {"text": f"{line['reported_timestamp']} {place}{line['message']}"},
+    }
+    logs.populate_base_item(message, "cloudify_log")
+    return message

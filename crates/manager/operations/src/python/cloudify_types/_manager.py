@@ -23,11 +23,31 @@ def composition_operation(function: Callable[..., Any]) -> Any:
         try:
             return function(*arguments, **inputs)
         except CloudifyClientError as error:
-            if 400 <= error.status_code < 500:
+            if is_rejection(error):
                 raise NonRecoverableError(str(error)) from error
             raise
 
     return operation(resumable=True)(run)
+
+
+def is_rejection(error: Optional[BaseException]) -> bool:
+    return isinstance(error, CloudifyClientError) and 400 <= error.status_code < 500
+
+
+def delete_unless_used(kind: str, delete: Callable[[str], object], name: str) -> None:
+    try:
+        if_exists(delete, name)
+    except CloudifyClientError as error:
+        if error.error_code not in ("dependent_exists_error", "blueprint_in_use", "plugin_in_use"):
+            raise
+        ctx.logger.warning("Keeping %s %s: %s", kind, name, error)
+
+
+def remember(name: str, value: Any) -> None:
+    """Stores a runtime property at once, before the effect that it describes."""
+    if ctx.instance.runtime_properties.get(name) != value:
+        ctx.instance.runtime_properties[name] = value
+        ctx.instance.update()
 
 
 def setting(name: str, inputs: Json) -> Any:
@@ -69,19 +89,27 @@ class Manager:
         return is_other_tenant or own.isdisjoint([hosts] if isinstance(hosts, str) else hosts)
 
     def copy_capabilities(self, deployment: str, instance: Any) -> None:
-        instance.runtime_properties["capabilities"] = self.capabilities(deployment)
+        capabilities = self.capabilities(deployment)
+        if capabilities != instance.runtime_properties.get("capabilities"):
+            instance.runtime_properties["capabilities"] = capabilities
 
     def capabilities(self, deployment: str) -> Any:
         return self.client.deployments.capabilities.get(deployment)["capabilities"]
 
-    def require_healthy(self, deployment_id: str, may_drift: bool = False) -> None:
+    def require_available(self, deployment: Json) -> None:
+        if deployment["installation_status"] != "active":
+            raise NonRecoverableError(f"deployment {deployment['id']} is not healthy: it is not installed")
+        if deployment.get("unavailable_instances"):
+            reason = "some of its instances are unavailable"
+            raise NonRecoverableError(f"deployment {deployment['id']} is not healthy: {reason}")
+
+    def require_healthy(self, deployment_id: str) -> None:
         deployment = self.client.deployments.get(deployment_id)
+        self.require_available(deployment)
         for is_unhealthy, reason in [
-            (deployment["installation_status"] != "active", "it is not installed"),
             (deployment["latest_execution_status"] == "failed", "its latest execution failed"),
             (deployment["deployment_status"] == "requires_attention", "it requires attention"),
-            (deployment.get("unavailable_instances"), "some of its instances are unavailable"),
-            (deployment.get("drifted_instances") and not may_drift, "some of its instances have drifted"),
+            (deployment.get("drifted_instances"), "some of its instances have drifted"),
         ]:
             if is_unhealthy:
                 raise NonRecoverableError(f"deployment {deployment_id} is not healthy: {reason}")

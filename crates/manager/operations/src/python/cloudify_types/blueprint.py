@@ -4,20 +4,24 @@ from typing import Any
 
 from cloudify import ctx
 
-from cloudify_types import _resources
+from cloudify_types import _blueprints, _plugins, _secrets
 from cloudify_types._manager import Manager, composition_operation, setting
 
 
 @composition_operation
 def upload(**inputs: Any) -> None:
     manager = Manager(setting("client", inputs))
-    _resources.upload_blueprint(manager, setting("resource_config", inputs))
-    plugins = inputs.get("plugins") or ctx.node.properties.get("plugins") or {}
-    _resources.create_secrets_and_plugins(manager, setting("secrets", inputs), plugins)
+    with _blueprints.Blueprint(manager, setting("resource_config", inputs)) as blueprint:
+        blueprint.upload()
+    _secrets.store(manager, setting("secrets", inputs))
+    _plugins.upload(manager, inputs)
 
 
 @composition_operation
 def delete(**inputs: Any) -> None:
     manager = Manager(setting("client", inputs))
-    _resources.delete_blueprint(manager, setting("resource_config", inputs))
-    _resources.delete_secrets_and_plugins(manager)
+    if "blueprint" in ctx.instance.runtime_properties:
+        _secrets.adopt_migrated(manager, setting("secrets", inputs))
+    _blueprints.delete(manager, setting("resource_config", inputs))
+    _plugins.delete(manager)
+    _secrets.delete(manager)

@@ -1,134 +1,94 @@
 """Operations of `cloudify.nodes.Component`, whose instances each own a child deployment."""
 
-from typing import Any, List, Optional
+from typing import Any, Optional
 
 from cloudify import ctx
 from cloudify.exceptions import NonRecoverableError
-from cloudify_rest_client.exceptions import CloudifyClientError
 
-from cloudify_types import _executions, _resources
-from cloudify_types._manager import Json, Manager, composition_operation, if_exists, labels_of, setting
+from cloudify_types import _blueprints, _executions, _plugins, _secrets
+from cloudify_types._lifecycle import Goal
+from cloudify_types._manager import Json, composition_operation
+from cloudify_types.component._child import ADOPTED_BY, DECLARED, LAST_UPDATE, Component, lacks_labels
 
-# This label tells a repeated operation that an existing deployment is its own child.
-OWNER_LABEL = "csys-component-instance"
-SUFFIXES_MAX = 1000
-# These parameters name nodes of the parent, so they do not apply to the child.
-SELECTORS = ("node_ids", "node_instance_ids", "type_names")
-START_ARGUMENTS = ("parameters", "allow_custom_parameters", "force", "queue", "dry_run", "wait_after_fail")
-
-
-class Component:
-    def __init__(self, inputs: Json) -> None:
-        self.manager = Manager(setting("client", inputs))
-        self.config = setting("resource_config", inputs)
-        self.blueprint = self.config.get("blueprint") or {}
-        self.deployment = self.config.get("deployment") or {}
-        self.timeout = inputs.get("timeout", _executions.DEFAULT_TIMEOUT)
-        self.base_id = self.deployment.get("id") or ctx.instance.id
-        self.created_id = ctx.instance.runtime_properties.get("deployment", {}).get("id")
-        self.id = self.created_id or self.base_id
-
-    def run(self, workflow: str, **arguments: Any) -> Json:
-        request = dict(arguments, deployment_id=self.id, workflow_id=workflow)
-        return _executions.run_workflow(self.manager, request, self.timeout, self.deployment.get("logs", True))
-
-    def create_child(self) -> str:
-        labels, is_external = labels_of(self.deployment), self.manager.is_external()
-        if not is_external:
-            labels = [label for label in labels if "csys-obj-parent" not in label]
-            labels += [{"csys-obj-parent": ctx.deployment.id}, {OWNER_LABEL: ctx.instance.id}]
-        deployments = self.manager.client.deployments
-        existing = self.created_id and if_exists(deployments.get, self.created_id)
-        if existing and (is_external or _is_own(existing)):
-            return str(self.created_id)
-        for candidate in self._candidates():
-            ctx.instance.runtime_properties["deployment"] = {"id": candidate}
-            ctx.instance.update()
-            try:
-                deployments.create(
-                    _resources.blueprint_id(self.blueprint), candidate, self.deployment.get("inputs"), labels=labels
-                )
-                return candidate
-            except CloudifyClientError as error:
-                # The client repeats a request whose response was lost.
-                if error.status_code == 409 and _is_own(if_exists(deployments.get, candidate) or {}):
-                    return candidate
-                if error.status_code < 500:
-                    ctx.instance.runtime_properties.pop("deployment")
-                if error.status_code != 409 or not self.deployment.get("auto_inc_suffix"):
-                    raise
-        raise NonRecoverableError(f"all {SUFFIXES_MAX} deployment IDs that begin with {self.base_id}- are taken")
-
-    def _candidates(self) -> List[str]:
-        if not self.deployment.get("auto_inc_suffix"):
-            return [self.base_id]
-        taken = {
-            found.id for found in self.manager.client.deployments.list(_search=f"{self.base_id}-", _include=["id"])
-        }
-        return [name for name in (f"{self.base_id}-{number}" for number in range(SUFFIXES_MAX)) if name not in taken]
-
-    def exists(self) -> bool:
-        """Returns whether there is a child. A deployment that only has the same ID belongs to somebody else."""
-        if not (self.created_id or self.deployment.get("external_resource")):
-            return False
-        return bool(if_exists(self.manager.client.deployments.get, self.id, _include=["id"]))
-
-
-def _is_own(deployment: Json) -> bool:
-    labels = {(label["key"], label["value"]) for label in deployment.get("labels") or []}
-    return {("csys-obj-parent", ctx.deployment.id), (OWNER_LABEL, ctx.instance.id)} <= labels
+GOALS = {"install": Goal.INSTALLED, "uninstall": Goal.UNINSTALLED}
 
 
 @composition_operation
 def upload_blueprint(**inputs: Any) -> None:
     component = Component(inputs)
-    _resources.upload_blueprint(component.manager, component.blueprint)
+    with _blueprints.Blueprint(component.manager, component.blueprint) as blueprint:
+        blueprint.upload()
 
 
 @composition_operation
 def create(**inputs: Any) -> None:
     component = Component(inputs)
-    plugins = inputs.get("plugins") or ctx.node.properties.get("plugins") or {}
-    _resources.create_secrets_and_plugins(component.manager, setting("secrets", inputs), plugins)
-    if component.deployment.get("external_resource"):
-        component.manager.client.deployments.get(component.id)
-        return
-    child = component.create_child()
-    component.manager.add_dependency("component", child)
-    _executions.wait_until_idle(component.manager, child, component.timeout)
+    is_repeated = bool(component.created_id)
+    if component.is_adopted:
+        component.provide_resources()
+    component.reach(Goal.CREATED)
+    if component.is_adopted:
+        component.adopt()
+    if is_repeated or component.is_adopted:
+        component.manager.add_dependency("component", component.id)
 
 
 @composition_operation
 def execute_start(workflow_id: str = "install", workflow_state: str = "terminated", **inputs: Any) -> None:
-    component = Component(inputs)
-    if not component.exists():
-        if workflow_id != "uninstall":
-            raise NonRecoverableError(f"the child deployment {component.id} does not exist")
+    _run_workflow(Component(inputs), workflow_id, workflow_state, is_reinstall=False)
+
+
+@composition_operation
+def execute_start_for_reinstall(
+    workflow_id: str = "install", workflow_state: str = "terminated", **inputs: Any
+) -> None:
+    _run_workflow(Component(inputs), workflow_id, workflow_state, is_reinstall=True)
+
+
+def _run_workflow(component: Component, workflow_id: str, workflow_state: str, is_reinstall: bool) -> None:
+    manager = component.manager
+    if workflow_id == "uninstall" and component.must_keep_child(is_reinstall):
+        ctx.logger.info("The adopted deployment %s stays installed", component.id)
+        return
+    if workflow_id == "uninstall" and not component.find():
         ctx.logger.warning("There is no child deployment to uninstall")
         return
-    arguments = dict(component.config.get("executions_start_args") or {})
-    unsupported = sorted(set(arguments).difference(START_ARGUMENTS))
-    if unsupported:
-        raise NonRecoverableError(f"executions_start_args: {', '.join(unsupported)} is not supported")
-    if ctx.workflow_id == workflow_id:
-        own = component.manager.local.executions.get(ctx.execution_id).parameters
-        inherited = {name: value for name, value in own.items() if name not in SELECTORS}
-        arguments.update(parameters={**(arguments.get("parameters") or {}), **inherited}, allow_custom_parameters=True)
-    _executions.require_success(component.run(workflow_id, **arguments), workflow_state)
-    component.manager.copy_capabilities(component.id, ctx.instance)
+    if workflow_id in GOALS:
+        component.reach(GOALS[workflow_id], workflow_state)
+    else:
+        _require_child(component)
+        request = component.workflow_request(workflow_id)
+        execution = _executions.run_workflow(manager, request, component.timeout, component.copies_logs)
+        _executions.require_success(execution, workflow_state)
+    manager.copy_capabilities(component.id, ctx.instance)
 
 
 @composition_operation
 def delete(**inputs: Any) -> None:
-    component = Component(inputs)
-    if component.exists():
-        _executions.wait_until_idle(component.manager, component.id, component.timeout)
-        if_exists(component.manager.client.deployments.delete, component.id)
+    _delete(Component(inputs), is_reinstall=False)
+
+
+@composition_operation
+def delete_for_reinstall(**inputs: Any) -> None:
+    _delete(Component(inputs), is_reinstall=True)
+
+
+def _delete(component: Component, is_reinstall: bool) -> None:
+    manager = component.manager
+    keeps_child = component.must_keep_child(is_reinstall)
+    if component.secrets:
+        component.adopt_secrets(component.find())
+    if not keeps_child:
+        component.reach(Goal.DELETED)
     if component.created_id:
-        component.manager.remove_dependency("component", component.id)
-    _resources.delete_blueprint(component.manager, component.blueprint)
-    _resources.delete_secrets_and_plugins(component.manager)
-    ctx.instance.runtime_properties.pop("deployment", None)
+        manager.remove_dependency("component", component.id)
+    _blueprints.delete(manager, component.blueprint)
+    _plugins.delete(manager)
+    _secrets.delete(manager)
+    if keeps_child or component.is_adopted:
+        ctx.instance.runtime_properties.pop("capabilities", None)
+    for name in ("deployment", DECLARED, ADOPTED_BY, LAST_UPDATE):
+        ctx.instance.runtime_properties.pop(name, None)
 
 
 @composition_operation
@@ -140,81 +100,85 @@ def refresh(**inputs: Any) -> None:
 @composition_operation
 def check_status(**inputs: Any) -> None:
     component = Component(inputs)
-    component.run("check_status")
+    _require_child(component)
+    _run_check(component, "check_status")
     component.manager.require_healthy(component.id)
 
 
 @composition_operation
 def heal(**inputs: Any) -> None:
+    """Heals the child in place, or creates it again if it is gone."""
     component = Component(inputs)
-    component.run("heal")
-    component.manager.require_healthy(component.id, may_drift=True)
-
-
-def _differences(component: Component) -> Json:
-    client = component.manager.client
-    child = client.deployments.get(component.id)
-    blueprint = client.blueprints.get(child.blueprint_id, _include=["id", "labels"])
-    wanted = component.deployment
-    base_id = component.id.rsplit("-", 1)[0] if wanted.get("auto_inc_suffix") else component.id
-    found = {
-        "deployment": {
-            "id": wanted.get("id") and wanted["id"] != base_id,
-            "labels": _lacks_labels(child, wanted),
-            "inputs": any(child.inputs.get(name) != value for name, value in (wanted.get("inputs") or {}).items()),
-        },
-        "blueprint": {
-            "id": component.blueprint.get("id") and component.blueprint["id"] != blueprint.id,
-            "labels": _lacks_labels(blueprint, component.blueprint),
-        },
-    }
-    differences = {part: [name for name, differs in fields.items() if differs] for part, fields in found.items()}
-    differences["capabilities"] = component.manager.drifted_capabilities(component.id)
-    return {part: names for part, names in differences.items() if names}
-
-
-def _lacks_labels(resource: Json, config: Json) -> bool:
-    present = [{label["key"]: label["value"]} for label in resource["labels"]]
-    return any({key.lower(): value} not in present for label in labels_of(config) for key, value in label.items())
+    manager = component.manager
+    component.reach(Goal.HEALED)
+    manager.require_available(manager.client.deployments.get(component.id))
+    manager.copy_capabilities(component.id, ctx.instance)
 
 
 @composition_operation
 def check_drift(**inputs: Any) -> Optional[Json]:
     component = Component(inputs)
-    if not component.exists():
+    child = component.find()
+    if not child:
         return {"deployment": ["id"]}
-    component.run("check_drift")
-    return _differences(component) or None
+    _run_check(component, "check_drift")
+    blueprint = component.manager.client.blueprints.get(child["blueprint_id"], _include=["id", "labels"])
+    has_other_blueprint = component.has_other_blueprint(child)
+    found = {
+        "deployment": {
+            "id": component.has_other_id(),
+            "labels": component.has_other_labels(child),
+            "inputs": not has_other_blueprint and component.has_other_inputs(child),
+        },
+        "blueprint": {"id": has_other_blueprint, "labels": lacks_labels(blueprint, component.blueprint)},
+    }
+    differences = {part: [name for name, differs in fields.items() if differs] for part, fields in found.items()}
+    differences["capabilities"] = component.manager.drifted_capabilities(component.id)
+    differences["secrets"] = _secrets.outdated(component.manager, component.secrets)
+    return {part: names for part, names in differences.items() if names} or None
 
 
 @composition_operation
 def update(**inputs: Any) -> None:
-    """Updates the child in place. If this fails, the parent's update reinstalls the component."""
+    """Brings the child in line with the component. A failure fails the parent's update, and removes nothing."""
     component = Component(inputs)
-    if not component.exists():
-        raise NonRecoverableError(f"the child deployment {component.id} does not exist")
-    client = component.manager.client
-    # A repeated operation finds its own update running, and afterwards finds no differences.
-    _executions.wait_until_idle(component.manager, component.id, component.timeout)
-    differences = _differences(component)
-    deployment, blueprint = differences.get("deployment", []), differences.get("blueprint", [])
-    if "id" in deployment:
-        raise NonRecoverableError("the ID of a child deployment cannot be updated in place")
-    if "labels" in deployment:
-        present = [{label["key"]: label["value"]} for label in client.deployments.get(component.id)["labels"]]
-        client.deployments.update_labels(component.id, present + labels_of(component.deployment))
-    is_repeated = ctx.instance.runtime_properties.pop("_updating", None) == ctx.execution_id
-    if "inputs" in deployment or "id" in blueprint:
-        if is_repeated:
-            raise NonRecoverableError(f"the update of deployment {component.id} failed")
-        if "id" in blueprint:
-            _resources.upload_blueprint(component.manager, component.blueprint)
-        started = client.deployment_updates.update_with_existing_blueprint(
-            component.id, component.blueprint.get("id"), inputs=component.deployment.get("inputs")
+    component.begin_update()
+    _update(component)
+
+
+@composition_operation
+def revert(**inputs: Any) -> None:
+    """Replaces `update` in the rollback of the parent's update."""
+    component = Component(inputs)
+    component.begin_rollback()
+    _update(component)
+
+
+def _update(component: Component) -> None:
+    manager = component.manager
+    if "plugins_update_id" in component.parent_parameters():
+        return
+    if component.has_other_id():
+        raise NonRecoverableError(
+            f"the child deployment {component.id} cannot be renamed to {component.base_id}: to replace it, repeat the "
+            f"update with --reinstall-list {ctx.instance.id}"
         )
-        ctx.instance.runtime_properties["_updating"] = ctx.execution_id
-        execution = client.executions.get(started.execution_id)
-        _executions.require_success(_executions.wait_for(component.manager, execution, component.timeout))
-        ctx.instance.runtime_properties.pop("_updating")
-    component.manager.require_healthy(component.id)
-    component.manager.copy_capabilities(component.id, ctx.instance)
+    component.reach(Goal.UPDATED)
+    child = _require_child(component)
+    if component.has_other_labels(child):
+        manager.client.deployments.update_labels(component.id, component.wanted_labels(child))
+    component.record_declared({})
+    _secrets.delete_undeclared(manager, component.secrets)
+    manager.copy_capabilities(component.id, ctx.instance)
+
+
+def _require_child(component: Component) -> Json:
+    child = component.find()
+    if not child:
+        raise NonRecoverableError(f"the child deployment {component.id} does not exist")
+    return child
+
+
+def _run_check(component: Component, workflow: str) -> None:
+    request = {"deployment_id": component.id, "workflow_id": workflow}
+    _executions.run_if_declared(component.manager, request, component.timeout, component.copies_logs)

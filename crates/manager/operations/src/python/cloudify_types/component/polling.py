@@ -3,7 +3,7 @@
 import time
 from typing import Any, Callable
 
-from cloudify_types._executions import ENDED, _copy_logs, require_success, wait_for
+from cloudify_types._executions import ENDED, copy_logs, require_success, wait_for
 from cloudify_types._manager import Manager
 
 
@@ -36,8 +36,8 @@ def verify_execution_state(
     """Waits for an execution, and fails the operation unless it ends in `workflow_state`."""
     manager = Manager(None)
     manager.client = client
-    execution = wait_for(manager, client.executions.get(execution_id), timeout)
+    execution = wait_for(manager, client.executions.get(execution_id), timeout, time.time())
     if redirect_log:
-        _copy_logs(manager, execution_id)
+        copy_logs(manager, execution_id)
     require_success(execution, workflow_state)
     return True

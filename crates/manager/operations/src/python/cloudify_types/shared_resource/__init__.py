@@ -6,7 +6,20 @@ from cloudify_types.shared_resource.operations import (
     connect_deployment,
     disconnect_deployment,
     execute_workflow,
+    heal,
+    prepare_reconnection,
     refresh,
+    update,
 )
 
-__all__ = ["check_drift", "check_status", "connect_deployment", "disconnect_deployment", "execute_workflow", "refresh"]
+__all__ = [
+    "check_drift",
+    "check_status",
+    "connect_deployment",
+    "disconnect_deployment",
+    "execute_workflow",
+    "heal",
+    "prepare_reconnection",
+    "refresh",
+    "update",
+]

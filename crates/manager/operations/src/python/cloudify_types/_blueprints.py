@@ -1,0 +1,178 @@
+"""The blueprint that a Component or a Blueprint node brings.
+
+A blueprint that a deployment uses cannot be replaced, so each further version of the source is uploaded under its own
+ID. The update preview chooses the blueprint by the same rules (`services/src/component_blueprints.rs`).
+"""
+
+import hashlib
+import os
+import shutil
+import tarfile
+import tempfile
+from typing import Any, Dict, List, Optional
+
+from cloudify import ctx
+from cloudify.exceptions import HttpException, NonRecoverableError
+from cloudify_rest_client.exceptions import CloudifyClientError
+
+from cloudify_types._manager import Json, Manager, delete_unless_used, if_exists, labels_of, remember
+
+ARCHIVE_EXTENSIONS = (".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2")
+YAML_EXTENSIONS = (".yaml", ".yml")
+# The runtime property that lists the stored blueprint for each version of the source.
+VERSIONS = "_blueprints"
+
+
+class Blueprint:
+    """The blueprint that `config` declares, as a context manager that removes its temporary files."""
+
+    def __init__(self, manager: Manager, config: Json) -> None:
+        self.manager = manager
+        self.config = config
+        self.declared_id = str(config.get("id") or ctx.instance.id)
+        self.source = "" if config.get("external_resource") else config.get("blueprint_archive") or ""
+        self.main = config.get("main_file_name") or "blueprint.yaml"
+        self._directory = tempfile.TemporaryDirectory()
+        self._location: Optional[str] = None
+        self._version: Optional[Json] = None
+
+    def __enter__(self) -> "Blueprint":
+        return self
+
+    def __exit__(self, *_: Any) -> None:
+        self._directory.cleanup()
+
+    def stored_id(self) -> str:
+        """Returns the ID under which the declared version is stored, or will be."""
+        return str(self._find_version()["id"]) if self.source else self.declared_id
+
+    def upload(self) -> str:
+        """Uploads the declared version unless its ID exists, and returns that ID."""
+        name = self.stored_id()
+        versions = _known_versions()
+        if self.source and self._version not in versions:
+            versions.append(self._find_version())
+        remember(VERSIONS, versions)
+        existing = if_exists(self.manager.client.blueprints.get, name, _include=["state"])
+        if not existing or existing["state"] == "invalid":
+            self._publish(name)
+        record = {
+            "id": name,
+            "blueprint_archive": self.config.get("blueprint_archive"),
+            "application_file_name": self.main,
+            "labels": labels_of(self.config),
+        }
+        if ctx.instance.runtime_properties.get("blueprint") != record:
+            ctx.instance.runtime_properties["blueprint"] = record
+        return name
+
+    def _find_version(self) -> Json:
+        if self._version is None:
+            self._location = self.source if "://" in self.source else _fetch(self.source, self._directory.name)
+            digest = self._location and _digest(self._location, self.main)
+            versions = [version for version in _known_versions() if version["declared_id"] == self.declared_id]
+            # Without its source, a component keeps using what it has.
+            same = [version for version in versions if not digest or version["digest"] == digest]
+            self._version = same[-1] if same else self._new_version(digest, is_first=not versions)
+        return self._version
+
+    def _new_version(self, digest: Optional[str], is_first: bool) -> Json:
+        name = self.declared_id
+        if digest:
+            versioned = f"{name}-{digest[:8]}"
+            # After an update, the declared ID holds an older version, which a new instance must not use.
+            if not is_first or if_exists(self.manager.client.blueprints.get, versioned, _include=["id"]):
+                name = versioned
+        return {"id": name, "declared_id": self.declared_id, "digest": digest}
+
+    def _publish(self, name: str) -> None:
+        if not self.source:
+            raise NonRecoverableError(
+                f"blueprint {name} does not exist, and there is no blueprint_archive to upload it from"
+            )
+        if not self._location:
+            raise NonRecoverableError(f"blueprint_archive: the blueprint has no file or directory {self.source}")
+        main = os.path.basename(self.source) if self.source.endswith(YAML_EXTENSIONS) else self.main
+        try:
+            self.manager.client.blueprints.publish_archive(
+                _packed(self._location), name, main, labels=labels_of(self.config)
+            )
+        except CloudifyClientError as error:
+            # Several instances can upload the same blueprint concurrently.
+            if error.status_code != 409:
+                raise
+
+
+def _known_versions() -> List[Json]:
+    """Cloudify and earlier releases recorded only an ID, also that of an external blueprint."""
+    properties = ctx.instance.runtime_properties
+    if VERSIONS in properties:
+        return list(properties[VERSIONS])
+    record = properties.get("blueprint", {})
+    has_source = record.get("id") and record.get("blueprint_archive")
+    return [{"id": record["id"], "declared_id": record["id"], "digest": None}] if has_source else []
+
+
+def _fetch(resource: str, directory: str) -> Optional[str]:
+    """Downloads an archive, a YAML file or a directory of the current blueprint. Returns None if there is none."""
+    resource = os.path.normpath(resource)
+    try:
+        if resource.endswith(ARCHIVE_EXTENSIONS + YAML_EXTENSIONS):
+            return str(ctx.download_resource(resource, os.path.join(directory, os.path.basename(resource))))
+        downloaded = shutil.move(ctx.download_directory(resource), os.path.join(directory, "source"))
+    except HttpException as error:
+        if error.code != 404:
+            raise
+        return None
+    # The library drops only the first component of the files' paths.
+    return os.path.join(downloaded, *resource.split("/")[1:])
+
+
+def _packed(location: str) -> str:
+    if "://" in location or location.endswith(ARCHIVE_EXTENSIONS):
+        return location
+    name = "blueprint" if os.path.isdir(location) else os.path.join("blueprint", os.path.basename(location))
+    with tarfile.open(f"{location}.tar.gz", "w:gz") as archive:
+        archive.add(location, name)
+    return f"{location}.tar.gz"
+
+
+def _digest(location: str, main: str) -> str:
+    """Returns the digest of the main file's name and of the URL or the files."""
+    parts = [main]
+    if "://" in location:
+        parts.append(location)
+    else:
+        for name, digest in sorted(_file_digests(location).items()):
+            parts += [name, digest]
+    return hashlib.sha256("\0".join(parts).encode("utf-8", "replace")).hexdigest()
+
+
+def _file_digests(root: str) -> Dict[str, str]:
+    if not os.path.isdir(root):
+        return {"": _file_digest(root)}
+    paths = [os.path.join(directory, name) for directory, _, names in os.walk(root) for name in names]
+    return {os.path.relpath(path, root): _file_digest(path) for path in paths}
+
+
+def _file_digest(path: str) -> str:
+    digest = hashlib.sha256()
+    with open(path, "rb") as file:
+        for chunk in iter(lambda: file.read(1 << 16), b""):
+            digest.update(chunk)
+    return digest.hexdigest()
+
+
+def delete(manager: Manager, config: Json) -> None:
+    """Deletes every version that this instance has brought, unless something else uses it."""
+    properties = ctx.instance.runtime_properties
+    is_external = config.get("external_resource")
+    names = {version["id"] for version in _known_versions() if version["digest"] or not is_external}
+    if not is_external:
+        names.add(properties.get("blueprint", {}).get("id") or config.get("id") or ctx.instance.id)
+    else:
+        names.discard(config.get("id"))
+    for name in sorted(names):
+        delete_unless_used("blueprint", manager.client.blueprints.delete, name)
+    properties.pop("blueprint", None)
+    properties.pop(VERSIONS, None)

@@ -1,0 +1,354 @@
+"""Observes and changes the child of a component, with the steps that `_lifecycle` decides."""
+
+import hashlib
+import json
+from typing import List, Optional
+
+from cloudify import ctx
+from cloudify.exceptions import NonRecoverableError
+from cloudify_rest_client.exceptions import CloudifyClientError
+
+from cloudify_types import _blueprints, _executions, _plugins, _secrets
+from cloudify_types._lifecycle import Child, Goal, Outcome, Step, decide
+from cloudify_types._manager import Json, Manager, if_exists, labels_of, remember, setting
+from cloudify_types.component.polling import poll_with_timeout
+
+# This label tells a repeated operation that an existing deployment is its own child.
+OWNER_LABEL = "csys-component-instance"
+# The runtime property with the names of the inputs, and the labels, that the component has given its child.
+DECLARED = "_declared"
+# The runtime property with the ID of the execution in which the component has adopted an existing deployment.
+ADOPTED_BY = "_adopted_by"
+# The runtime property with what the rollback of the parent's latest update needs.
+LAST_UPDATE = "_last_update"
+SUFFIXES_MAX = 1000
+CHILD_FIELDS = "id blueprint_id inputs labels created_at updated_at installation_status latest_execution".split()
+# These parameters name nodes of the parent, so they do not apply to the child.
+SELECTORS = ("node_ids", "node_instance_ids", "type_names")
+START_ARGUMENTS = ("parameters", "allow_custom_parameters", "force", "queue", "dry_run", "wait_after_fail")
+UPDATE_OPTIONS = (
+    "force",
+    "skip_install",
+    "skip_uninstall",
+    "skip_reinstall",
+    "skip_drift_check",
+    "skip_heal",
+    "install_first",
+    "ignore_failure",
+    "update_plugins",
+)
+
+
+class Component:
+    def __init__(self, inputs: Json) -> None:
+        self.inputs = inputs
+        self.manager = Manager(setting("client", inputs))
+        self.config = setting("resource_config", inputs)
+        self.blueprint = self.config.get("blueprint") or {}
+        self.deployment = self.config.get("deployment") or {}
+        self.declared_inputs = self.deployment.get("inputs") or {}
+        self.child_inputs = self.declared_inputs
+        self.rollback_options: Optional[Json] = None
+        self.secrets = setting("secrets", inputs)
+        self.is_adopted = bool(self.deployment.get("external_resource"))
+        self.copies_logs = self.deployment.get("logs", True)
+        self.timeout = inputs.get("timeout", _executions.DEFAULT_TIMEOUT)
+        self.base_id = self.deployment.get("id") or ctx.instance.id
+        self._parent_parameters: Optional[Json] = None
+
+    @property
+    def created_id(self) -> Optional[str]:
+        created: Optional[str] = ctx.instance.runtime_properties.get("deployment", {}).get("id")
+        return created
+
+    @property
+    def id(self) -> str:
+        return self.created_id or str(self.base_id)
+
+    def find(self) -> Optional[Json]:
+        """Returns the child. A deployment that only has the same ID is not the child."""
+        if not (self.created_id or self.is_adopted):
+            return None
+        found: Optional[Json] = if_exists(self.manager.client.deployments.get, self.id, _include=CHILD_FIELDS)
+        is_child = found and (self.is_adopted or _is_own(found) or self._is_unlabelled_child(found))
+        return found if is_child else None
+
+    def _is_unlabelled_child(self, deployment: Json) -> bool:
+        """Recognizes a child in another tenant, one that Cloudify has created, and one whose labels were replaced."""
+        if self.manager.is_external():
+            return True
+        labels = _labels(deployment)
+        if any(OWNER_LABEL in label for label in labels):
+            return {OWNER_LABEL: ctx.instance.id} in labels
+        if {"csys-obj-parent": ctx.deployment.id} in labels:
+            return True
+        dependencies = self.manager.local.inter_deployment_dependencies
+        links = dependencies.list(dependency_creator=f"component.{ctx.instance.id}")
+        # A deployment that is younger than the dependency has only taken the ID of a deleted child.
+        return any(deployment["created_at"] <= link["created_at"] for link in links)
+
+    def adopt(self) -> None:
+        remember(ADOPTED_BY, ctx.execution_id)
+        remember("deployment", {"id": self.id})
+
+    def must_keep_child(self, is_reinstall: bool) -> bool:
+        """An adopted child cannot be created again, so neither a reinstall nor an undone adoption removes it."""
+        properties = ctx.instance.runtime_properties
+        if not self.is_adopted and ADOPTED_BY not in properties:
+            return False
+        # Cloudify and earlier releases left only the capabilities as a sign of the adoption.
+        has_adopted = ADOPTED_BY in properties or "capabilities" in properties
+        return is_reinstall or not has_adopted or properties.get(ADOPTED_BY) == ctx.execution_id
+
+    def _last_update(self) -> Json:
+        note: Json = ctx.instance.runtime_properties.get(LAST_UPDATE, {})
+        return note if note.get("execution") == ctx.execution_id else {}
+
+    def begin_update(self) -> None:
+        if not self._last_update():
+            declared = ctx.instance.runtime_properties.get(DECLARED, {})
+            note = {"execution": ctx.execution_id, "inputs": declared.get("inputs", [])}
+            ctx.instance.runtime_properties[LAST_UPDATE] = note
+
+    def begin_rollback(self) -> None:
+        """Aims at the inputs that the child had before, and reinstalls only if the update did."""
+        self.rollback_options = {}
+        note = self._last_update()
+        if not note:
+            return
+        declared = ctx.instance.runtime_properties.get(DECLARED, {})
+        ctx.instance.runtime_properties[DECLARED] = dict(declared, inputs=note["inputs"])
+        update = "id" in note and if_exists(self.manager.client.deployment_updates.get, note["id"])
+        if update:
+            self.child_inputs = {**update["old_inputs"], **self.declared_inputs}
+            self.rollback_options = {} if note["reinstalls"] else {"skip_reinstall": True}
+
+    def _note_update(self, update: Json) -> None:
+        note = self._last_update()
+        if self.rollback_options is None and "id" not in note:
+            # Cloudify's own manager has no preview.
+            actions = [group["action"] for group in update.get("affected_instances") or []]
+            reinstalls = "reinstall" in actions or "affected_instances" not in update
+            remember(LAST_UPDATE, dict(note, id=update["id"], reinstalls=reinstalls))
+
+    def parent_parameters(self) -> Json:
+        if self._parent_parameters is None:
+            self._parent_parameters = self.manager.local.executions.get(ctx.execution_id).parameters or {}
+        return self._parent_parameters
+
+    def reach(self, goal: Goal, expected_status: str = "terminated") -> None:
+        """Performs steps until the goal is reached. Waiting ends this attempt, and the next one continues."""
+        target = self._target_digest() if goal is Goal.UPDATED else ""
+        with _executions.Progress(self.manager, self.timeout, self.copies_logs, target) as progress:
+            while True:
+                execution = progress.own_execution()
+                found = self.find()
+                needs_idle = found and goal not in (Goal.INSTALLED, Goal.UNINSTALLED)
+                active = _executions.active_execution(self.manager, self.id) if needs_idle else None
+                outcome = None
+                if found and execution:
+                    is_latest = found.get("latest_execution") == execution["id"]
+                    last_step = Step(progress.note.get("workflow", execution["workflow_id"]))
+                    outcome = Outcome(last_step, execution["status"] == expected_status, is_latest)
+                may_update = goal is Goal.UPDATED and not active and not (outcome and outcome.is_latest)
+                child = found and Child(
+                    is_installed=found["installation_status"] == "active" or self._skips_install(goal),
+                    is_busy=bool(active),
+                    is_outdated=may_update and self._prepare_update(found),
+                )
+                step = decide(goal, child or None, outcome)
+                if step is Step.DONE:
+                    return
+                self._perform(step, progress, found or {}, active or execution or {}, expected_status)
+
+    def _perform(self, step: Step, progress: _executions.Progress, child: Json, execution: Json, expected: str) -> None:
+        if step is Step.FAIL:
+            _executions.require_success(progress.own_execution() or execution, expected)
+        elif step is Step.WAIT:
+            progress.wait_for(execution)
+        elif step is Step.CREATE:
+            self._create()
+            progress.forget()
+        elif step is Step.UPDATE:
+            update = self._request_update(child, is_preview=False)
+            progress.follow_update(update)
+            self._note_update(update)
+        elif step is Step.DELETE:
+            if_exists(self.manager.client.deployments.delete, self.id)
+            if self.manager.config:
+                # Cloudify's own manager deletes a deployment in the background.
+                if not poll_with_timeout(lambda: self.find() is None, self.timeout):
+                    raise NonRecoverableError(f"deployment {self.id} was not deleted within {self.timeout} seconds")
+        else:
+            progress.start(self.workflow_request(step.value))
+
+    def _skips_install(self, goal: Goal) -> bool:
+        return goal is Goal.UPDATED and bool(self.parent_parameters().get("skip_install"))
+
+    def _target_digest(self) -> str:
+        target = [ctx.execution_id, ctx.blueprint.id, self.blueprint, self.child_inputs, self.secrets]
+        return hashlib.sha256(json.dumps(target, sort_keys=True).encode()).hexdigest()
+
+    def workflow_request(self, workflow: str) -> Json:
+        """Returns the body of the request that runs a workflow on the child."""
+        request = {"deployment_id": self.id, "workflow_id": workflow}
+        if workflow == "heal":
+            may_reinstall = self.parent_parameters().get("allow_reinstall") is not False
+            limits = {"parameters": {"allow_reinstall": False}, "allow_custom_parameters": True}
+            return request if may_reinstall else {**request, **limits}
+        arguments = dict(self.config.get("executions_start_args") or {})
+        unsupported = sorted(set(arguments).difference(START_ARGUMENTS))
+        if unsupported:
+            raise NonRecoverableError(f"executions_start_args: {', '.join(unsupported)} is not supported")
+        if ctx.workflow_id == workflow:
+            inherited = {name: value for name, value in self.parent_parameters().items() if name not in SELECTORS}
+            parameters = {**(arguments.get("parameters") or {}), **inherited}
+            arguments.update(parameters=parameters, allow_custom_parameters=True)
+        return {**arguments, **request}
+
+    def provide_resources(self) -> None:
+        _secrets.store(self.manager, self.secrets)
+        _plugins.upload(self.manager, self.inputs)
+
+    def _create(self) -> None:
+        if self.is_adopted:
+            raise NonRecoverableError(f"deployment {self.id} does not exist, and external_resource is set")
+        self.adopt_secrets(None)
+        self.provide_resources()
+        with _blueprints.Blueprint(self.manager, self.blueprint) as blueprint:
+            blueprint_id = blueprint.upload()
+        if self.created_id:
+            self.manager.remove_dependency("component", self.created_id)
+        self.record_declared({})
+        self._create_deployment(blueprint_id)
+        self.manager.add_dependency("component", self.id)
+
+    def _create_deployment(self, blueprint_id: str) -> None:
+        labels = labels_of(self.deployment)
+        if not self.manager.is_external():
+            labels = [label for label in labels if "csys-obj-parent" not in label]
+            labels += [{"csys-obj-parent": ctx.deployment.id}, {OWNER_LABEL: ctx.instance.id}]
+        deployments = self.manager.client.deployments
+        for candidate in self._candidates():
+            remember("deployment", {"id": candidate})
+            try:
+                deployments.create(blueprint_id, candidate, self.child_inputs, labels=labels)
+                return
+            except CloudifyClientError as error:
+                # The client repeats a request whose response was lost.
+                if error.status_code == 409 and _is_own(if_exists(deployments.get, candidate) or {}):
+                    return
+                if error.status_code < 500:
+                    ctx.instance.runtime_properties.pop("deployment")
+                if error.status_code != 409 or not self.deployment.get("auto_inc_suffix"):
+                    raise
+        raise NonRecoverableError(f"all {SUFFIXES_MAX} deployment IDs that begin with {self.base_id}- are taken")
+
+    def _candidates(self) -> List[str]:
+        if not self.deployment.get("auto_inc_suffix"):
+            return [self.base_id]
+        similar = self.manager.client.deployments.list(_search=f"{self.base_id}-", _include=["id"])
+        taken = {found.id for found in similar}
+        return [name for name in (f"{self.base_id}-{number}" for number in range(SUFFIXES_MAX)) if name not in taken]
+
+    def adopt_secrets(self, child: Optional[Json]) -> None:
+        is_installed = child or self.created_id
+        if is_installed and DECLARED not in ctx.instance.runtime_properties and not _is_own(child or {}):
+            _secrets.adopt_migrated(self.manager, self.secrets, child["created_at"] if child else "")
+
+    def has_other_id(self) -> bool:
+        base_id = self.id.rsplit("-", 1)[0] if self.deployment.get("auto_inc_suffix") else self.id
+        return bool(self.deployment.get("id")) and self.deployment["id"] not in (self.id, base_id)
+
+    def has_other_blueprint(self, child: Json) -> bool:
+        with _blueprints.Blueprint(self.manager, self.blueprint) as blueprint:
+            return bool(blueprint.stored_id() != child["blueprint_id"])
+
+    def has_other_inputs(self, child: Json) -> bool:
+        """The manager compares the inputs, because it converts them to their types and adds defaults."""
+        is_equal = {**child["inputs"], **self.child_inputs} == child["inputs"]
+        if is_equal and not self._inputs_to_reset(child, child["blueprint_id"]):
+            return False
+        preview = self._post_update(child, child["blueprint_id"], {"preview": True})
+        return bool(preview["new_inputs"] != preview["old_inputs"])
+
+    def _prepare_update(self, child: Json) -> bool:
+        """Returns whether the child needs an update. If so, that update is valid and has all that it needs."""
+        self.adopt_secrets(child)
+        _secrets.create_missing(self.manager, self.secrets)
+        has_other_blueprint = self.has_other_blueprint(child)
+        if has_other_blueprint:
+            _plugins.upload(self.manager, self.inputs)
+        has_other_secrets = bool(_secrets.outdated(self.manager, self.secrets))
+        if has_other_secrets:
+            self._request_update(child, is_preview=True)
+            _secrets.store(self.manager, self.secrets)
+        if has_other_blueprint or _secrets.changed_since(self.manager, self.secrets, child["updated_at"]):
+            return True
+        return self.has_other_inputs(child)
+
+    def _request_update(self, child: Json, is_preview: bool) -> Json:
+        with _blueprints.Blueprint(self.manager, self.blueprint) as blueprint:
+            blueprint_id = blueprint.upload()
+        self.record_declared(ctx.instance.runtime_properties.get(DECLARED, {}))
+        ctx.instance.update()
+        options = {name: value for name, value in self.parent_parameters().items() if name in UPDATE_OPTIONS}
+        options.update(self.rollback_options or {}, preview=is_preview)
+        return self._post_update(child, blueprint_id, options)
+
+    def _post_update(self, child: Json, blueprint_id: str, options: Json) -> Json:
+        body = dict(options, blueprint_id=blueprint_id, inputs=self.child_inputs)
+        reset = self._inputs_to_reset(child, blueprint_id)
+        if reset:
+            body["reset_inputs"] = reset
+        update: Json = self.manager.client._client.post(f"/deployment-updates/{self.id}/update/initiate", data=body)
+        return update
+
+    def _inputs_to_reset(self, child: Json, blueprint_id: str) -> List[str]:
+        """Returns the inputs that the component no longer sets, and with a new blueprint all that it does not set."""
+        if self.is_adopted or self.manager.config:
+            return []
+        formerly_set = ctx.instance.runtime_properties.get(DECLARED, {}).get("inputs", [])
+        unset = [name for name in child["inputs"] if name not in self.child_inputs]
+        return [name for name in unset if name in formerly_set or blueprint_id != child["blueprint_id"]]
+
+    def record_declared(self, earlier: Json) -> None:
+        """Notes what the component gives its child, so that an update can take back what is no longer declared."""
+        labels = _lower_keys(labels_of(self.deployment))
+        declared = {
+            "inputs": sorted({*earlier.get("inputs", []), *self.declared_inputs}),
+            "labels": labels + [label for label in earlier.get("labels", []) if label not in labels],
+        }
+        if ctx.instance.runtime_properties.get(DECLARED) != declared:
+            ctx.instance.runtime_properties[DECLARED] = declared
+
+    def wanted_labels(self, child: Json) -> List[Json]:
+        """Returns the child's labels with the declared ones, and without those that are no longer declared."""
+        declared = _lower_keys(labels_of(self.deployment))
+        former = ctx.instance.runtime_properties.get(DECLARED, {}).get("labels", [])
+        kept = [label for label in _labels(child) if label in declared or label not in former]
+        is_replaced = not self.is_adopted and not self.manager.is_external()
+        added = [label for label in declared if not (is_replaced and "csys-obj-parent" in label)]
+        return kept + [label for label in added if label not in kept]
+
+    def has_other_labels(self, child: Json) -> bool:
+        return self.wanted_labels(child) != _labels(child)
+
+
+def _labels(resource: Json) -> List[Json]:
+    return [{label["key"]: label["value"]} for label in resource.get("labels") or []]
+
+
+def _lower_keys(labels: List[Json]) -> List[Json]:
+    """Returns one label for each value, with its key as the manager stores it."""
+    pairs = [(key.lower(), values) for label in labels for key, values in label.items()]
+    return [{key: value} for key, values in pairs for value in (values if isinstance(values, list) else [values])]
+
+
+def lacks_labels(resource: Json, config: Json) -> bool:
+    return any(label not in _labels(resource) for label in _lower_keys(labels_of(config)))
+
+
+def _is_own(deployment: Json) -> bool:
+    labels = _labels(deployment)
+    return {"csys-obj-parent": ctx.deployment.id} in labels and {OWNER_LABEL: ctx.instance.id} in labels
