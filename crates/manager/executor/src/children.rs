@@ -1,6 +1,5 @@
 //! Uninstalls the child deployments of a deployment before the deployment itself.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use conclave_store::{StoreError, TenantUser};
@@ -45,11 +44,8 @@ impl Run {
             self.wait_for_next_poll().await?;
         };
         Ok(Phase {
-            name: "children".into(),
             outcome,
-            ignored_failures: BTreeSet::new(),
-            instances: BTreeSet::new(),
-            difference: None,
+            ..Phase::succeeded("children")
         })
     }
 
@@ -58,6 +54,12 @@ impl Run {
         let (creator, deployments) = self.retry(|| self.store().children_of(claim)).await?;
         if deployments.is_empty() {
             return Ok(());
+        }
+        let descendants = self
+            .retry(|| self.store().deployment_descendants(&claim.tenant, &claim.deployment))
+            .await?;
+        for deployment in [&claim.deployment].into_iter().chain(&descendants) {
+            self.protections(deployment).await?.check_uninstall_all()?;
         }
         let parameters = json!({"recursive": true, "ignore_failure": claim.parameters["ignore_failure"]});
         let request = ExecutionGroupRequest {

@@ -9,10 +9,10 @@ use conclave_store::StoreError;
 use conclave_types::{ExecutionId, ExecutionStatus};
 
 use crate::operation::Attempt;
+use crate::supervisor::POLL_INTERVAL;
 
 /// The start of the message with which an operation asks to wait. The execution's ID follows it.
 const REQUEST: &str = "Waiting for execution ";
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The operation itself polls an execution of another tenant or manager, at this interval in seconds.
 const EXTERNAL_POLL_SECONDS: f64 = 3.0;
 
@@ -44,6 +44,7 @@ impl Attempt {
 
     /// Returns false if the execution is not in this tenant.
     async fn wait_for_end(&self, id: ExecutionId) -> bool {
+        let mut changes = self.executor.inner.execution_changes.subscribe();
         loop {
             match self.executor.store().execution_get(&self.claim.tenant, id).await {
                 Ok(row) if row.status.is_final() => return true,
@@ -51,7 +52,10 @@ impl Attempt {
                 Err(StoreError::NotFound(_)) => return false,
                 Err(error) => tracing::debug!(%error, "failed to poll the execution of another deployment; retrying"),
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let is_unrelated = |changed: ExecutionId| changed != id && changed != self.claim.id;
+            let change = async { while changes.recv().await.is_ok_and(is_unrelated) {} };
+            // The timeout covers a lost notification.
+            let _timed_out = tokio::time::timeout(POLL_INTERVAL, change).await;
         }
     }
 
@@ -66,7 +70,8 @@ impl Attempt {
             .await
             .map(|own| own.status)
         {
-            Ok(ExecutionStatus::Cancelling) => "cancel",
+            // An operation that starts after the cancellation belongs to the rollback of an update.
+            Ok(ExecutionStatus::Cancelling) if self.claim.status != ExecutionStatus::Cancelling => "cancel",
             Ok(ExecutionStatus::ForceCancelling) => "force-cancel",
             Ok(ExecutionStatus::KillCancelling) => "kill",
             _ => return,

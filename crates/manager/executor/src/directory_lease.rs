@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::handle::Executor;
 use crate::remote::failed;
+use crate::run::{Run, StopReason};
 
 /// The wait after which the attempt's log names the reason.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
@@ -66,13 +67,46 @@ impl<'a> DirectoryWait<'a> {
 
     /// Waits before the next check.
     pub(crate) async fn pause(&mut self, admission: &Admission, services: &dyn OperationServices) {
-        if let Admission::HeldBy(node) | Admission::Stopping(node) = admission
-            && self.report_at.take_if(|at| *at <= Instant::now()).is_some()
-        {
-            let text = format!("Waiting until earlier operations on {node} have ended and stored their files");
+        if let Some(text) = self.take_report(admission) {
             services.log("info", &text).await;
         }
         tokio::time::sleep(self.backoff.next_delay()).await;
+    }
+
+    /// Returns the reason for a long wait, but only once.
+    fn take_report(&mut self, admission: &Admission) -> Option<String> {
+        let (Admission::HeldBy(node) | Admission::Stopping(node)) = admission else {
+            return None;
+        };
+        self.report_at.take_if(|at| *at <= Instant::now())?;
+        Some(format!(
+            "Waiting until earlier operations on {node} have ended and stored their files"
+        ))
+    }
+}
+
+impl Run {
+    /// Waits for the killed operations of earlier executions, or for a cancellation. Those operations may still store
+    /// runtime properties, which would conflict with any change of an instance's state.
+    pub(crate) async fn wait_for_stopping_operations(&mut self) -> Result<(), StopReason> {
+        let executor = self.executor.clone();
+        let claim = self.claim.clone();
+        let mut wait = DirectoryWait::new(&executor, &claim);
+        while !self.claim.status.is_cancelling() {
+            let admission = self.stop.run_until(wait.check()).await.ok_or(StopReason::Stopping)??;
+            if !matches!(admission, Admission::Stopping(_)) {
+                break;
+            }
+            if let Some(text) = wait.take_report(&admission) {
+                let event = self.workflow_event("workflow_stage", text);
+                executor.inner.options.logs.send(event).await;
+            }
+            tokio::select! {
+                () = executor.drained() => return Err(StopReason::Stopping),
+                () = tokio::time::sleep(wait.backoff.next_delay()) => self.check_cancellation(true).await?,
+            }
+        }
+        Ok(())
     }
 }
 

@@ -63,6 +63,8 @@ pub(crate) struct Inner {
     pub(crate) started: std::time::Instant,
     /// Broadcasts the IDs of operations whose remote task has changed.
     pub(crate) remote_task_changes: tokio::sync::broadcast::Sender<conclave_types::OperationId>,
+    /// Broadcasts the IDs of executions whose status has changed.
+    pub(crate) execution_changes: tokio::sync::broadcast::Sender<ExecutionId>,
     pub(crate) wake: Notify,
     pub(crate) plugins_update_wake: Notify,
     /// The executions that this manager runs, each with a notifier that fires when the execution is changed externally.

@@ -1,13 +1,13 @@
 //! Deployment modifications, which add or remove node instances. The scale workflows and API clients use them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
 use conclave_blueprint::modification::{Changes, Modification, ModificationInput, modify};
 use conclave_blueprint::topology::Instance;
 use conclave_blueprint::{Map, Plan, Value as PlanValue};
 use conclave_store::{DeploymentRows, NewInstance, NewModification, WritableResource};
-use conclave_workflow::{Effect, GraphOutcome, Phase, Program, Scaling, Topology};
+use conclave_workflow::{Effect, Phase, Program, Scaling, Topology};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -53,14 +53,11 @@ impl Run {
         let instances = both.flat_map(|list| lists[list].as_array().into_iter().flatten());
         let marked = instances.filter(|instance| !instance["modification"].is_null());
         Ok(Phase {
-            name: format!("{effect:?}"),
-            outcome: GraphOutcome::Succeeded,
-            ignored_failures: BTreeSet::new(),
             instances: marked
                 .filter_map(|instance| instance["id"].as_str())
                 .map(str::to_owned)
                 .collect(),
-            difference: None,
+            ..Phase::succeeded(format!("{effect:?}"))
         })
     }
 

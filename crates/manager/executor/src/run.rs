@@ -113,7 +113,7 @@ pub(crate) struct Run {
     receipts: Vec<Receipt>,
 }
 
-fn now_ms() -> i64 {
+pub(crate) fn now_ms() -> i64 {
     clock::now().as_millisecond()
 }
 
@@ -229,6 +229,9 @@ impl Run {
             _ => None,
         };
         let has_changed_deployment = update.as_ref().is_some_and(|update| update.difference.is_some());
+        if self.claim.status == ExecutionStatus::Pending {
+            self.wait_for_stopping_operations().await?;
+        }
         let status = self.claim.status;
         if status.is_cancelling() && !(status == ExecutionStatus::Cancelling && has_changed_deployment) {
             return Err(StopReason::Cancelled(status));
@@ -345,12 +348,15 @@ impl Run {
             outcome,
             instances: instances.clone(),
             ignored_failures: engine.ignored_failures().clone(),
+            ignored_timeouts: engine.ignored_timeouts().clone(),
             difference: None,
         };
         if let Some(reason) = failure {
             return Ok(make_phase(GraphOutcome::Failed(reason), &engine));
         }
-        if engine.needs_topology() {
+        let may_remove = engine.may_remove_instances() && !program.is_undoing(completed);
+        // Without a topology, the engine does not undo a failed operation before it repeats that operation.
+        if engine.needs_topology() && !self.protections(&self.claim.deployment).await?.covers_all_instances() {
             engine.set_topology(self.topology().await?, &mut RandomIds);
         }
         // If the workflow rolls back on cancellation, cancelling only fails the current phase. The next phase starts
@@ -365,6 +371,10 @@ impl Run {
             return Ok(make_phase(GraphOutcome::Failed(cancelled()), &engine));
         }
         loop {
+            if may_remove && let Err(stop) = self.enforce_protection(&mut engine).await {
+                self.wind_down(id, engine, &stop).await;
+                return Err(stop);
+            }
             let step = engine.advance(now_ms(), &mut RandomIds);
             if !step.is_empty() {
                 if let Err(stop) = self.commit_step(id, &step).await {
@@ -570,7 +580,7 @@ impl Run {
         Ok(())
     }
 
-    fn workflow_event(&self, event_type: &str, message: String) -> EventRecord {
+    pub(crate) fn workflow_event(&self, event_type: &str, message: String) -> EventRecord {
         workflow_event(
             &self.claim,
             &self.executor.inner.options.manager_name,

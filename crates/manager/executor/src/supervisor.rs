@@ -31,6 +31,7 @@ impl Executor {
             hook_permits: tokio::sync::Semaphore::new(crate::hooks::MAX_RUNNING_HOOKS),
             started: Instant::now(),
             remote_task_changes: tokio::sync::broadcast::Sender::new(1024),
+            execution_changes: tokio::sync::broadcast::Sender::new(1024),
             wake: Notify::new(),
             plugins_update_wake: Notify::new(),
             running: Mutex::default(),
@@ -71,6 +72,8 @@ impl Executor {
                                 changed.notify_one();
                             }
                             self.inner.wake.notify_one();
+                            // There is no receiver unless an operation waits for another deployment.
+                            let _receivers = self.inner.execution_changes.send(id);
                         }
                         StoreNotification::RemoteTask(id) => drop(self.inner.remote_task_changes.send(id)),
                         StoreNotification::Agents => self.inner.options.agent_manager.notify_agents_changed(),

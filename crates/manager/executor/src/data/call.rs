@@ -89,6 +89,7 @@ pub(super) fn call(
             deployment_number: Some(claim.deployment_row_id),
             blueprint_id: Some(claim.blueprint.clone()),
             blueprint_tenant: Some(facts.blueprint.tenant.clone()),
+            former_blueprints: Vec::new(),
             tenant: Some(claim.tenant.clone()),
             operation_name: Some(task.operation.clone()),
             timeout: task.timeout,

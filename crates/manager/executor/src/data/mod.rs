@@ -63,10 +63,10 @@ pub enum Audience {
 }
 
 /// A value whose functions are evaluated.
-pub(crate) struct Evaluated {
-    pub(crate) value: Value,
+pub struct Evaluated {
+    pub value: Value,
     /// The secrets that the value may contain.
-    pub(crate) secrets: Vec<Text>,
+    pub secrets: Vec<Text>,
     /// Whether any of those secrets is private or hidden.
     pub(crate) is_protected: bool,
 }
@@ -105,6 +105,7 @@ pub struct DeploymentData {
     reader: TenantUser,
     facts: DeploymentInfo,
     nodes: OnceCell<Nodes>,
+    former_blueprints: OnceCell<Vec<String>>,
     /// The number of capability references between the original deployment and this one.
     depth: usize,
     /// The deployments that are already stored as dependencies of this one.
@@ -141,6 +142,7 @@ impl DeploymentData {
             reader,
             facts,
             nodes: OnceCell::new(),
+            former_blueprints: OnceCell::new(),
             depth,
             stored_dependencies: Mutex::default(),
             audience: Audience::default(),
@@ -191,7 +193,10 @@ impl DeploymentData {
     }
 
     /// Evaluates the functions in a value, and also returns the secrets that were read.
-    pub(crate) async fn evaluate_with_secrets(
+    ///
+    /// # Errors
+    /// [`DataError::Value`] if a function cannot be evaluated.
+    pub async fn evaluate_with_secrets(
         &self,
         value: &Value,
         context: &EvaluationContext,
@@ -258,9 +263,11 @@ impl DeploymentData {
         let instances = call::instances(task);
         let found = self.store.instances_with_hosts(&self.facts, &instances).await?;
         cache.add_instances(&instances, found);
-        let call = self
+        let mut call = self
             .evaluate_in_rounds(&mut cache, |cache| call::call(cache, id, task, claim, token))
             .await?;
+        let load_former = || self.store.former_blueprints(self.facts.row_id);
+        call.context.former_blueprints = self.former_blueprints.get_or_try_init(load_former).await?.clone();
         self.store_dependencies(cache.take_used(), task).await?;
         Ok(call)
     }

@@ -1,20 +1,23 @@
 //! Deployment updates. They are planned when they are requested, and applied as effects of the update workflow.
 
+mod components;
 mod plan;
 mod plugins;
 mod preview;
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, StartUpdate};
-use conclave_store::{NewExecution, NewUpdate, SideEffects, StoreError, TenantUser};
+use conclave_store::{DeploymentRows, NewExecution, NewUpdate, SideEffects, StoreError, TenantUser};
 use conclave_types::ExecutionId;
-use conclave_workflow::{Effect, GraphOutcome, Phase, UpdateDiff};
-use serde_json::json;
+use conclave_workflow::{Effect, Phase, UpdateDiff};
+use serde_json::{Value, json};
 use uuid::Uuid;
 
+pub use components::PlannedComponent;
 pub use plan::UpdatePlan;
+pub use preview::{Preview, preview_creation};
 
 use crate::error::{UpdateError, internal_error};
 use crate::handle::Executor;
@@ -65,7 +68,19 @@ impl Executor {
             None => store.blueprint_plan_get(&reader.tenant, blueprint).await?,
         };
         let secrets = store.secret_keys(&reader.tenant, &reader.user).await?;
-        let parameters = request.parameters.clone();
+        Self::plan_update_of(rows, declared, request.parameters.clone(), secrets).await
+    }
+
+    /// Plans an update to the blueprint plan `declared`, as if exactly these secrets existed.
+    ///
+    /// # Errors
+    /// See [`UpdateError`].
+    pub async fn plan_update_of(
+        rows: DeploymentRows,
+        declared: Value,
+        parameters: StartUpdate,
+        secrets: HashSet<String>,
+    ) -> Result<UpdatePlan, UpdateError> {
         // Planning time grows with the deployment's size, so planning must not block an async worker thread.
         let work = move || plan::build_update_plan(&rows, &declared, &parameters, &secrets);
         conclave_runtime::compute(work).await.map_err(internal_error)?
@@ -181,11 +196,8 @@ impl Run {
         let difference: UpdateDiff =
             serde_json::from_value(difference).map_err(|error| StopReason::Fatal(error.to_string()))?;
         Ok(Phase {
-            name: format!("{effect:?}"),
-            outcome: GraphOutcome::Succeeded,
-            ignored_failures: BTreeSet::new(),
-            instances: BTreeSet::new(),
             difference: Some(difference),
+            ..Phase::succeeded(format!("{effect:?}"))
         })
     }
 }

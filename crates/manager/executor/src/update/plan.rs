@@ -16,6 +16,8 @@ use conclave_store::{DeploymentRows, NewNode, PlannedChanges, UpdateEnd, UpdateS
 use conclave_workflow::{Link, UpdateDiff};
 use serde_json::{Value, json};
 
+use super::components::replaced_instances;
+use super::preview::{Preview, preview_update};
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
 use crate::modification::{added_instance_rows, plan_instances, plan_map};
@@ -29,7 +31,7 @@ pub struct UpdatePlan {
     pub inputs: Value,
     /// The resources that the inputs reference. The caller must verify that they exist.
     pub references: Vec<InputReference>,
-    pub affected: Vec<conclave_model::AffectedInstances>,
+    pub preview: Preview,
     pub(super) start: UpdateStart,
 }
 
@@ -97,7 +99,8 @@ pub(super) fn build_update_plan(
         .map(|node| interim_node(node, &old_relationships))
         .collect();
     let plan_json = plan.to_json();
-    let difference = changes.difference(rows, &update.steps);
+    let mut difference = changes.difference(rows, &update.steps);
+    difference.replaced = replaced_instances(&plan, rows, &difference);
     let added = modification
         .added_and_related
         .iter()
@@ -107,7 +110,7 @@ pub(super) fn build_update_plan(
         .chain(added.map(|modified| &modified.instance))
         .collect();
     Ok(UpdatePlan {
-        affected: super::preview::affected_instances(&plan, &all, &difference, parameters),
+        preview: preview_update(&plan, rows, &all, &difference, parameters),
         references: assumed.into_references(),
         inputs: plan_json["inputs"].clone(),
         start: UpdateStart {
@@ -161,6 +164,7 @@ fn new_plan(
     let mut inputs: Map = plan_map(&rows.deployment.inputs)
         .iter()
         .filter(|(name, _)| declared.inputs.contains_key(*name))
+        .filter(|(name, _)| !parameters.reset_inputs.iter().any(|reset| **reset == ***name))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
     for (name, value) in &parameters.inputs {

@@ -6,7 +6,9 @@
 
 use conclave_model::StartUpdate;
 use conclave_runtime::Shutdown;
-use conclave_store::{ActivePluginsUpdate, DeploymentPluginsState, StoreError, Transient};
+use conclave_store::{
+    ActivePluginsUpdate, DeploymentPluginsState, PluginsUpdateTarget, StoreError, TenantUser, Transient,
+};
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use uuid::Uuid;
 
@@ -22,19 +24,19 @@ const CONCURRENCY: usize = 5;
 #[derive(Debug, PartialEq, Eq)]
 enum PluginsUpdateAction<'u> {
     /// Start updating these deployments.
-    Begin(Vec<&'u str>),
-    /// Cancel these executions.
-    Cancel(Vec<ExecutionId>),
+    Begin(Vec<&'u PluginsUpdateTarget>),
+    /// Cancel the executions of these deployments.
+    Cancel(Vec<(&'u PluginsUpdateTarget, ExecutionId)>),
     /// Finish with this status, and with an error that lists the deployments that were not updated.
     End(ExecutionStatus, Option<String>),
 }
 
 fn next_action(update: &ActivePluginsUpdate) -> PluginsUpdateAction<'_> {
     let parts = update.deployments.iter();
-    let running: Vec<ExecutionId> = parts
+    let running: Vec<_> = parts
         .clone()
-        .filter_map(|(_, state)| match state {
-            DeploymentPluginsState::Running(execution) => Some(*execution),
+        .filter_map(|(deployment, state)| match state {
+            DeploymentPluginsState::Running(execution) => Some((deployment, *execution)),
             _ => None,
         })
         .collect();
@@ -42,7 +44,7 @@ fn next_action(update: &ActivePluginsUpdate) -> PluginsUpdateAction<'_> {
     let waiting = parts
         .clone()
         .filter(|(_, state)| *state == DeploymentPluginsState::Waiting);
-    let waiting: Vec<&str> = waiting.map(|(deployment, _)| deployment.as_str()).collect();
+    let waiting: Vec<_> = waiting.map(|(deployment, _)| deployment).collect();
     if is_cancelled && !running.is_empty() {
         return PluginsUpdateAction::Cancel(running);
     }
@@ -93,9 +95,10 @@ impl Executor {
                     }
                 }
                 PluginsUpdateAction::Cancel(executions) => {
-                    for id in executions {
+                    for (deployment, id) in executions {
+                        let tenant = deployment.other_tenant.as_ref().unwrap_or(&update.reader.tenant);
                         // Any other error means that the execution is already ending or has ended.
-                        if let Err(StartError::Store(error)) = self.cancel(&update.reader.tenant, id, "cancel").await {
+                        if let Err(StartError::Store(error)) = self.cancel(tenant, id, "cancel").await {
                             return Err(error);
                         }
                     }
@@ -122,11 +125,19 @@ impl Executor {
         Ok(())
     }
 
-    async fn start_deployment_update(&self, update: &ActivePluginsUpdate, deployment: &str) -> Result<(), StoreError> {
+    async fn start_deployment_update(
+        &self,
+        update: &ActivePluginsUpdate,
+        deployment: &PluginsUpdateTarget,
+    ) -> Result<(), StoreError> {
+        let tenant = deployment.other_tenant.as_ref().unwrap_or(&update.reader.tenant);
         let request = UpdateDeploymentRequest {
-            reader: update.reader.clone(),
+            reader: TenantUser {
+                tenant: tenant.clone(),
+                user: update.reader.user.clone(),
+            },
             creator: update.creator,
-            deployment: deployment.to_owned(),
+            deployment: deployment.id.clone(),
             // A plugin update does not install or uninstall any instance.
             parameters: StartUpdate {
                 blueprint_id: Some(update.blueprint.clone().into()),
@@ -153,9 +164,8 @@ impl Executor {
             Ok(_) | Err(UpdateError::Store(StoreError::Conflict(_))) => Ok(()),
             Err(UpdateError::Store(error)) if error.is_transient() => Err(error),
             Err(error) => {
-                let (tenant, reason) = (&update.reader.tenant, error.to_string());
                 self.store()
-                    .plugins_update_reject(update.id, tenant, deployment, &reason)
+                    .plugins_update_reject(update.id, tenant, &deployment.id, &error.to_string())
                     .await
             }
         }
@@ -164,7 +174,7 @@ impl Executor {
     fn deployment_result_event(
         &self,
         update: &ActivePluginsUpdate,
-        (deployment, state): &(String, DeploymentPluginsState),
+        (deployment, state): &(PluginsUpdateTarget, DeploymentPluginsState),
     ) -> EventRecord {
         let text = match state {
             DeploymentPluginsState::Updated => format!("Deployment {deployment} has the new plugins"),
@@ -189,15 +199,14 @@ impl Executor {
 
 #[cfg(test)]
 mod tests {
-    use conclave_store::TenantUser;
-
     use super::*;
 
     fn update(status: ExecutionStatus, parts: &[DeploymentPluginsState]) -> ActivePluginsUpdate {
-        let parts = parts
-            .iter()
-            .enumerate()
-            .map(|(at, state)| (format!("d{at}"), state.clone()));
+        let target = |at: usize| PluginsUpdateTarget {
+            other_tenant: None,
+            id: format!("d{at}"),
+        };
+        let parts = parts.iter().enumerate().map(|(at, state)| (target(at), state.clone()));
         ActivePluginsUpdate {
             id: Uuid::nil(),
             execution: ExecutionId(Uuid::nil()),
@@ -218,9 +227,13 @@ mod tests {
     fn plugins_update_limits_concurrency_and_reports_failures() {
         use DeploymentPluginsState::{Failed, Running, Updated, Waiting};
         let (started, running) = (ExecutionStatus::Started, Running(ExecutionId(Uuid::nil())));
-        let action = |status: ExecutionStatus, parts: &[DeploymentPluginsState]| {
-            format!("{:?}", next_action(&update(status, parts)))
-        };
+        let action =
+            |status: ExecutionStatus, parts: &[DeploymentPluginsState]| match next_action(&update(status, parts)) {
+                PluginsUpdateAction::Begin(all) => {
+                    format!("Begin({:?})", Vec::from_iter(all.iter().map(|one| &one.id)))
+                }
+                other => format!("{other:?}"),
+            };
         let many = vec![Waiting; 9];
         assert_eq!(action(started, &many), r#"Begin(["d0", "d1", "d2", "d3", "d4"])"#);
         let busy = [vec![Updated, running.clone()], vec![Waiting; 9]].concat();
