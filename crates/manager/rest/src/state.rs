@@ -22,8 +22,6 @@ pub struct RestParts {
     pub python_packages: tokio::sync::OnceCell<axum::body::Bytes>,
     /// Metrics from hosts and managers.
     pub metrics: Arc<conclave_metrics::Metrics>,
-    /// Internal addresses from which archives may be downloaded despite the egress filter.
-    pub allowed_addresses: Arc<[std::net::IpAddr]>,
     /// Whether `GET /status` returns 400 on all nodes except the leader, as in Cloudify 4.x.
     pub active_only: bool,
     /// Owns the tasks of write requests, which outlive a client that disconnects.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use axum::extract::Request;
 use conclave_filesync::UploadLimits;
 use conclave_model::{ErrorCode, non_empty};
-use conclave_net::EgressFilter;
 use conclave_operations::{DownloadError, DownloadLimits, download};
 use conclave_runtime::TempWorkDir;
 use conclave_services::{Error, Result};
@@ -33,24 +32,8 @@ pub(crate) async fn fetch(state: &RestState, url: &str, destination: &Path, byte
         max_bytes: bytes_max,
         timeout: DOWNLOAD_TIMEOUT,
     };
-    let mut nodes = Vec::new();
-    for node in state.cluster.brokers() {
-        match conclave_net::resolve(&node.address).await {
-            Ok(addresses) => nodes.extend(addresses),
-            Err(error) => {
-                tracing::warn!(address = node.address, %error, "failed to resolve a node's name for the egress filter")
-            }
-        }
-    }
-    download(
-        url,
-        None,
-        limits,
-        EgressFilter::external_only(nodes, state.allowed_addresses.to_vec()),
-        &mut file,
-    )
-    .await
-    .map_err(failed)
+    let downloaded = download(url, None, limits, state.egress_filter().await, &mut file).await;
+    downloaded.map_err(failed)
 }
 
 /// Maximum size of a blueprint or a plugin.

@@ -7,17 +7,31 @@ use conclave_model::{
 use conclave_store::{Resource, SideEffects};
 use uuid::Uuid;
 
+use crate::component_preview::{TreePreview, uninstalled_instances};
 use crate::labels::Labels;
 use crate::{Error, Result, Session, default_schedules, input_references};
 
+/// An update that has passed all validation.
+struct PlannedUpdate {
+    request: UpdateDeploymentRequest,
+    plan: UpdatePlan,
+    side_effects: SideEffects,
+    preview: TreePreview,
+}
+
 impl Session {
     pub async fn update_start(&self, deployment: DeploymentId, request: StartUpdate) -> Result<DeploymentUpdate> {
-        let (request, mut plan, side_effects) = self.plan_update(deployment.0, request).await?;
-        let affected_instances = std::mem::take(&mut plan.affected);
+        let PlannedUpdate {
+            request,
+            plan,
+            side_effects,
+            preview,
+        } = self.plan_update(deployment.0, request).await?;
         let id = self.executor.update_create(&request, plan, side_effects).await;
         let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingRunningExecution))?;
         Ok(DeploymentUpdate {
-            affected_instances,
+            affected_instances: preview.affected,
+            possibly_affected_instances: preview.possibly_affected,
             ..self.update_get(id.into()).await?
         })
     }
@@ -39,12 +53,15 @@ impl Session {
             let start = async {
                 let parameters =
                     conclave_model::parse("", request.parameters_of(&deployment).into(), Strictness::Strict)?;
-                let (mut update, plan, side_effects) = self.plan_update(deployment.clone(), parameters).await?;
+                let mut update = self.plan_update(deployment.clone(), parameters).await?;
                 if group.is_none() {
                     group = Some(self.executor.group_create_empty(request).await?);
                 }
-                update.group = group;
-                Ok::<_, Error>(self.executor.update_create(&update, plan, side_effects).await?)
+                update.request.group = group;
+                let created = self
+                    .executor
+                    .update_create(&update.request, update.plan, update.side_effects);
+                Ok::<_, Error>(created.await?)
             };
             match start.await {
                 Err(error) if error.is_transient() => return Err(error),
@@ -66,11 +83,7 @@ impl Session {
     }
 
     /// Validates an update, and computes its plan and its changes to labels and schedules.
-    async fn plan_update(
-        &self,
-        deployment: String,
-        parameters: StartUpdate,
-    ) -> Result<(UpdateDeploymentRequest, UpdatePlan, SideEffects)> {
+    async fn plan_update(&self, deployment: String, parameters: StartUpdate) -> Result<PlannedUpdate> {
         self.modifiable(Resource::DEPLOYMENTS, &deployment).await?;
         let (reader, current): (_, Deployment) = (self.reader()?, self.read(&deployment).await?);
         if let Some(blueprint) = &parameters.blueprint_id {
@@ -98,7 +111,12 @@ impl Session {
             plugins_update: None,
             group: None,
         };
-        let plan = self.executor.plan_update(&request).await?;
+        let mut plan = self.executor.plan_update(&request).await?;
+        let declared_inputs = &plan.inputs;
+        let mut reset = request.parameters.reset_inputs.iter();
+        if let Some(name) = reset.find(|name| declared_inputs.get(name).or(current.inputs.get(name)).is_none()) {
+            return Err(Error::bad_request(format!("reset_inputs: there is no input {name}")));
+        }
         input_references::check(self, &request.reader, &plan.references).await?;
         let labels = Labels::default()
             .with_declared(&plan.plan()["labels"])?
@@ -106,14 +124,30 @@ impl Session {
         self.check_parents(&labels).await?;
         let (schedules, former_schedules) = default_schedules::changes(self, &request, &current, &plan).await?;
         let labels = labels.created_by(self.username());
-        Ok((
+        let blueprint = request
+            .parameters
+            .blueprint_id
+            .as_ref()
+            .unwrap_or(&current.blueprint_id);
+        let own = std::mem::take(&mut plan.preview);
+        let preview = self.preview_tree(&request.deployment, blueprint, &plan.inputs, &request.parameters, own);
+        let preview = Box::pin(preview).await?;
+        if !request.parameters.preview {
+            for (deployment, instances) in uninstalled_instances(&request.deployment, &preview) {
+                let protections = self.store.protections(&request.reader.tenant, deployment).await?;
+                protections.check_uninstall(instances)?;
+            }
+        }
+        let side_effects = SideEffects {
+            labels,
+            schedules,
+            former_schedules,
+        };
+        Ok(PlannedUpdate {
             request,
             plan,
-            SideEffects {
-                labels,
-                schedules,
-                former_schedules,
-            },
-        ))
+            side_effects,
+            preview,
+        })
     }
 }

@@ -177,6 +177,7 @@ impl From<StoreError> for Error {
             StoreError::NotFound(_) => Self::not_found(message),
             StoreError::Conflict(text) => Self::conflict(text),
             StoreError::InUse(text) => Self::new(ErrorCode::DependentExists, text),
+            StoreError::Protected(text) => Self::new(ErrorCode::DeletionProtected, text),
             StoreError::Imported(text) => Self::new(ErrorCode::BlueprintInUse, text),
             StoreError::Illegal(text) => Self::illegal_action(text),
             StoreError::BadQuery(text) => Self::bad_request(text),

@@ -42,6 +42,7 @@ impl Session {
         }
         self.authorize_operation_inputs(&request.parameters)?;
         let deployment = self.modifiable(Resource::DEPLOYMENTS, &request.deployment_id).await?;
+        self.reject_protected_uninstall(&request).await?;
         let start = StartExecutionRequest {
             tenant: deployment.tenant().to_owned(),
             deployment: request.deployment_id.0,
@@ -88,6 +89,18 @@ impl Session {
             }
             Err(error) => Ok(self.store.find(&same).await?.pop().ok_or(error)?),
         }
+    }
+
+    /// Gives an early response to a request that the executor would fail because of deletion protection.
+    async fn reject_protected_uninstall(&self, request: &StartExecution) -> Result<()> {
+        if request.dry_run || !["uninstall", "reinstall"].contains(&request.workflow_id.as_str()) {
+            return Ok(());
+        }
+        let protections = self.store.protections(self.tenant()?, &request.deployment_id).await?;
+        if protections.covers_all_instances() {
+            protections.check_uninstall_all()?;
+        }
+        Ok(())
     }
 
     pub async fn execution_control(

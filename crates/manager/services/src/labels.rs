@@ -3,6 +3,7 @@
 
 use conclave_model::{JsonObject, Label};
 use conclave_runtime::clock;
+use conclave_store::PROTECTION_LABEL;
 use serde_json::{Map, Value};
 use unicode_normalization::UnicodeNormalization;
 
@@ -18,7 +19,7 @@ const COMPONENT_KEY: &str = "csys-component-instance";
 /// Prefix of the keys that are reserved for the manager.
 const RESERVED_PREFIX: &str = "csys-";
 /// The reserved keys that users may set.
-pub const ALLOWED_RESERVED_KEYS: [&str; 11] = [
+pub const ALLOWED_RESERVED_KEYS: [&str; 12] = [
     "csys-obj-name",
     "csys-obj-type",
     "csys-env-type",
@@ -30,6 +31,7 @@ pub const ALLOWED_RESERVED_KEYS: [&str; 11] = [
     PARENT_KEY,
     "csys-environment",
     CONSUMER_KEY,
+    PROTECTION_LABEL,
 ];
 /// The keys for geographic coordinates, each with its maximum absolute value in degrees.
 const COORDINATE_LIMITS: [(&str, f64); 2] = [("csys-location-lat", 90.0), ("csys-location-long", 180.0)];
@@ -104,6 +106,11 @@ impl Labels {
             )));
         }
         let value = parse_value(&key, value)?;
+        if key == PROTECTION_LABEL && value != "true" {
+            return Err(Error::bad_request(format!(
+                "the value {value:?} of label {key} must be \"true\": delete the label to turn the protection off"
+            )));
+        }
         let is_out_of_range = |max: f64| !value.parse().is_ok_and(|degrees: f64| degrees.abs() <= max);
         if let Some((_, max)) = COORDINATE_LIMITS
             .iter()
@@ -228,6 +235,7 @@ mod tests {
             json!({"a": 1}),
             json!({"a": "say \"x\""}),
             json!({"csys-own": "x"}),
+            json!({"csys-deletion-protection": "false"}),
             json!({"csys-location-lat": "90.5"}),
             json!({"csys-location-long": "NaN"}),
         ] {

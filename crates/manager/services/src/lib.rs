@@ -6,12 +6,15 @@
 //! leaves no rows behind. `cleanup` does the same for files.
 
 mod agents;
+mod blueprint_parser;
 mod blueprint_upload;
 mod blueprints;
 mod cascade;
 mod cleanup;
 mod cluster;
 mod cluster_v4;
+mod component_blueprints;
+mod component_preview;
 mod default_schedules;
 mod dependencies;
 mod deployment_factory;
@@ -52,11 +55,14 @@ mod snapshots;
 mod staging;
 mod summary;
 mod tenants;
+mod url_imports;
 mod users;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use conclave_net::EgressFilter;
 use conclave_runtime::{TempWorkDir, spawn_blocking_future};
 use conclave_store::request_transaction;
 
@@ -84,6 +90,8 @@ pub struct Services {
     pub workflows: conclave_config::Workflows,
     /// The URL of the plugin catalog, if there is one.
     pub plugin_catalog: Option<String>,
+    /// Internal addresses from which users' files may be downloaded despite the egress filter.
+    pub allowed_addresses: Vec<IpAddr>,
     /// Directory in which uploads are unpacked before they are stored.
     pub work_dir: PathBuf,
 }
@@ -92,6 +100,20 @@ impl Services {
     /// Creates a temporary directory that is removed when the returned handle is dropped.
     pub fn create_work_dir(&self) -> Result<TempWorkDir> {
         Ok(TempWorkDir::new(&self.work_dir)?)
+    }
+
+    /// Returns the filter for downloads from addresses that users choose.
+    pub async fn egress_filter(&self) -> EgressFilter {
+        let mut nodes = Vec::new();
+        for node in self.cluster.brokers() {
+            match conclave_net::resolve(&node.address).await {
+                Ok(addresses) => nodes.extend(addresses),
+                Err(error) => {
+                    tracing::warn!(address = node.address, %error, "failed to resolve a node for the egress filter")
+                }
+            }
+        }
+        EgressFilter::external_only(nodes, self.allowed_addresses.clone())
     }
 }
 

@@ -49,18 +49,33 @@ impl Session {
         self.get(id).await
     }
 
-    /// Deletes a plugin. Without `force`, the request is rejected while blueprints use the plugin, because their
-    /// deployments could not be installed on a manager that has no environment for it yet.
+    /// Rejects the deletion of a plugin that blueprints or deployments use. A manager that has no environment for it
+    /// yet could not run their operations.
+    async fn reject_if_used(&self, plugin: &PluginRow) -> Result<()> {
+        let blueprints = self.store.plugin_blueprints(plugin).await?;
+        let users = if blueprints.is_empty() {
+            let counts = self.store.plugin_deployment_counts(plugin).await?;
+            if counts.is_empty() {
+                return Ok(());
+            }
+            let counts = counts
+                .iter()
+                .map(|(tenant, count)| format!("{count} in tenant {tenant}"));
+            format!("deployments: {}", Vec::from_iter(counts).join(", "))
+        } else {
+            format!("blueprints: {}", blueprints.join(", "))
+        };
+        let id = plugin.id;
+        let message =
+            format!("Plugin \"{id}\" is currently in use in {users}. You can \"force\" plugin removal if needed.");
+        Err(Error::new(ErrorCode::PluginInUse, message))
+    }
+
     pub async fn plugin_delete(&self, id: PluginId, options: Force) -> Result<Plugin> {
         let target = self.modifiable(Resource::PLUGINS, &id.to_string()).await?;
         let (row, plugin): (_, Plugin) = (self.plugin_row(id).await?, self.get(id).await?);
-        let blueprints = self.store.plugin_blueprints(&row).await?;
-        if !options.force && !blueprints.is_empty() {
-            let message = format!(
-                "Plugin \"{id}\" is currently in use in blueprints: {}. You can \"force\" plugin removal if needed.",
-                blueprints.join(", ")
-            );
-            return Err(Error::new(ErrorCode::PluginInUse, message));
+        if !options.force {
+            self.reject_if_used(&row).await?;
         }
         // Managers detect the deletion automatically, but agents must be told.
         for name in plugin

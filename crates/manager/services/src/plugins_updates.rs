@@ -1,10 +1,10 @@
 //! Updates the plugins of a blueprint's deployments (docs/plugins.md#updating-plugins).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate};
-use conclave_store::{NewPluginsUpdate, Resource, request_transaction};
-use serde_json::Value;
+use conclave_store::{BlueprintDeployment, NewPluginsUpdate, Resource, request_transaction};
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::{Error, Result, Session};
@@ -16,7 +16,65 @@ const PLUGIN_LIST_KEYS: [&str; 3] = [
     "host_agent_plugins_to_install",
 ];
 
+/// The deployments that a global blueprint has outside its own tenant.
+#[derive(Default)]
+struct OtherTenants {
+    /// The tenants that are part of the update, each with the reason if their deployments cannot be updated.
+    included: Vec<(String, Option<String>)>,
+    /// A message for each tenant that is left out.
+    skipped: Vec<String>,
+}
+
 impl Session {
+    /// Decides for each other tenant whether its deployments are updated to these package versions.
+    async fn other_tenants(
+        &self,
+        deployments: &[BlueprintDeployment],
+        versions: &HashMap<String, String>,
+        all_tenants: bool,
+    ) -> Result<OtherTenants> {
+        let own_tenant = self.tenant()?;
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for deployment in deployments.iter().filter(|deployment| deployment.tenant != own_tenant) {
+            *counts.entry(&deployment.tenant).or_default() += 1;
+        }
+        let mut others = OtherTenants::default();
+        for (tenant, count) in counts {
+            let is_permitted = self.principal.authorize("plugins_update_create", Some(tenant)).is_ok();
+            if all_tenants && is_permitted {
+                let refusal = self.unusable_package(tenant, versions).await?;
+                others.included.push((tenant.to_owned(), refusal));
+                continue;
+            }
+            let remedy = match is_permitted {
+                true => "repeat the update with all_tenants",
+                false => "you may not update plugins there",
+            };
+            others.skipped.push(format!(
+                "Skipping {count} deployment(s) of tenant {tenant}, so the blueprint keeps its plugins: {remedy}"
+            ));
+        }
+        Ok(others)
+    }
+
+    /// Describes a package that the blueprint's tenant has uploaded, and that another tenant cannot use.
+    async fn unusable_package(&self, tenant: &str, versions: &HashMap<String, String>) -> Result<Option<String>> {
+        let own = self.store.plugins_usable(self.tenant()?, None).await?;
+        let theirs = self.store.plugins_usable(tenant, None).await?;
+        let packages = own.iter().map(|plugin| &plugin.package);
+        let mut needed = packages.filter(|package| versions.get(&package.name) == Some(&package.version));
+        let missing = needed.find(|package| {
+            let mut available = theirs.iter().map(|plugin| &plugin.package);
+            !available.any(|other| other.name == package.name && other.version == package.version)
+        });
+        Ok(missing.map(|package| {
+            format!(
+                "tenant {tenant} cannot use version {} of plugin {}: make that plugin global",
+                package.version, package.name
+            )
+        }))
+    }
+
     pub async fn plugins_update_start(
         &self,
         blueprint: BlueprintId,
@@ -46,6 +104,18 @@ impl Session {
         let plan = self
             .plan_with_versions(&reader, &blueprint, constraints.collect())
             .await?;
+        let versions = packages(&plan);
+        let mut deployments = self
+            .store
+            .blueprint_deployments(&reader.tenant, &blueprint, &json!(versions))
+            .await?;
+        // Earlier releases updated a global blueprint without its deployments in other tenants.
+        let has_stragglers = request.all_tenants && deployments.iter().any(|deployment| deployment.is_outdated);
+        let has_changes = versions != current || has_stragglers;
+        if !has_changes {
+            deployments.retain(|deployment| deployment.is_outdated);
+        }
+        let others = self.other_tenants(&deployments, &versions, request.all_tenants).await?;
         let new = NewPluginsUpdate {
             id: Uuid::new_v4(),
             execution: ExecutionId(Uuid::new_v4()),
@@ -54,16 +124,18 @@ impl Session {
             creator: self.user_id(),
             is_forced: request.force,
             auto_correct_types: request.auto_correct_types,
-            plan: (packages(&plan) != current).then_some(plan),
+            all_tenants: request.all_tenants,
+            other_tenants: others.included,
+            plan: has_changes.then_some(plan),
         };
         let text = match new.plan {
             Some(_) => "Starting 'update_plugin' workflow execution",
             None => "The requested plugins have no other versions: nothing to update",
         };
-        let event = self
-            .executor
-            .plugins_event(new.execution, "workflow_started", text.into());
-        self.store.plugins_update_create(&new, &[event]).await?;
+        let event = |kind: &str, message: String| self.executor.plugins_event(new.execution, kind, message);
+        let mut events = vec![event("workflow_started", text.into())];
+        events.extend(others.skipped.into_iter().map(|text| event("workflow_stage", text)));
+        self.store.plugins_update_create(&new, &events).await?;
         let executor = self.executor.clone();
         request_transaction::after_commit(async move { executor.wake_plugins_updates() }).await;
         self.get(PluginsUpdateId(new.id)).await

@@ -1,6 +1,7 @@
-//! Resolves the imports of an uploaded blueprint. It may import its own files, the built-in types, and the blueprints
-//! and plugins that are available to its tenant.
+//! Resolves the imports of an uploaded blueprint. It may import its own files, the built-in types, URLs, and the
+//! blueprints and plugins that are available to its tenant.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,11 +10,13 @@ use conclave_blueprint::{
     DirectoryResolver, Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin, Value as PlanValue,
 };
 use conclave_filesync::FileSync;
+use conclave_operations::resolve_url;
 use conclave_store::{PluginRow, StoredBlueprint};
 use tokio::runtime::Handle;
 
 use crate::Result;
 use crate::plugin_catalog::MissingPlugins;
+use crate::url_imports::{MissingUrls, copy_path, is_http_url};
 
 /// Prefix that marks a location as a path in the resource tree.
 const STORED_PREFIX: &str = "stored:";
@@ -60,6 +63,9 @@ pub(crate) struct ManagerResolver<T> {
     /// Version constraints by package name, in addition to those in the blueprint.
     constraints: HashMap<String, String>,
     missing: MissingPlugins,
+    missing_urls: MissingUrls,
+    /// The roots of the stored blueprints that have been opened. They hold the copies of their own imports by URL.
+    opened_roots: RefCell<Vec<String>>,
     started_at: Instant,
 }
 
@@ -80,6 +86,8 @@ impl<T: ResourceTree> ManagerResolver<T> {
             plugins: Vec::new(),
             constraints: HashMap::new(),
             missing: MissingPlugins::default(),
+            missing_urls: MissingUrls::default(),
+            opened_roots: RefCell::default(),
             started_at: Instant::now(),
         }
     }
@@ -90,10 +98,26 @@ impl<T: ResourceTree> ManagerResolver<T> {
         Self { plugins, ..self }
     }
 
-    /// Sets where imports of missing plugins are noted.
+    /// Sets where imports of missing plugins and URLs are noted.
     #[must_use]
-    pub(crate) fn with_missing_plugins(self, missing: MissingPlugins) -> Self {
-        Self { missing, ..self }
+    pub(crate) fn with_missing(self, missing: MissingPlugins, missing_urls: MissingUrls) -> Self {
+        Self {
+            missing,
+            missing_urls,
+            ..self
+        }
+    }
+
+    /// Returns the location of the copy of a URL, in the upload or in a stored blueprint.
+    fn copy_of(&self, url: &str) -> Option<String> {
+        let path = copy_path(url);
+        let stored = || {
+            let roots = self.opened_roots.borrow();
+            let found = roots.iter().find_map(|root| self.resolve_relative(root, &path))?;
+            Some(format!("{STORED_PREFIX}{found}"))
+        };
+        let uploaded = self.upload.locate(Import::Relative { from: "", path: &path });
+        uploaded.or_else(stored)
     }
 
     /// Sets additional plugin version constraints, keyed by package name.
@@ -127,11 +151,20 @@ impl<T: ResourceTree> Resolver for ManagerResolver<T> {
                 let found = self.resolve_relative(from.strip_prefix(STORED_PREFIX)?, path)?;
                 Some(format!("{STORED_PREFIX}{found}"))
             }
+            Import::Relative { from, path } if is_http_url(from) => {
+                let is_built_in = self.upload.locate(Import::Resource(path)).is_some();
+                resolve_url(from, path).filter(|url| is_http_url(url) && !is_built_in)
+            }
+            Import::Url(url) if is_http_url(url) => self.upload.locate(import).or_else(|| Some(url.to_owned())),
             other => self.upload.locate(other),
         }
     }
 
     fn read(&self, location: &str) -> Result<String, String> {
+        if is_http_url(location) {
+            let copy = self.copy_of(location).ok_or_else(|| self.missing_urls.add(location))?;
+            return self.read(&copy);
+        }
         match location.strip_prefix(STORED_PREFIX) {
             Some(path) => conclave_yaml::decode(self.tree.read(path)?).map_err(|error| error.to_string()),
             None => self.upload.read(location),
@@ -184,6 +217,7 @@ impl<T: ResourceTree> Resolver for ManagerResolver<T> {
         let found = self.blueprints.get(id)?;
         let root = format!("blueprints/{}/{id}/", found.tenant);
         let main = self.resolve_relative(&root, &found.main_file_name)?;
+        self.opened_roots.borrow_mut().push(root);
         Some(format!("{STORED_PREFIX}{main}"))
     }
 

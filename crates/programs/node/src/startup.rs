@@ -372,6 +372,7 @@ pub(crate) async fn start_node(
         }),
         workflows: config.workflows.clone(),
         plugin_catalog: config.uploads.plugin_catalog.clone(),
+        allowed_addresses: config.uploads.allowed_addresses.clone(),
         work_dir,
     };
     let state = Arc::new(RestParts {
@@ -383,7 +384,6 @@ pub(crate) async fn start_node(
         admission: conclave_rest::Admission::default(),
         bodies: conclave_rest::BodyBudget::default(),
         list_cache: conclave_rest::ListCache::default(),
-        allowed_addresses: config.uploads.allowed_addresses.as_slice().into(),
         active_only: config.status_contract == StatusContract::ActiveOnly,
         tasks: services.clone(),
         shutdown: services.shutdown(),

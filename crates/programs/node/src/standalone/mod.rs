@@ -156,6 +156,7 @@ impl StandaloneNode<'_> {
             cluster: Arc::new(SingleNode::new(config, identity)),
             workflows: config.workflows.clone(),
             plugin_catalog: config.uploads.plugin_catalog.clone(),
+            allowed_addresses: config.uploads.allowed_addresses.clone(),
             work_dir,
         })
     }
@@ -208,7 +209,6 @@ impl StandaloneNode<'_> {
             admission: conclave_rest::Admission::default(),
             bodies: conclave_rest::BodyBudget::default(),
             list_cache: conclave_rest::ListCache::default(),
-            allowed_addresses: config.uploads.allowed_addresses.as_slice().into(),
             active_only: false,
             tasks: Tasks::clone(tasks),
             shutdown: tasks.shutdown(),
