@@ -36,8 +36,17 @@ async fn deployments_are_found_edited_and_run_in_bulk() {
     estate
         .open("/deployments/own/edit")
         .select("[name=visibility]", "tenant");
+    browser.click("[name=protection]");
     browser.click(".form .main");
-    browser.wait_for_text(".facts", "own");
+    browser.wait_for_text(".facts", "Deletion protection: On");
+    estate
+        .api
+        .assert_rejected("DELETE /deployments/own", json!({}), &["deletion protection"])
+        .await;
+    browser.click(".actions a:text('Edit')");
+    browser.click("[name=protection]");
+    browser.click(".form .main");
+    browser.wait_for_text(".actions", "Delete");
     assert_eq!(estate.api.get("/deployments/own").await["visibility"], "tenant");
 
     for (field, value) in [

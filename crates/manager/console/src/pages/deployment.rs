@@ -28,6 +28,11 @@ const VIEWS: [(&str, &str); 4] = [
     ("values", "Inputs and outputs"),
 ];
 const PARENT_LABEL: &str = "csys-obj-parent";
+pub(super) const PROTECTION_LABEL: &str = "csys-deletion-protection";
+
+pub(super) fn is_protected(deployment: &Deployment) -> bool {
+    deployment.labels.iter().any(|label| label.key == PROTECTION_LABEL)
+}
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let own = [("id", visitor.id.as_str())];
@@ -118,6 +123,7 @@ fn render_facts(visitor: &Visitor, deployment: &Deployment) -> Markup {
         @for parent in deployment.labels.iter().filter(|label| label.key == PARENT_LABEL) {
             span { "Parent: " a href=(visitor.resource_url("deployments", &parent.value)) { (parent.value) } }
         }
+        @if is_protected(deployment) { span { "Deletion protection: " strong { "On" } } }
         span { (render_labels(visitor, &deployment.labels)) }
     } }
 }
@@ -159,7 +165,9 @@ fn render_actions(
         }
         @if permissions.allows("deployment_update_create") { a.button href={(url) "/update"} { "Update" } }
         @if permissions.allows("deployment_update") { a.button href={(url) "/edit"} { "Edit" } }
-        @if permissions.allows("deployment_delete") { (delete_button(visitor, "deployments", &warning, live.is_some())) }
+        @if permissions.allows("deployment_delete") && !is_protected(deployment) {
+            (delete_button(visitor, "deployments", &warning, live.is_some()))
+        }
     } }
 }
 

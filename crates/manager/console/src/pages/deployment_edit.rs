@@ -1,4 +1,4 @@
-//! The form that changes a deployment's display name, site, labels and visibility.
+//! The form that changes a deployment's display name, site, labels, visibility and deletion protection.
 
 use std::sync::Arc;
 
@@ -9,8 +9,9 @@ use maud::html;
 use serde_json::{Value, json};
 
 use super::actions::response_or_error;
+use super::deployment::{PROTECTION_LABEL, is_protected};
 use crate::api::{ApiError, atomically, resource_path};
-use crate::components::alert;
+use crate::components::{alert, checkbox};
 use crate::form_data::FormData;
 use crate::formatting::capitalize;
 use crate::layout::{Page, Tab};
@@ -30,6 +31,11 @@ async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> 
     );
     // The manager maintains the list of consumers.
     let labels = deployment.labels.iter().filter(|label| label.key != "csys-consumer-id");
+    let labels = labels.filter(|label| label.key != PROTECTION_LABEL);
+    let has_protection = match fields.get_optional("display_name") {
+        Some(_) => fields.is_checked("protection"),
+        None => is_protected(&deployment),
+    };
     let labels = labels
         .map(|label| format!("{}={}", label.key, label.value))
         .collect::<Vec<_>>()
@@ -53,6 +59,11 @@ async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> 
                     option value=(level) selected[level == value("visibility", visibility)] { (capitalize(level)) }
                 } }
                 small { "Visibility can be widened, but not narrowed." }
+            }
+            div.field {
+                (checkbox("protection", "Deletion protection", has_protection))
+                input type="hidden" name="was_protected" value=(is_protected(&deployment));
+                small { "Rejects every uninstall and deletion of this deployment and its components." }
             }
             div.row { button.main { "Save" } a.button href=(visitor.resource_url("deployments", &visitor.id)) { "Cancel" } }
         }
@@ -81,12 +92,18 @@ async fn save(visitor: &Visitor, fields: &FormData) -> Result<(), ApiError> {
         let (key, value) = line.split_once('=').ok_or_else(invalid)?;
         Ok(json!({"key": key.trim(), "value": value.trim()}))
     };
-    let labels = fields
+    let mut labels = fields
         .get("labels")
         .lines()
         .filter(|line| !line.trim().is_empty())
         .map(label)
         .collect::<Result<Vec<Value>, ApiError>>()?;
+    // A form that was opened before another user set the protection must not remove it.
+    let is_turned_off = fields.is_checked("was_protected") && !fields.is_checked("protection");
+    let stays_protected = !is_turned_off && is_protected(&visitor.resource("deployments").await?);
+    if fields.is_checked("protection") || stays_protected {
+        labels.push(json!({"key": PROTECTION_LABEL, "value": "true"}));
+    }
     let (path, site, visibility) = (
         resource_path("deployments", &visitor.id),
         fields.get("site"),

@@ -132,7 +132,7 @@ impl UpdateForm {
         let effect = update
             .affected_instances
             .iter()
-            .map(|group| (group.action, &group.node_id, group.instance_ids.len()));
+            .map(|group| (group.action, &group.node_id, group.instance_ids.len(), &group.reason));
         let fingerprint = blake3::hash(json!([request.2, Vec::from_iter(effect)]).to_string().as_bytes()).to_string();
         let nodes = visitor
             .api
@@ -262,19 +262,37 @@ fn render_summary(preview: &Preview) -> Markup {
 }
 
 fn render_affected(preview: &Preview) -> Markup {
+    let possible = &preview.update.possibly_affected_instances;
     html! { section #affected aria-labelledby="affected-title" {
         h2 #affected-title { "Affected instances (" (ACTIONS.iter().map(|(action, ..)| preview.count(*action)).sum::<usize>()) ")" }
         div.scroll tabindex="0" role="group" aria-label="Affected instances" { table {
             thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { "Reason" } } }
             tbody { @for (action, icon, caption, _) in ACTIONS { @for group in preview.affected(action) { tr {
                 td { (icon.with_label(caption)) }
-                td { strong { (group.node_id) } }
+                td { (render_node(group)) }
                 td.num title=(group.instance_ids[..group.instance_ids.len().min(20)].join(", ")) { (format_number(group.instance_ids.len())) }
                 td { (group.reason) @if action == InstanceAction::Remove { " " strong { "Its data will be deleted." } } }
             } } } }
         } }
-        p.dim.small.foot { "More instances may be reinstalled if the drift check finds differences or an update operation fails." }
+        @if !possible.is_empty() {
+            h2 { "Possibly affected instances" }
+            div.scroll #possibly-affected tabindex="0" role="group" aria-label="Possibly affected instances" { table {
+                thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { "Condition" } } }
+                tbody { @for (action, icon, caption, _) in ACTIONS {
+                    @for group in possible.iter().filter(|group| group.action == action) { tr {
+                        td { (icon.with_label(caption)) }
+                        td { (render_node(group)) }
+                        td.num { (format_number(group.instance_ids.len())) }
+                        td { (group.reason) }
+                    } }
+                } }
+            } }
+        }
     } }
+}
+
+fn render_node(group: &AffectedInstances) -> Markup {
+    html! { strong { (group.node_id) } @if let Some(child) = &group.deployment_id { span.dim { " in " (child) } } }
 }
 
 /// Renders the differences of the inputs and of the plan.
