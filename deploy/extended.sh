@@ -143,7 +143,7 @@ suite_upgrades() {
     fi
 }
 
-suite_composition() { long_tests '^api::composition::'; }
+suite_composition() { long_tests '^api::(composition|component_changes)::'; }
 
 suite_drills() { long_tests '^faults::database::drills::'; }
 

@@ -129,7 +129,7 @@ async fn a_component_leaves_a_foreign_deployment_with_its_id_alone() {
 }
 
 /// Installs three levels of components with fewer operation slots than waiting parents.
-async fn install_tree(widths: [u32; 3]) {
+async fn install_tree(widths: [u32; 3]) -> TestCluster {
     let config = json!({"workflows": {"concurrent_operations": 2}});
     let test = TestCluster::standalone_with(config.as_object().unwrap().clone()).await;
     let api = test.api(1);
@@ -147,6 +147,7 @@ async fn install_tree(widths: [u32; 3]) {
     );
     api.run("root", "uninstall", json!({})).await;
     assert_eq!(deployments(&api).await, ["root"]);
+    test
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,10 +155,21 @@ async fn waiting_parents_hold_no_operation_slot() {
     install_tree([2, 1, 1]).await;
 }
 
+/// Prints the time beside that of 100 separate deployments of the same leaf.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; run deploy/test --extended composition"]
 async fn a_hundred_components_install_three_levels_deep() {
-    install_tree([4, 4, 5]).await;
+    let test = install_tree([4, 4, 5]).await;
+    let api = test.api(1);
+    let started = std::time::Instant::now();
+    let install = async |number: u32| {
+        let id = format!("separate{number}");
+        api.send(&format!("PUT /deployments/{id}"), json!({"blueprint_id": "leaf"}))
+            .await;
+        api.run(&id, "install", json!({})).await;
+    };
+    futures::StreamExt::for_each_concurrent(futures::stream::iter(0..100), 10, install).await;
+    println!("installed 100 separate deployments in {:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]

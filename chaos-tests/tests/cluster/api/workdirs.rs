@@ -181,6 +181,25 @@ async fn the_children_of_a_cancelled_operation_save_their_state_and_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_killed_operation_stores_its_runtime_properties_before_the_next_execution_begins() {
+    let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    let stack = Scripted::create(&test.client(1), "stack").await;
+    let shell = "trap 'sleep 1; ctx instance runtime-properties shell saved; exit 1' TERM
+        touch STARTED; while :; do sleep 0.1 || true; done";
+    let python = "import pathlib, signal, sys, time\nfrom cloudify import ctx\n\
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))\n\
+        try:\n    pathlib.Path('STARTED').touch()\n    time.sleep(600)\n\
+        finally:\n    time.sleep(1)\n    ctx.instance.runtime_properties['python'] = 'saved'\n    ctx.instance.update()";
+    for (language, script) in [("shell", shell), ("python", python)] {
+        start_and_kill(&test, &stack, script).await;
+        api.run("stack", "uninstall", json!({})).await;
+        let instance = api.list("/node-instances?deployment_id=stack").await.remove(0);
+        assert_eq!(instance["runtime_properties"][language], "saved", "{instance}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_waits_until_a_killed_operation_has_ended() {
     let test = TestCluster::standalone().await;
     let stack = Scripted::create(&test.client(1), "stack").await;
@@ -226,4 +245,34 @@ node_templates:
         log.contains("<out> created") && log.contains("were not replicated"),
         "{log}"
     );
+}
+
+/// The Ansible plugin keeps the path of its blueprint, and Ansible needs a temporary directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operation_can_read_an_earlier_blueprint_and_create_ansibles_directory() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let blueprint = r#"
+node_templates:
+  app:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        start:
+          executor: central_deployment_agent
+          max_retries: 0
+          implementation: |
+            #!/bin/sh -e
+            [ -L first ] || ln -s "$(dirname "$(ctx local_deployment_workdir)" | sed 's,/deployments/,/blueprints/,')/app" first
+            cat first/blueprint.yaml > /dev/null
+            eval "mkdir -p $ANSIBLE_REMOTE_TMP"
+            test -d "$HOME/.ansible/tmp"
+"#;
+    api.deploy("app", blueprint, &[]).await;
+    api.upload("second", blueprint, &[]).await;
+    api.run("app", "install", json!({})).await;
+    let body = json!({"blueprint_id": "second"});
+    let update = api.send("POST /deployment-updates/app/update/initiate", body).await;
+    api.succeed(&update["execution_id"]).await;
+    api.run("app", "start", json!({})).await;
 }

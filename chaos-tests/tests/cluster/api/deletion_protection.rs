@@ -1,0 +1,204 @@
+//! Deletion protection (docs/deletion-protection.md).
+
+use conclave_chaos_tests::{Api, Cfy, TestCluster, wait_for};
+use serde_json::{Value, json};
+
+use super::composition::{TIMEOUT, deployments};
+
+const REFUSAL: &str = "deployment shop has deletion protection";
+const SHOP: &str = r##"
+inputs: {size: {default: 1}}
+node_types:
+  Sized: {derived_from: cloudify.nodes.Root, properties: {size: {}}}
+node_templates:
+  db:
+    type: Sized
+    properties: {size: {get_input: size}}
+    capabilities: {scalable: {properties: {default_instances: 2}}}
+    interfaces:
+      cloudify.interfaces.validation:
+        check_status: {executor: central_deployment_agent, implementation: "#!/bin/sh\nexit 1"}
+      cloudify.interfaces.lifecycle:
+        delete: {executor: central_deployment_agent, implementation: "#!/bin/sh\necho deleting the data"}
+"##;
+
+async fn protect(api: &Api, deployment: &str) {
+    let mut labels = api.get(&format!("/deployments/{deployment}")).await["labels"].take();
+    let pairs = labels.as_array_mut().unwrap().iter();
+    let pairs = pairs.map(|label| json!({"key": label["key"], "value": label["value"]}));
+    let labels = Vec::from_iter(pairs.chain([json!({"csys-deletion-protection": "true"})]));
+    api.send(&format!("PATCH /deployments/{deployment}"), json!({"labels": labels}))
+        .await;
+}
+
+async fn assert_intact(api: &Api) {
+    let states = api.column("/node-instances?deployment_id=shop", "state").await;
+    assert_eq!(states, ["started", "started"]);
+    assert!(!api.get("/events").await.to_string().contains("deleting the data"));
+}
+
+/// Every built-in workflow is listed here, so that a new one must be classified.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_workflow_or_request_removes_anything_from_a_protected_deployment() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.deploy("environment", "node_templates: {}", &[]).await;
+    let shop = format!("{SHOP}labels: {{csys-obj-parent: {{values: [environment]}}}}");
+    let deployment = api.deploy("shop", &shop, &[]).await;
+    api.run("shop", "install", json!({})).await;
+    protect(&api, "shop").await;
+
+    let delete = json!({"operation": "cloudify.interfaces.lifecycle.delete"});
+    let removing = [
+        ("heal", json!({})),
+        ("heal", json!({"force_reinstall": true})),
+        ("scale", json!({"scalable_entity_name": "db", "delta": -1})),
+        ("rollback", json!({"full_rollback": true})),
+        ("execute_operation", delete),
+    ];
+    let rejected = ["uninstall", "reinstall"];
+    let harmless = "install start stop restart pull check_status check_drift validate_agents install_new_agents";
+    for workflow in deployment["workflows"].as_array().unwrap() {
+        let name = workflow["name"].as_str().unwrap();
+        let is_known = removing.iter().any(|(known, _)| *known == name) || rejected.contains(&name);
+        assert!(is_known || harmless.split(' ').any(|known| known == name), "{name}");
+    }
+    for (workflow, parameters) in removing {
+        api.run_failing("shop", workflow, parameters, REFUSAL).await;
+    }
+    let expected = ["400", "deletion_protected_error", REFUSAL];
+    for workflow in rejected {
+        let start = json!({"deployment_id": "shop", "workflow_id": workflow, "force": true});
+        api.assert_rejected("POST /executions", start, &expected).await;
+    }
+    api.send("PUT /deployment-groups/all", json!({"deployment_ids": ["shop"]}))
+        .await;
+    for (request, body) in [
+        (
+            "POST /deployment-updates/shop/update/initiate",
+            json!({"inputs": {"size": 2}}),
+        ),
+        ("DELETE /deployments/shop?force=true", Value::Null),
+        ("DELETE /deployments/environment?force=true&recursive=true", Value::Null),
+        (
+            "DELETE /deployment-groups/all?delete_deployments=true&force=true",
+            Value::Null,
+        ),
+    ] {
+        api.assert_rejected(request, body, &expected).await;
+    }
+    let scale_in = json!({"deployment_id": "shop", "nodes": {"db": {"instances": 1}}, "context": {}});
+    let modification = api.send("POST /deployment-modifications", scale_in).await;
+    let end = format!(
+        "POST /deployment-modifications/{}",
+        modification["id"].as_str().unwrap()
+    );
+    api.assert_rejected(&format!("{end}/finish"), json!({}), &expected)
+        .await;
+    api.send(&format!("{end}/rollback"), json!({})).await;
+    api.run_failing("environment", "uninstall", json!({"recursive": true}), REFUSAL)
+        .await;
+
+    // Groups, schedules and policies create their executions without the early check of a request.
+    let group = json!({"deployment_group_id": "all", "workflow_id": "uninstall", "default_parameters": {"ignore_failure": true}});
+    api.send("POST /execution-groups", group).await;
+    let schedule = json!({"workflow_id": "uninstall", "since": "2020-01-01T00:00:00.000Z", "recurrence": "1 seconds"});
+    api.send("PUT /execution-schedules/purge?deployment_id=shop", schedule)
+        .await;
+    wait_for("both uninstalls to fail", TIMEOUT, || async {
+        let failed = "/executions?deployment_id=shop&workflow_id=uninstall&status=failed";
+        let errors = api.column(failed, "error").await;
+        assert!(errors.iter().all(|error| error.contains(REFUSAL)), "{errors:?}");
+        (errors.len() >= 2).then_some(())
+    })
+    .await;
+    api.send("DELETE /execution-schedules/purge?deployment_id=shop", Value::Null)
+        .await;
+    assert_intact(&api).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cfy_turns_the_protection_on_and_off() {
+    let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    api.deploy("shop", "node_templates: {}", &[]).await;
+    let cfy = Cfy::admin(&test, "cfy", 1);
+    cfy.assert_output(
+        &["deployments", "labels", "add", "csys-deletion-protection:true", "shop"],
+        &[],
+    );
+    cfy.assert_fails(&["deployments", "delete", "shop", "--force"], REFUSAL);
+    cfy.assert_output(
+        &["deployments", "labels", "delete", "csys-deletion-protection", "shop"],
+        &[],
+    );
+    api.send("DELETE /deployments/shop", Value::Null).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_protection_covers_a_component_from_either_side() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.upload("shop", SHOP, &[]).await;
+    let parent = "
+node_templates:
+  child:
+    type: cloudify.nodes.Component
+    properties: {resource_config: {blueprint: {id: shop, external_resource: true}, deployment: {id: shop}}}
+";
+    api.deploy("parent", parent, &[]).await;
+    api.run("parent", "install", json!({})).await;
+
+    protect(&api, "parent").await;
+    let inherited = "deployment parent has deletion protection";
+    api.assert_rejected("DELETE /deployments/shop?force=true", Value::Null, &[inherited])
+        .await;
+    api.run_failing("parent", "stop", json!({}), inherited).await;
+    api.send("PATCH /deployments/parent", json!({"labels": []})).await;
+
+    protect(&api, "shop").await;
+    api.run_failing("parent", "uninstall", json!({"ignore_failure": true}), REFUSAL)
+        .await;
+    assert_eq!(api.instances("parent", "child").await[0]["state"], "started");
+    assert_eq!(deployments(&api).await, ["parent", "shop"]);
+    assert_intact(&api).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_protection_that_is_set_during_an_update_stops_it_and_survives_the_rollback() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let gate = test.dir().join("gate");
+    api.deploy("shop", SHOP, &[]).await;
+    api.run("shop", "install", json!({})).await;
+    let replacement = format!(
+        "node_templates:
+  new:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create:
+          executor: central_deployment_agent
+          implementation: \"#!/bin/sh\\nuntil [ -e {} ]; do sleep 0.1; done\"
+",
+        gate.display()
+    );
+    api.upload("replacement", &replacement, &[]).await;
+    let body = json!({"blueprint_id": "replacement", "install_first": true});
+    let update = api.send("POST /deployment-updates/shop/update/initiate", body).await;
+    wait_for("the new instance", TIMEOUT, || async {
+        api.instances("shop", "new").await.pop()
+    })
+    .await;
+    protect(&api, "shop").await;
+    std::fs::write(gate, "").unwrap();
+
+    let failed = api.finish(&update["execution_id"]).await;
+    assert!(
+        failed["error"].as_str().unwrap_or_default().contains(REFUSAL),
+        "{failed}"
+    );
+    assert_intact(&api).await;
+    api.assert_rejected("DELETE /deployments/shop?force=true", Value::Null, &[REFUSAL])
+        .await;
+}
