@@ -6,7 +6,7 @@ SELECT p.id::text AS id, p.tenant_name, p.created_at, shown.visibility, u.userna
         'private_resource', b.visibility = 'private', 'created_by', u.username, 'created_at', api_time(p.created_at),
         'state', p.state, 'blueprint_id', b.id, 'temp_blueprint_id', NULL, 'execution_id', p.execution_id,
         'forced', p.is_forced,
-        'all_tenants', scope.all_tenants,
+        'all_tenants', coalesce((SELECT e.parameters ? 'all_tenants' FROM executions e WHERE e.id = p.execution_id), false),
         'deployments_to_update', parts.ids,
         'deployments_per_tenant', jsonb_build_object(p.tenant_name, '[]'::jsonb) || tenants.ids,
         'deployments_not_updated', parts.failed) AS object
@@ -14,9 +14,10 @@ FROM plugins_updates p
 JOIN blueprints b ON b.row_id = p.blueprint_row_id
 JOIN users u ON u.id = p.created_by
 CROSS JOIN LATERAL (
-    SELECT EXISTS (SELECT FROM executions e WHERE e.id = p.execution_id AND e.parameters ? 'all_tenants') AS all_tenants) scope
-CROSS JOIN LATERAL (
-    SELECT CASE WHEN scope.all_tenants AND b.visibility = 'global' THEN 'tenant' ELSE b.visibility END AS visibility) shown
+    SELECT CASE WHEN b.visibility <> 'global' THEN b.visibility
+        WHEN (SELECT bool_or(d.tenant_name <> p.tenant_name) FROM plugins_update_parts x
+            JOIN deployments d ON d.row_id = x.deployment_row_id WHERE x.plugins_update_id = p.id) THEN 'tenant'
+        ELSE b.visibility END AS visibility) shown
 CROSS JOIN LATERAL (
     SELECT coalesce(jsonb_agg(d.id ORDER BY d.id), '[]') AS ids,
         coalesce(jsonb_object_agg(concat_ws('/', nullif(d.tenant_name, p.tenant_name), d.id), coalesce(x.refusal, e.error, e.status))
