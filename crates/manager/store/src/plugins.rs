@@ -257,7 +257,8 @@ impl Store {
     pub async fn plugin_deployment_counts(&self, plugin: &PluginRow) -> Result<Vec<(String, i64)>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT d.tenant_name, count(*) FROM deployments d
-            WHERE (d.tenant_name = $1 OR $2 AND NOT EXISTS (SELECT FROM plugins own WHERE own.tenant_name = d.tenant_name
+            WHERE (d.tenant_name = $1 OR $2 AND NOT EXISTS (SELECT FROM plugins own
+                WHERE own.tenant_name = d.tenant_name
                     AND own.package_name = $4 AND own.package_version = $5))
                 AND EXISTS (SELECT FROM nodes n
                     WHERE n.deployment_row_id = d.row_id AND (n.plugins @> $3 OR n.plugins_to_install @> $3))

@@ -32,7 +32,8 @@ pub(super) fn status(
     })
 }
 
-/// Plans a drift check of each instance for which `checks_instance` holds, followed by drift checks of the relationships.
+/// Plans a drift check of each instance for which `checks_instance` holds, followed by drift checks of the
+/// relationships.
 pub(super) fn drift(
     parameters: &Value,
     selected: &[&str],
