@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations killed ledger patroni load agents image install upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations killed matrix ledger patroni load agents image install upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -97,6 +97,9 @@ suite_integrations() {
 }
 
 suite_killed() { long_tests '^faults::executions::killed_managers::twenty'; }
+
+# The rows run side by side, because they mostly wait for timeouts.
+suite_matrix() { nextest --run-ignored only -E 'test(/^faults::health::matrix::/) + test(/::matrix_of_/)'; }
 
 suite_ledger() { nextest --profile extended --run-ignored only -E 'test(/^faults::executions::cloud_ledger::/)'; }
 

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::cfy::Launchers;
 use crate::hosts::{self, FIRST_HOST, Hosts};
 use crate::in_process::InProcessNodes;
-use crate::{AddressLock, ConsulClient, DatabaseClient, Quiet, clocks, poll_until, program};
+use crate::{AddressLock, ConsulClient, DatabaseClient, Quiet, clocks, disks, poll_until, program};
 
 /// Number of lines that a failed test prints from the end of each log.
 const LOG_TAIL_LINES: usize = 60;
@@ -52,6 +52,15 @@ pub(crate) enum Nodes {
     InProcess(Box<InProcessNodes>),
     /// Processes that stay running for the next test.
     Shared,
+}
+
+/// A file system of its own for each node's data directory.
+#[derive(Clone, Copy)]
+enum Disk {
+    /// A tmpfs of this many MiB.
+    Small(u32),
+    /// An ext4 file system, which can be frozen.
+    Real,
 }
 
 impl TestCluster {
@@ -112,13 +121,29 @@ impl TestCluster {
         Self::start(&program(), nodes, FIRST_ADDRESS, &[], None, database_only()).await
     }
 
+    /// Starts three nodes whose data directories are [`disks`].
+    ///
+    /// # Panics
+    /// If the cluster does not start.
+    pub async fn on_real_disks(config: Map<String, Value>) -> Self {
+        Self::start(&program(), 3, FIRST_ADDRESS, &[], Some(Disk::Real), config).await
+    }
+
     /// Starts a node on each host, with a disk of `disk` MiB and additional configuration keys.
     ///
     /// # Panics
     /// If the cluster does not start.
     pub async fn on_hosts(hosts: &Hosts, disk: u32, config: Map<String, Value>) -> Self {
         let namespaces = hosts.namespaces();
-        Self::start(&program(), hosts.count(), FIRST_HOST, &namespaces, Some(disk), config).await
+        Self::start(
+            &program(),
+            hosts.count(),
+            FIRST_HOST,
+            &namespaces,
+            Some(Disk::Small(disk)),
+            config,
+        )
+        .await
     }
 
     /// Starts a node on each of the first `nodes` hosts.
@@ -162,7 +187,7 @@ impl TestCluster {
         nodes: u8,
         first_address: Ipv4Addr,
         namespaces: &[PathBuf],
-        disk: Option<u32>,
+        disk: Option<Disk>,
         mut config: Map<String, Value>,
     ) -> Self {
         if nodes > 1 && program == crate::program() {
@@ -191,7 +216,10 @@ impl TestCluster {
             clocks::set_offset(&node, 0).expect("failed to set the node's clock");
         }
         for cluster_dir in &disks {
-            hosts::mount_small_disk(cluster_dir, disk.unwrap_or_default());
+            match disk {
+                Some(Disk::Small(mebibytes)) => hosts::mount_small_disk(cluster_dir, mebibytes),
+                _ => disks::mount_new(cluster_dir),
+            }
         }
         let up = || LocalCluster::up_in_namespaces(&spec, first_address, namespaces, &Quiet);
         let start_if_ports_free =

@@ -10,6 +10,7 @@ pub mod clocks;
 mod cluster;
 mod consul;
 mod database;
+pub mod disks;
 pub mod drill;
 pub mod hosts;
 mod in_process;

@@ -9,13 +9,12 @@ use conclave_filesync::FileSync;
 use conclave_net::NodeIdentity;
 use conclave_postgres::Database;
 use conclave_runtime::{Tasks, clock};
-use serde::Serialize;
+use conclave_status::details::{ArchiveDetails, StateArchiveDetails, WalArchiveDetails};
 use tokio::sync::watch;
 
-use crate::state::{StateArchiver, StateStatus};
-use crate::{
-    ArchiveStatus, BackupError, BackupRepository, BackupStatus, CreateOptions, Schedule, schedule, wal_archiver,
-};
+use crate::schedule::BackupStatus;
+use crate::state::StateArchiver;
+use crate::{BackupError, BackupRepository, CreateOptions, Schedule, schedule, wal_archiver};
 
 /// Callback that returns the name under which this cluster owns the repository. The name may change with the replicated
 /// state.
@@ -46,21 +45,9 @@ pub struct ArchiveOptions {
 
 /// Handle to the background tasks.
 pub struct Archive {
-    wal: watch::Receiver<ArchiveStatus>,
-    state: watch::Receiver<StateStatus>,
+    wal: watch::Receiver<WalArchiveDetails>,
+    state: watch::Receiver<StateArchiveDetails>,
     backups: watch::Receiver<BackupStatus>,
-}
-
-/// The details of the `archive` component of the status.
-#[derive(Debug, Clone, Serialize)]
-pub struct ArchiveReport {
-    /// Status of the WAL archive.
-    #[serde(flatten)]
-    pub wal: ArchiveStatus,
-    /// Status of the archive of files and cluster state.
-    pub files: StateStatus,
-    /// Status of the base backups.
-    pub backup: BackupStatus,
 }
 
 impl Archive {
@@ -73,35 +60,27 @@ impl Archive {
         Self { wal, state, backups }
     }
 
-    /// Returns the current status.
-    pub fn report(&self) -> ArchiveReport {
-        let mut backup = self.backups.borrow().clone();
+    /// Returns the most important problem, with its remedy, and the current status.
+    pub fn health(&self) -> (Option<String>, ArchiveDetails) {
+        let mut backup = self.backups.borrow().details.clone();
         backup.age_seconds = backup
             .created_at
             .map(|at| clock::now().duration_since(at).as_secs().max(0));
-        ArchiveReport {
+        let details = ArchiveDetails {
             wal: self.wal.borrow().clone(),
-            files: self.state.borrow().clone(),
+            files: Some(self.state.borrow().clone()),
             backup,
-        }
-    }
-}
-
-impl ArchiveReport {
-    /// Returns the most important problem, with its remedy.
-    pub fn cause(&self) -> Option<String> {
-        let gap = || {
-            let gap = self.wal.gaps.last()?;
-            Some(format!(
-                "WAL was removed before it was archived ({gap}), and there is no later backup: create one with `conclave backup create`"
-            ))
         };
-        let errors = [
-            &self.wal.trouble,
-            &self.files.error,
-            &self.files.warning,
-            &self.backup.error,
-        ];
-        errors.into_iter().flatten().next().cloned().or_else(gap)
+        let error = details
+            .archiving_error()
+            .or(details.backup.error.as_deref())
+            .map(str::to_owned);
+        let gap = details.wal.gaps.last().map(|gap| {
+            format!(
+                "WAL was removed before it was archived ({gap}), and there is no later backup: create one with \
+                 `conclave backup create`"
+            )
+        });
+        (error.or(gap), details)
     }
 }

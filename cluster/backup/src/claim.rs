@@ -37,8 +37,8 @@ impl BackupRepository {
             return Ok(Some(owner));
         }
         let contents = self.contents(system_id).await?;
-        let newest = contents.inventory.backups.into_values().next_back();
-        Ok(newest.map(|backup| backup.cluster_id))
+        let newest = contents.inventory.oldest_first().pop();
+        Ok(newest.map(|backup| backup.cluster_id.clone()))
     }
 
     async fn read_claim(&self, system_id: &str) -> Result<Option<String>, BackupError> {

@@ -26,7 +26,7 @@ pub mod state;
 pub mod wal;
 mod wal_archiver;
 
-pub use archive::{Archive, ArchiveOptions, ArchiveReport, OwnerNameFn};
+pub use archive::{Archive, ArchiveOptions, OwnerNameFn};
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use manifest::{BackupPart, Manifest, UnusableReason, Verified};
@@ -34,6 +34,8 @@ pub use programs::Programs;
 pub use repository::{BackupRepository, RepositoryContents};
 pub use restore::{RestoreOptions, RestoredDatabase, clear, restore};
 pub use retention::{Pruned, prune};
-pub use schedule::{BackupStatus, Schedule};
+pub use schedule::Schedule;
 pub use scratch::ScratchDirectory;
-pub use wal_archiver::ArchiveStatus;
+
+/// The maximum time between two successful uploads to a target, or checks of it.
+const MAX_UPLOAD_AGE: std::time::Duration = std::time::Duration::from_secs(300);

@@ -32,7 +32,7 @@ impl std::fmt::Display for Target {
 /// The usable backups and archived WAL of one database.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
-    /// Complete backups by ID, oldest first.
+    /// Complete backups by ID. An ID comes from a clock, so only [`Self::oldest_first`] gives their order.
     pub backups: BTreeMap<String, Manifest>,
     /// The archived segments.
     pub segments: BTreeSet<Segment>,
@@ -56,6 +56,14 @@ pub struct RestorePlan {
 }
 
 impl Inventory {
+    /// Returns the backups in the order in which they were created. That follows from the WAL, so a clock that was wrong
+    /// does not affect it.
+    pub fn oldest_first(&self) -> Vec<&Manifest> {
+        let mut backups: Vec<&Manifest> = self.backups.values().collect();
+        backups.sort_by_key(|backup| (backup.timeline, backup.start_lsn));
+        backups
+    }
+
     /// Returns the newest timeline, which has the highest ID.
     pub fn last_timeline(&self) -> u32 {
         let histories = self.histories.keys().copied().max();
@@ -151,8 +159,8 @@ impl Inventory {
                 backup
             }
             None => match self
-                .backups
-                .values()
+                .oldest_first()
+                .into_iter()
                 .rev()
                 .find(|backup| before(backup) && on_timeline(backup))
             {
@@ -208,10 +216,10 @@ impl Inventory {
     /// Returns what can be removed if the newest `keep` backups are retained: the IDs of the other backups, and the
     /// segments before the start of every retained backup. Recovery only moves forward, on any timeline.
     pub fn expired(&self, keep: usize) -> (Vec<String>, Vec<Segment>) {
-        let expired = self.backups.len().saturating_sub(keep);
-        let old: Vec<String> = self.backups.keys().take(expired).cloned().collect();
-        let kept = self.backups.values().skip(expired);
-        let Some(needed) = kept.map(|backup| backup.start_lsn.0 / SEGMENT_BYTES).min() else {
+        let backups = self.oldest_first();
+        let (old, kept) = backups.split_at(backups.len().saturating_sub(keep));
+        let old: Vec<String> = old.iter().map(|backup| backup.id.clone()).collect();
+        let Some(needed) = kept.iter().map(|backup| backup.start_lsn.0 / SEGMENT_BYTES).min() else {
             return (old, Vec::new());
         };
         let segments = self.segments.iter().filter(|segment| segment.number < needed);
@@ -358,6 +366,16 @@ mod tests {
         inventory.segments.clear();
         let alone = inventory.plan(Target::Latest, Some("a"), None).unwrap();
         assert_eq!((alone.segments.len(), alone.until), (0, lsn(2, 400)));
+    }
+
+    #[test]
+    fn a_backup_that_is_dated_in_the_future_is_not_the_newest() {
+        let inventory = Inventory {
+            backups: [backup("1", 1, 2, 10), backup("9", 1, 3, 9000), backup("2", 1, 4, 20)].into(),
+            ..Inventory::default()
+        };
+        assert_eq!(inventory.expired(1).0, ["1", "9"]);
+        assert_eq!(inventory.plan(Target::Latest, None, None).unwrap().backup, "2");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use crate::schedule::is_in_future;
 use crate::wal::Segment;
 use crate::{BackupError, BackupRepository, UnusableReason};
 
@@ -42,7 +43,11 @@ pub async fn prune(
             "nothing was removed because of backup {id}: {newer}"
         )));
     }
-    let newest = contents.inventory.backups.keys().next_back();
+    let now = conclave_runtime::clock::now();
+    let mut backups = contents.inventory.backups.values();
+    let newest = backups
+        .rfind(|backup| !is_in_future(backup.began_at, now))
+        .map(|backup| &backup.id);
     let is_abandoned = |id: &&String| newest.is_some_and(|newest| *id < newest);
     let incomplete: Vec<String> = contents.incomplete.iter().filter(is_abandoned).cloned().collect();
     let (backups, segments) = contents.inventory.expired(keep);

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use chrono::DateTime;
-use conclave_runtime::{Tasks, clock};
+use conclave_runtime::{Tasks, clock, progress};
+use conclave_status::details::BackupDetails;
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::Timestamp;
-use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -17,6 +17,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which a standby checks whether it has become the primary.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(300);
+const CLOCK_TOLERANCE_SECONDS: i64 = 300;
 
 /// The schedule for automatic backups and the number of backups to keep.
 #[derive(Debug, Clone)]
@@ -58,38 +59,30 @@ impl Schedule {
     }
 
     /// Returns whether a backup is due. The first backup is due immediately, and so is one whose scheduled time was
-    /// missed.
+    /// missed, or whose predecessor is dated in the future.
     fn is_due(&self, newest: Option<Timestamp>, now: Timestamp) -> bool {
-        newest.is_none_or(|newest| self.next_after(newest).is_some_and(|next| next <= now))
+        let is_missed = |newest| self.next_after(newest).is_some_and(|next| next <= now);
+        newest.is_none_or(|newest| is_missed(newest) || is_in_future(newest, now))
     }
 }
 
-/// Status of the base backups, as reported by the primary's node. It is empty on other nodes.
-#[derive(Debug, Clone, Default, Serialize)]
-pub struct BackupStatus {
-    /// The number of complete backups.
-    pub count: Option<usize>,
-    /// ID of the newest backup.
-    pub id: Option<String>,
-    /// Completion time of the newest backup.
-    pub created_at: Option<Timestamp>,
-    /// Age of the newest backup.
-    pub age_seconds: Option<i64>,
-    /// Time at which the newest backup was last verified.
-    pub verified_at: Option<Timestamp>,
-    /// Start time of the next automatic backup.
-    pub next_at: Option<Timestamp>,
-    /// Error of the last automatic backup, if it failed.
-    pub error: Option<String>,
+/// The base backups, as the primary's node sees them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct BackupStatus {
+    pub(crate) details: BackupDetails,
     /// The oldest backup, if every backup in the repository is readable. Nothing before it needs to be kept.
-    #[serde(skip)]
     pub(crate) oldest: Option<Manifest>,
+}
+
+/// Returns whether a time can only have come from a clock that was ahead.
+pub(crate) fn is_in_future(time: Timestamp, now: Timestamp) -> bool {
+    time.duration_since(now).as_secs() > CLOCK_TOLERANCE_SECONDS
 }
 
 pub(crate) fn start(options: &ArchiveOptions, tasks: &Tasks) -> watch::Receiver<BackupStatus> {
     let (status, receiver) = watch::channel(BackupStatus::default());
     let (options, shutdown) = (options.clone(), tasks.shutdown());
-    tasks.spawn_critical("backup schedule", async move {
+    tasks.spawn_periodic("backup schedule", crate::MAX_UPLOAD_AGE, async move {
         shutdown.run_until(run(&options, &status)).await
     });
     receiver
@@ -102,20 +95,22 @@ async fn run(options: &ArchiveOptions, status: &watch::Sender<BackupStatus>) {
         let Some(system_id) = system_id.filter(|_| options.database.serving_epoch().is_some()) else {
             failed = None;
             status.send_replace(BackupStatus::default());
+            progress::record_success();
             tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
             continue;
         };
-        match inspect(options, &system_id).await {
+        match progress::record(inspect(options, &system_id).await) {
             // The WAL archiver already reports an unreachable repository.
             Err(error) => tracing::debug!(%error, "failed to list the backups; retrying"),
-            Ok((found, due)) => {
+            Ok((mut found, due)) => {
                 failed = failed.filter(|_| due.is_some());
-                let error = failed.as_ref().map(|(_, error)| error.clone());
-                status.send_replace(BackupStatus { error, ..found });
+                found.details.error = failed.as_ref().map(|(_, error)| error.clone());
+                status.send_replace(found);
                 if let Some(schedule) =
                     due.filter(|_| failed.as_ref().is_none_or(|(at, _)| at.elapsed() >= RETRY_DELAY))
                 {
-                    failed = back_up(options, schedule).await.err().map(|error| {
+                    let result = progress::allow(progress::LONG_ROUND, back_up(options, schedule)).await;
+                    failed = result.err().map(|error| {
                         tracing::warn!(%error, "failed to create the scheduled backup; retrying in five minutes");
                         (
                             Instant::now(),
@@ -135,10 +130,13 @@ async fn inspect<'o>(
     system_id: &str,
 ) -> Result<(BackupStatus, Option<&'o Schedule>), BackupError> {
     let contents = options.repository.base_backups(system_id).await?;
-    let backups = &contents.inventory.backups;
-    let (newest, schedule) = (backups.values().next_back(), options.schedule.as_ref());
+    let backups = contents.inventory.oldest_first();
+    let (newest, schedule) = (backups.last(), options.schedule.as_ref());
+    let from_future = backups
+        .iter()
+        .filter(|backup| is_in_future(backup.began_at, clock::now()));
     let began_at = newest.map(|backup| backup.began_at);
-    let status = BackupStatus {
+    let details = BackupDetails {
         count: Some(backups.len()),
         id: newest.map(|backup| backup.id.clone()),
         created_at: newest.map(|backup| backup.ended_at),
@@ -146,13 +144,15 @@ async fn inspect<'o>(
         next_at: schedule
             .zip(began_at)
             .and_then(|(schedule, at)| schedule.next_after(at)),
-        oldest: backups
-            .values()
-            .next()
-            .filter(|_| contents.unusable.is_empty())
-            .cloned(),
-        ..BackupStatus::default()
+        from_future: from_future.map(|backup| backup.id.clone()).collect(),
+        ..BackupDetails::default()
     };
+    let oldest = backups
+        .first()
+        .copied()
+        .filter(|_| contents.unusable.is_empty())
+        .cloned();
+    let status = BackupStatus { details, oldest };
     Ok((
         status,
         schedule.filter(|schedule| schedule.is_due(began_at, clock::now())),
@@ -189,6 +189,14 @@ mod tests {
         assert!(
             is_due(Some("2026-01-01T03:00:00Z"), "2026-01-09T01:00:00Z"),
             "after an outage"
+        );
+        assert!(
+            is_due(Some("2026-01-31T03:00:00Z"), "2026-01-01T12:00:00Z"),
+            "after a clock was ahead"
+        );
+        assert!(
+            !is_due(Some("2026-01-01T12:00:02Z"), "2026-01-01T12:00:00Z"),
+            "on a node that is slightly behind"
         );
     }
 

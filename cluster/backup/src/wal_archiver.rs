@@ -16,13 +16,12 @@ use bytes::Bytes;
 use conclave_cluster_state::database::Lsn;
 use conclave_postgres::coordinator::Role;
 use conclave_postgres::{Database, LocalServer};
-use conclave_runtime::{Shutdown, Tasks, clock};
-use serde::Serialize;
+use conclave_runtime::{Shutdown, Tasks, clock, progress};
+use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::{Client, NoTls};
 
-use crate::manifest::lsn;
 use crate::plan::next_segment;
 use crate::repository::run_blocking;
 use crate::state::StateArchiver;
@@ -40,33 +39,18 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of gaps listed in the status.
 const MAX_REPORTED_GAPS: usize = 10;
 
-/// Progress of WAL archiving, as shown in the status.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct ArchiveStatus {
-    /// Whether this node is archiving, which it does while its server is the primary.
-    pub active: bool,
-    /// The primary's timeline.
-    pub timeline: u32,
-    /// All WAL before this position is archived.
-    #[serde(with = "lsn")]
-    pub archived_until: Lsn,
-    /// Time at which `archived_until` last advanced.
-    pub archived_at: Option<jiff::Timestamp>,
-    /// Ranges of segments that were removed before they were archived. A backup from before a gap cannot be restored
-    /// past it. The list is cleared when a backup from after the last gap exists.
-    pub gaps: Vec<String>,
-    /// Error that currently blocks archiving.
-    pub trouble: Option<String>,
-}
-
 /// Starts the task. `files` archives the cluster state before each segment.
-pub(crate) fn start(options: &ArchiveOptions, files: StateArchiver, tasks: &Tasks) -> watch::Receiver<ArchiveStatus> {
+pub(crate) fn start(
+    options: &ArchiveOptions,
+    files: StateArchiver,
+    tasks: &Tasks,
+) -> watch::Receiver<WalArchiveDetails> {
     let (repository, owner, database) = (
         options.repository.clone(),
         Arc::clone(&options.owner),
         options.database.clone(),
     );
-    let (status, receiver) = watch::channel(ArchiveStatus::default());
+    let (status, receiver) = watch::channel(WalArchiveDetails::default());
     let task = WalArchiver {
         repository,
         owner,
@@ -79,7 +63,7 @@ pub(crate) fn start(options: &ArchiveOptions, files: StateArchiver, tasks: &Task
         slot_dropped: false,
         gap: None,
     };
-    tasks.spawn_critical("WAL archiver", task.run(tasks.shutdown()));
+    tasks.spawn_periodic("WAL archiver", crate::MAX_UPLOAD_AGE, task.run(tasks.shutdown()));
     receiver
 }
 
@@ -88,7 +72,7 @@ struct WalArchiver {
     owner: OwnerNameFn,
     database: Database,
     server: LocalServer,
-    status: watch::Sender<ArchiveStatus>,
+    status: watch::Sender<WalArchiveDetails>,
     files: StateArchiver,
     client: Option<Client>,
     /// State of the archive for the current epoch's timeline.
@@ -117,7 +101,7 @@ impl WalArchiver {
                 None => shutdown.run_until(self.idle()).await,
             };
             let mut pause = POLL_INTERVAL;
-            match outcome {
+            match outcome.map(progress::record) {
                 None => return,
                 Some(Ok(())) => self.update_status(|status| status.trouble = None),
                 Some(Err(error)) => {
@@ -138,7 +122,7 @@ impl WalArchiver {
         }
     }
 
-    fn update_status(&self, change: impl FnOnce(&mut ArchiveStatus)) {
+    fn update_status(&self, change: impl FnOnce(&mut WalArchiveDetails)) {
         let mut next = self.status.borrow().clone();
         change(&mut next);
         self.status.send_if_modified(|old| {
@@ -224,6 +208,7 @@ impl WalArchiver {
                 self.recreate_slot().await?;
             }
             self.archived(next.segment, next.lost);
+            progress::record_success();
         }
     }
 

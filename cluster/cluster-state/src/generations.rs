@@ -7,14 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::settings::{CLIENT_FACING_CA, CLIENT_FACING_CA_REQUEST, MEMBER_GENERATION, NODE_GENERATION, SettingError};
 use crate::{ClusterState, Command, NodeId};
-
-const GENERATION_SETTING: &str = "members.generation";
-/// Setting keys for the client-facing CA and for the request to replace it.
-const CLIENT_FACING_CA_SETTING: &str = "users.authority";
-const CLIENT_FACING_CA_REQUEST_SETTING: &str = "users.order";
-/// Prefix of the settings in which nodes report the generation that they have. The node ID follows it.
-const NODE_GENERATION_SETTING_PREFIX: &str = "members.has.";
 
 /// A generation of member keys. Until the first one is stored, members use the keys that were created at bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,60 +39,54 @@ pub struct ClientFacingCa {
 impl ClientFacingCa {
     /// Returns the command that makes this CA sign client-facing certificates from now on.
     pub fn activate_command(&self) -> Command {
-        Command::PutSetting {
-            key: CLIENT_FACING_CA_SETTING.to_owned(),
-            value: serde_json::to_value(self).unwrap_or_default(),
-        }
+        CLIENT_FACING_CA.put(self)
     }
 }
 
+/// Each of these methods fails if a setting that it reads cannot be decoded.
 impl ClusterState {
     /// Returns the client-facing CA, or `None` if the original CA is still in use.
-    pub fn client_facing_ca(&self) -> Option<ClientFacingCa> {
-        // Only this module writes this setting.
-        serde_json::from_value(self.settings().get(CLIENT_FACING_CA_SETTING)?.clone()).ok()
+    pub fn client_facing_ca(&self) -> Result<Option<ClientFacingCa>, SettingError> {
+        self.setting(&CLIENT_FACING_CA)
     }
 
     /// Returns whether the latest generation's CA should now become the client-facing CA: it was requested, it is not
     /// active yet, and every member has it.
-    pub fn is_client_facing_ca_due(&self) -> bool {
-        let requested = self.settings().get(CLIENT_FACING_CA_REQUEST_SETTING);
-        let is_latest = |latest: MemberGeneration| requested.is_some_and(|id| *id == latest.id);
-        let active_id = self.client_facing_ca().map(|ca| ca.id);
-        self.generation().is_some_and(is_latest)
-            && requested != active_id.map(serde_json::Value::from).as_ref()
-            && self.is_generation_complete()
+    pub fn is_client_facing_ca_due(&self) -> Result<bool, SettingError> {
+        let requested = self.setting(&CLIENT_FACING_CA_REQUEST)?;
+        let latest = self.generation()?.map(|generation| generation.id);
+        let active = self.client_facing_ca()?.map(|ca| ca.id);
+        Ok(requested.is_some() && requested == latest && requested != active && self.is_generation_complete()?)
     }
 
     /// Returns the latest generation, or `None` if the keys from bootstrap are still the latest.
-    pub fn generation(&self) -> Option<MemberGeneration> {
-        // Only this module writes this setting.
-        serde_json::from_value(self.settings().get(GENERATION_SETTING)?.clone()).ok()
+    pub fn generation(&self) -> Result<Option<MemberGeneration>, SettingError> {
+        self.setting(&MEMBER_GENERATION)
     }
 
     /// Returns whether `node` has the keys of the latest generation.
-    pub fn has_generation(&self, node: NodeId) -> bool {
-        self.generation()
-            .is_none_or(|latest| self.node_has_generation(node, &latest))
-    }
-
-    fn node_has_generation(&self, node: NodeId, latest: &MemberGeneration) -> bool {
-        let reported = || self.settings().get(&format!("{NODE_GENERATION_SETTING_PREFIX}{node}"));
-        node.0 > latest.last_node || reported().is_some_and(|id| *id == latest.id)
+    pub fn has_generation(&self, node: NodeId) -> Result<bool, SettingError> {
+        let Some(latest) = self.generation()? else {
+            return Ok(true);
+        };
+        Ok(node.0 > latest.last_node || self.setting(&NODE_GENERATION.of(node))? == Some(latest.id))
     }
 
     /// Returns whether every node has the latest generation, so that the previous one is no longer needed.
-    pub fn is_generation_complete(&self) -> bool {
-        self.generation()
-            .is_none_or(|latest| self.nodes().keys().all(|node| self.node_has_generation(*node, &latest)))
+    pub fn is_generation_complete(&self) -> Result<bool, SettingError> {
+        for node in self.nodes().keys() {
+            if !self.has_generation(*node)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns whether a new generation should start.
-    pub fn is_generation_due(&self) -> bool {
-        let covered_counts = self
-            .generation()
-            .map_or((0, 0), |latest| (latest.removals, latest.orders));
-        covered_counts != (self.removals(), self.certificate_generation()) && self.is_generation_complete()
+    pub fn is_generation_due(&self) -> Result<bool, SettingError> {
+        let latest = self.generation()?;
+        let covered_counts = latest.map_or((0, 0), |latest| (latest.removals, latest.orders));
+        Ok(covered_counts != (self.removals(), self.certificate_generation()) && self.is_generation_complete()?)
     }
 
     /// Returns the command that starts a new generation.
@@ -110,27 +98,18 @@ impl ClusterState {
             orders: self.certificate_generation(),
             sealed,
         };
-        Command::PutSetting {
-            key: GENERATION_SETTING.to_owned(),
-            value: serde_json::to_value(generation).unwrap_or_default(),
-        }
+        MEMBER_GENERATION.put(&generation)
     }
 }
 
 /// Returns the command that requests the CA of `generation` as the client-facing CA.
 pub fn request_client_facing_ca(generation: &str) -> Command {
-    Command::PutSetting {
-        key: CLIENT_FACING_CA_REQUEST_SETTING.to_owned(),
-        value: generation.into(),
-    }
+    CLIENT_FACING_CA_REQUEST.put(&generation.to_owned())
 }
 
 /// Returns the command with which a node reports that it has the keys of a generation.
 pub fn report_generation(node: NodeId, id: &str) -> Command {
-    Command::PutSetting {
-        key: format!("{NODE_GENERATION_SETTING_PREFIX}{node}"),
-        value: id.into(),
-    }
+    NODE_GENERATION.of(node).put(&id.to_owned())
 }
 
 #[cfg(test)]
@@ -184,9 +163,9 @@ mod tests {
         }
 
         fn begin(&mut self, id: &str) {
-            assert!(self.0.is_generation_due());
+            assert!(self.0.is_generation_due().unwrap());
             self.apply(self.0.begin_generation(id.into(), String::new()));
-            assert!(!self.0.is_generation_due(), "only one rotation runs at a time");
+            assert!(!self.0.is_generation_due().unwrap(), "only one rotation runs at a time");
         }
 
         fn report(&mut self, node: u64, id: &str) {
@@ -197,23 +176,23 @@ mod tests {
     #[test]
     fn node_removal_starts_generation_that_completes_when_all_nodes_have_it() {
         let mut cluster = Cluster::with_three_nodes();
-        assert!(!cluster.0.is_generation_due() && cluster.0.is_generation_complete());
+        assert!(!cluster.0.is_generation_due().unwrap() && cluster.0.is_generation_complete().unwrap());
         cluster.apply(Command::RemoveNode(NodeId(2)));
         cluster.begin("a");
-        assert!(!cluster.0.has_generation(NodeId(1)));
+        assert!(!cluster.0.has_generation(NodeId(1)).unwrap());
         cluster.report(1, "a");
-        assert!(cluster.0.has_generation(NodeId(1)));
+        assert!(cluster.0.has_generation(NodeId(1)).unwrap());
         assert!(
-            !cluster.0.is_generation_complete(),
+            !cluster.0.is_generation_complete().unwrap(),
             "node 3 can still return with the previous generation"
         );
         cluster.join(4);
         assert!(
-            cluster.0.has_generation(NodeId(4)),
+            cluster.0.has_generation(NodeId(4)).unwrap(),
             "a new node receives the latest generation"
         );
         cluster.report(3, "a");
-        assert!(cluster.0.is_generation_complete() && !cluster.0.is_generation_due());
+        assert!(cluster.0.is_generation_complete().unwrap() && !cluster.0.is_generation_due().unwrap());
     }
 
     #[test]
@@ -224,19 +203,22 @@ mod tests {
         cluster.begin("a");
         cluster.report(1, "a");
         cluster.report(2, "a");
-        assert!(!cluster.0.is_client_facing_ca_due());
+        assert!(!cluster.0.is_client_facing_ca_due().unwrap());
         cluster.report(3, "a");
-        assert!(cluster.0.is_client_facing_ca_due());
+        assert!(cluster.0.is_client_facing_ca_due().unwrap());
         let ca = ClientFacingCa {
             id: "a".into(),
             certificate: String::new(),
             sealed_key: String::new(),
         };
         cluster.apply(ca.activate_command());
-        assert_eq!(cluster.0.client_facing_ca(), Some(ca));
-        assert!(!cluster.0.is_client_facing_ca_due());
+        assert_eq!(cluster.0.client_facing_ca().unwrap(), Some(ca));
+        assert!(!cluster.0.is_client_facing_ca_due().unwrap());
         cluster.apply(request_client_facing_ca("b"));
-        assert!(!cluster.0.is_client_facing_ca_due(), "there is no such generation");
+        assert!(
+            !cluster.0.is_client_facing_ca_due().unwrap(),
+            "there is no such generation"
+        );
     }
 
     #[test]
@@ -246,13 +228,16 @@ mod tests {
         cluster.begin("a");
         cluster.report(1, "a");
         cluster.apply(Command::RemoveNode(NodeId(3)));
-        assert!(!cluster.0.is_generation_due(), "node 2 has only the original keys");
+        assert!(
+            !cluster.0.is_generation_due().unwrap(),
+            "node 2 has only the original keys"
+        );
         cluster.report(2, "a");
         cluster.begin("b");
         cluster.report(1, "b");
         // The operator removes a node that will never get the keys.
         cluster.apply(Command::RemoveNode(NodeId(2)));
-        assert!(cluster.0.is_generation_complete());
+        assert!(cluster.0.is_generation_complete().unwrap());
         cluster.begin("c");
     }
 }

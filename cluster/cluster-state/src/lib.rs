@@ -8,6 +8,7 @@
 //! This crate does not depend on Raft, the network, files, clocks, randomness or blueprints. Timestamps in proposals
 //! come from the proposer's clock. They are used only for information and for token expiry, never for ordering.
 
+mod condition;
 pub mod consul;
 pub mod database;
 pub mod files;
@@ -15,9 +16,11 @@ mod generations;
 mod moves;
 mod nodes;
 mod proposal;
+pub mod settings;
 mod state;
 mod tokens;
 
+pub use condition::NodeCondition;
 pub use generations::{ClientFacingCa, MemberGeneration, report_generation, request_client_facing_ca};
 pub use moves::NodeMove;
 pub use nodes::{NodeId, NodePorts, NodeRecord};

@@ -3,9 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::settings::NODE_MOVE;
 use crate::{ClusterState, Command, NodeId};
-
-const SETTING_PREFIX: &str = "moved.";
 
 /// A node's new address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,23 +18,24 @@ pub struct NodeMove {
 impl NodeMove {
     /// Returns the command that moves the node.
     pub fn command(&self) -> Command {
-        let (key, value) = self.setting();
-        Command::PutSetting { key, value }
+        NODE_MOVE.of(self.node).put(self)
     }
 
     pub(crate) fn setting(&self) -> (String, serde_json::Value) {
-        (format!("{SETTING_PREFIX}{}", self.node), serde_json::json!(self))
+        NODE_MOVE.of(self.node).entry(self)
     }
 
     pub(crate) fn from_setting(key: &str, value: &serde_json::Value) -> Option<Self> {
-        key.starts_with(SETTING_PREFIX).then(|| Self::deserialize(value).ok())?
+        key.starts_with(NODE_MOVE.prefix())
+            .then(|| Self::deserialize(value).ok())?
     }
 }
 
 impl ClusterState {
     /// Returns a node's last move, if it has moved since it joined.
     pub fn last_move(&self, node: NodeId) -> Option<NodeMove> {
-        NodeMove::deserialize(self.settings().get(&format!("{SETTING_PREFIX}{node}"))?).ok()
+        // The state machine must go on without an undecodable move, which the status reports.
+        self.setting(&NODE_MOVE.of(node)).ok().flatten()
     }
 
     /// Returns whether a move would change this state.

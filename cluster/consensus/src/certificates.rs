@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_cluster_state::settings::EXTRA_CERTIFICATE_NAMES;
 use conclave_cluster_state::{ClusterState, Command, NodeId, report_generation};
 use conclave_net::{CaBundle, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
 use conclave_runtime::{Shutdown, clock};
@@ -18,7 +19,7 @@ use crate::key_generations::{self, NodeCertificates};
 use crate::{Consensus, ConsensusError, Role};
 
 /// Maximum time between checks, because the wall clock may be changed during a sleep.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Delay before retrying after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum time between checks. Under load the state changes a thousand times a second.
@@ -40,7 +41,7 @@ pub(crate) struct CertificateRenewer {
     /// When this node first noticed that it trusts a CA that is no longer in use.
     pub(crate) retired_ca_since: Option<Instant>,
     /// The additional subject alternative names in the certificate that this process last signed.
-    pub(crate) extra_names: Option<serde_json::Value>,
+    pub(crate) extra_names: Option<Vec<String>>,
 }
 
 impl CertificateRenewer {
@@ -54,7 +55,7 @@ impl CertificateRenewer {
             if !shutdown.sleep(MIN_CHECK_INTERVAL).await {
                 return;
             }
-            let pause = step.unwrap_or_else(|error| {
+            let pause = conclave_runtime::progress::record(step).unwrap_or_else(|error| {
                 tracing::error!(%error, expires = %self.identity.credentials.validity().until,
                     "failed to renew the certificates; retrying");
                 RETRY_INTERVAL
@@ -79,20 +80,23 @@ impl CertificateRenewer {
             self.identity.member_keys.validity(),
         );
         let due = time_until(client_facing.renewal_time().min(member.renewal_time()));
-        let latest = state.generation();
+        let latest = state.generation()?;
         let is_current = latest.is_none_or(|latest| latest.id == self.identity.member_keys.generations().current.id);
-        let is_behind = !is_current || !state.has_generation(me);
+        let is_behind = !is_current || !state.has_generation(me)?;
         let authorities = key_generations::trusted_cas(&self.identity.cluster_key, &state)?;
         let (is_trusted, has_retired_ca) = self.identity.ca_bundle.starts_with(&authorities);
         let is_requested = state.certificate_generation() > self.identity.generation;
-        let extra_names = state.settings().get(key_generations::EXTRA_NAMES_SETTING);
-        if due.is_zero() || is_requested || is_behind || !is_trusted || extra_names != self.extra_names.as_ref() {
+        let extra_names = state.setting(&EXTRA_CERTIFICATE_NAMES)?;
+        // A certificate that was signed while the clock was ahead is not valid yet.
+        let is_premature = client_facing.from.max(member.from) > clock::now();
+        let is_due = due.is_zero() || is_premature;
+        if is_due || is_requested || is_behind || !is_trusted || extra_names != self.extra_names {
             self.renew(Arc::clone(&state)).await?;
-            self.extra_names = extra_names.cloned();
+            self.extra_names = extra_names;
         }
         if is_behind {
             self.report_generation(me).await?;
-        } else if self.identity.member_keys.has_previous() && state.is_generation_complete() {
+        } else if self.identity.member_keys.has_previous() && state.is_generation_complete()? {
             tokio::time::sleep(OLD_KEYS_GRACE_PERIOD).await;
             self.install_identity(NodeIdentity {
                 member_keys: self.identity.member_keys.without_previous()?,
@@ -102,7 +106,7 @@ impl CertificateRenewer {
             tracing::info!("the previous member keys are no longer accepted");
             // A rotation that was waiting for this step is already in the state, so the next check runs immediately.
             return Ok(Duration::ZERO);
-        } else if state.is_client_facing_ca_due() {
+        } else if state.is_client_facing_ca_due()? {
             self.propose_as_leader(
                 state,
                 key_generations::switch_client_ca_command,
@@ -110,7 +114,7 @@ impl CertificateRenewer {
             )
             .await?;
             return Ok(ROTATION_POLL_INTERVAL);
-        } else if state.is_generation_due() {
+        } else if state.is_generation_due()? {
             self.propose_as_leader(
                 state,
                 key_generations::next_generation_command,
@@ -177,8 +181,9 @@ impl CertificateRenewer {
         let id = self.identity.member_keys.generations().current.id;
         self.consensus.propose(report_generation(me, &id)).await?;
         let mut state = self.consensus.state();
+        let has_generation = |state: &Arc<ClusterState>| state.has_generation(me) == Ok(true);
         // If the wait times out, the next check reports the generation again.
-        let _received = tokio::time::timeout(PROPOSE_TIMEOUT, state.wait_for(|state| state.has_generation(me))).await;
+        let _received = tokio::time::timeout(PROPOSE_TIMEOUT, state.wait_for(has_generation)).await;
         Ok(())
     }
 

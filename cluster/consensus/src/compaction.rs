@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, progress};
 use openraft::async_runtime::WatchReceiver;
 
 use crate::log_store::{LogSize, LogStore};
@@ -62,7 +62,7 @@ pub(crate) async fn run(
     shutdown: Shutdown,
 ) {
     while shutdown.sleep(CHECK_INTERVAL).await {
-        if let Err(error) = step(policy, &raft, &log, &snapshots).await {
+        if let Err(error) = progress::record(step(policy, &raft, &log, &snapshots).await) {
             tracing::warn!(error, "failed to compact the Raft log");
         }
     }

@@ -59,3 +59,9 @@ impl From<conclave_net::NetError> for ConsensusError {
         Self::Setup(error.to_string())
     }
 }
+
+impl From<conclave_cluster_state::settings::SettingError> for ConsensusError {
+    fn from(error: conclave_cluster_state::settings::SettingError) -> Self {
+        Self::Setup(error.to_string())
+    }
+}

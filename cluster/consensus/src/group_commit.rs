@@ -44,7 +44,7 @@ impl GroupCommit {
     /// the process exits.
     pub(crate) fn new(raft: Raft, tasks: &Tasks) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        tasks.spawn_critical("group commit", run(raft, receiver, tasks.shutdown()));
+        tasks.spawn_event_loop("group commit", run(raft, receiver, tasks.shutdown()));
         Self { queue }
     }
 

@@ -426,7 +426,7 @@ impl Consensus {
 
     /// Returns the voter with the longest log among those that responded recently, or `None` if this node is not the
     /// leader.
-    fn best_successor(&self) -> Option<NodeId> {
+    pub(crate) fn best_successor(&self) -> Option<NodeId> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
         let heartbeats = metrics.heartbeat?;
@@ -500,7 +500,22 @@ impl AdminClient {
     /// # Errors
     /// The same as [`Consensus::propose`].
     pub async fn propose(&self, command: Command) -> Result<Response, ConsensusError> {
-        let proposal = Proposal::new(RequestId(uuid::Uuid::now_v7()), clock::now(), command);
+        self.propose_fenced(None, command).await
+    }
+
+    /// Commits a command only if it is applied in `term`.
+    ///
+    /// # Errors
+    /// The same as [`Consensus::propose_in_term`].
+    pub async fn propose_in_term(&self, term: u64, command: Command) -> Result<Response, ConsensusError> {
+        self.propose_fenced(Some(term), command).await
+    }
+
+    async fn propose_fenced(&self, only_in_term: Option<u64>, command: Command) -> Result<Response, ConsensusError> {
+        let proposal = Proposal {
+            only_in_term,
+            ..Proposal::new(RequestId(uuid::Uuid::now_v7()), clock::now(), command)
+        };
         let encoded = EncodedProposal::new(&proposal).map_err(|error| ConsensusError::Setup(error.to_string()))?;
         let result = self.proposals.propose(&encoded, false, PROPOSE_TIMEOUT).await;
         match result.map_err(ConsensusError::Unavailable)? {

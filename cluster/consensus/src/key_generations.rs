@@ -6,14 +6,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use conclave_cluster_state::settings::EXTRA_CERTIFICATE_NAMES;
 use conclave_cluster_state::{ClientFacingCa, ClusterIdentity, ClusterState, Command, NodeId};
 use conclave_net::{CertificateAuthority, ClusterKey, Generation, Generations};
 use serde::{Deserialize, Serialize};
 
 use crate::ConsensusError;
-
-/// Setting that lists additional subject alternative names for the client-facing certificates of all nodes.
-pub const EXTRA_NAMES_SETTING: &str = "certificates.further_names";
 
 /// The key material that is stored encrypted in the replicated state.
 #[derive(Serialize, Deserialize)]
@@ -52,14 +50,8 @@ impl NodeCertificates {
         };
         let (generations, member_ca) = current_generations(cluster_key, state)?;
         // The CLI has validated the names. An invalid one is skipped so that it cannot block certificate renewal.
-        let extra_names = state
-            .settings()
-            .get(EXTRA_NAMES_SETTING)
-            .and_then(|names| names.as_array());
-        let extra_names = extra_names
-            .into_iter()
-            .flatten()
-            .filter_map(|name| name.as_str()?.parse().ok());
+        let extra_names = state.setting_or_default(&EXTRA_CERTIFICATE_NAMES);
+        let extra_names = extra_names.iter().filter_map(|name| name.parse().ok());
         Ok(Self {
             client_facing: sign(&client_facing_ca(cluster_key, state)?.with_extra_names(extra_names))?,
             member: sign(&member_ca)?,
@@ -72,7 +64,7 @@ impl NodeCertificates {
 /// Returns, as PEM, the CA that signs client-facing certificates and the CA that can replace it, which is the latest
 /// generation's.
 pub(crate) fn trusted_cas(cluster_key: &ClusterKey, state: &ClusterState) -> Result<String, ConsensusError> {
-    let signing_ca = match state.client_facing_ca() {
+    let signing_ca = match state.client_facing_ca()? {
         Some(authority) => authority.certificate,
         None => facts(state)?.ca_certificate.clone(),
     };
@@ -133,7 +125,7 @@ fn current_generations(
             load_ca(cluster_key, &facts.ca_certificate, &facts.sealed_ca_key)?,
         ));
     };
-    if state.is_generation_complete() {
+    if state.is_generation_complete()? {
         material.generations.former = None;
     }
     let authority = CertificateAuthority::load(&material.generations.current.authority, &material.authority_key)?;
@@ -141,7 +133,7 @@ fn current_generations(
 }
 
 fn latest_key_material(cluster_key: &ClusterKey, state: &ClusterState) -> Result<Option<KeyMaterial>, ConsensusError> {
-    let Some(latest_key_material) = state.generation() else {
+    let Some(latest_key_material) = state.generation()? else {
         return Ok(None);
     };
     let sealed = STANDARD
@@ -153,7 +145,7 @@ fn latest_key_material(cluster_key: &ClusterKey, state: &ClusterState) -> Result
 
 /// Returns the CA that signs client-facing certificates.
 fn client_facing_ca(cluster_key: &ClusterKey, state: &ClusterState) -> Result<CertificateAuthority, ConsensusError> {
-    if let Some(authority) = state.client_facing_ca() {
+    if let Some(authority) = state.client_facing_ca()? {
         let sealed = STANDARD
             .decode(&authority.sealed_key)
             .map_err(|error| unreadable(&error))?;

@@ -32,6 +32,11 @@ const QUORUM_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1000);
 /// Interval between checks while there is no quorum.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The tasks that run several times a second are reported after this time without a round.
+const MAX_TASK_AGE: Duration = Duration::from_secs(60);
+/// A round of compaction includes writing a snapshot.
+const MAX_COMPACTION_AGE: Duration = Duration::from_secs(600);
+
 /// The opened Raft log and snapshot store, and the contents of the current snapshot.
 pub(crate) struct Storage {
     pub(crate) log: LogStore,
@@ -113,21 +118,27 @@ where
         timings,
     };
     let shutdown = tasks.shutdown();
-    tasks.spawn_critical(
+    tasks.spawn_periodic(
         "leadership",
+        MAX_TASK_AGE,
         watch_leadership(raft.clone(), leader_contact.clone(), publish, shutdown.clone()),
     );
-    tasks.spawn_critical(
+    tasks.spawn_periodic(
         "membership",
+        MAX_TASK_AGE,
         Reconciler::new(raft.clone(), consensus.clone()).run(shutdown.clone()),
     );
-    tasks.spawn_critical("leader watch", watch.clone().run(shutdown.clone()));
-    tasks.spawn_critical(
-        "raft pacer",
+    tasks.spawn_event_loop("leader watch", watch.clone().run(shutdown.clone()));
+    tasks.spawn_periodic(
+        "raft timers",
+        MAX_TASK_AGE,
         tick_scheduler::run(tick_schedule, raft.clone(), leader_contact.clone(), shutdown.clone()),
     );
-    tasks.spawn_critical(
+    let stall_check = crate::stalled_leader::run(consensus.clone(), shutdown.clone());
+    tasks.spawn_periodic("raft log check", MAX_TASK_AGE, stall_check);
+    tasks.spawn_periodic(
         "raft compaction",
+        MAX_COMPACTION_AGE,
         compaction::run(components.policy, raft.clone(), log, snapshots.clone(), shutdown),
     );
     Ok(Member {
@@ -153,6 +164,9 @@ async fn watch_leadership(
             break;
         }
         let (view, is_stable, pause) = current_leadership(&raft, &leader_contact);
+        if view.has_quorum {
+            conclave_runtime::progress::record_success();
+        }
         publish.send_if_modified(|old| {
             let changed = *old != view;
             *old = view.clone();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use conclave_cluster_state::{Command, NodeId};
-use conclave_runtime::{FailureTimeout, Shutdown};
+use conclave_runtime::{FailureTimeout, Shutdown, progress};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers};
@@ -124,12 +124,13 @@ impl Reconciler {
             };
             // This delay limits the pass rate, because under load the state changes a thousand times a second.
             tokio::time::sleep(MIN_RECONCILE_INTERVAL).await;
+            progress::record_success();
             tokio::select! {
                 biased;
                 () = shutdown.requested() => return,
                 changed = leadership.changed() => if changed.is_err() { return },
                 changed = state.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(pause) => {}
+                () = progress::idle(tokio::time::sleep(pause)) => {}
             }
         }
     }

@@ -52,8 +52,9 @@ pub struct Inspection {
 }
 
 fn next_authority(state: &ClusterState) -> Option<String> {
-    let signing_ca = state.client_facing_ca().map(|authority| authority.id);
-    let latest = state.generation().map(|latest| latest.id);
+    // An operator must still be able to inspect a cluster whose keys are undecodable. The status reports them.
+    let signing_ca = state.client_facing_ca().ok()?.map(|authority| authority.id);
+    let latest = state.generation().ok()?.map(|latest| latest.id);
     (latest != signing_ca).then_some(latest).flatten()
 }
 

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use conclave_cluster_state::{Command, NodeId};
+use conclave_cluster_state::NodeId;
+use conclave_cluster_state::settings::LAST_REPAIR;
 use conclave_net::NodeIdentity;
 use conclave_runtime::{Shutdown, clock};
 use openraft::async_runtime::WatchReceiver;
@@ -20,7 +21,6 @@ use crate::{AdminClient, Consensus, ConsensusError};
 /// to find one reachable member.
 const MEMBERS_FILE: &str = "members.json";
 const QUARANTINE_DIR: &str = "raft.damaged";
-const LAST_REPAIR_SETTING: &str = "cluster.last_healed";
 
 type Members = BTreeMap<u64, (String, u16)>;
 
@@ -70,10 +70,7 @@ pub(crate) async fn quarantine_raft_dir(data_dir: &Path, identity: &NodeIdentity
     let mut inspection = Err(ConsensusError::Setup("this node knows no other nodes".into()));
     for (id, (host, port)) in stored {
         let other = connect(id, &host, port)?;
-        let command = Command::PutSetting {
-            key: LAST_REPAIR_SETTING.into(),
-            value: format!("{} at {}", identity.name, clock::now()).into(),
-        };
+        let command = LAST_REPAIR.put(&format!("{} at {}", identity.name, clock::now()));
         inspection = match other.propose(command).await {
             Ok(_) => other.inspect().await,
             Err(error) => Err(error),

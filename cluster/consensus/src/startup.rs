@@ -24,6 +24,9 @@ use crate::snapshot::SnapshotStore;
 use crate::timings::Timings;
 use crate::{Consensus, ConsensusError, addresses, bootstrap, repair};
 
+/// The certificates are checked every 20 s, and again 30 s after a failure.
+const MAX_RENEWAL_AGE: Duration = Duration::from_secs(180);
+
 /// Preset of Raft timers whose values were measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
@@ -97,7 +100,7 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
     let shutdown = tasks.shutdown();
     tasks.spawn("address book", async move { shutdown.run_until(moves).await });
     tasks.spawn("member list writer", member_list_writer);
-    tasks.spawn_critical("certificate renewal", renewal.run(tasks.shutdown()));
+    tasks.spawn_periodic("certificate renewal", MAX_RENEWAL_AGE, renewal.run(tasks.shutdown()));
     let member_check = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
     let consensus = member.consensus.clone();
     let service = Service {

@@ -95,6 +95,7 @@ pub(crate) async fn run(schedule: TickSchedule, raft: Raft, leader_contact: Last
             tracing::info!(%error, "raft has stopped");
             return;
         }
+        conclave_runtime::progress::record_success();
         let (TickAction::Ticks(pause) | TickAction::Heartbeat(pause) | TickAction::Idle(pause)) = action;
         tokio::select! {
             biased;

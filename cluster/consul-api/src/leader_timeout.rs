@@ -25,7 +25,7 @@ pub(crate) struct LeaderTimeout {
 impl LeaderTimeout {
     pub(crate) fn start(consensus: &Consensus, tasks: &Tasks) -> Self {
         let leader_timeout = Self::default();
-        tasks.spawn_critical(
+        tasks.spawn_event_loop(
             "leader watch",
             leader_timeout
                 .clone()

@@ -31,7 +31,7 @@ impl ReadBarrier {
     pub(crate) fn start(consensus: Consensus, leader_timeout: LeaderTimeout, tasks: &Tasks) -> Self {
         let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<_>>(QUEUE_CAPACITY);
         let (rounds, shutdown) = (tasks.clone(), tasks.shutdown());
-        tasks.spawn_critical("read barrier", async move {
+        tasks.spawn_event_loop("read barrier", async move {
             let permits = std::sync::Arc::new(tokio::sync::Semaphore::new(MAX_CONCURRENT_ROUNDS));
             loop {
                 let next = async {

@@ -7,8 +7,9 @@ use axum::Router;
 use conclave_consensus::Consensus;
 use conclave_net::{NetError, NodeIdentity};
 use conclave_runtime::Tasks;
+use conclave_telemetry::metrics::register_sampler;
+use prometheus::Registry;
 
-use crate::cluster::{self, ClusterEventFeed, Webhook, WebhookStatus};
 use crate::consul::{self, AccessControl, Api};
 use crate::expiry::{self, ExpiryManager, Renewer};
 use crate::leader_timeout::LeaderTimeout;
@@ -17,12 +18,26 @@ use crate::prober::Prober;
 use crate::read_barrier::ReadBarrier;
 use crate::watch::WatchHub;
 
+/// An expiry is retried within seconds, so one that takes this long is stuck.
+const MAX_EXPIRY_AGE: Duration = Duration::from_secs(60);
+
 /// Options for [`ConsulApi::start`].
 pub struct ConsulApiOptions {
     /// The node's identity. The API token is derived from its keys.
     pub identity: NodeIdentity,
     /// Minimum session TTL. Shorter TTLs are rejected (docs/reference/consul.md#sessions).
     pub session_ttl_min: Duration,
+    /// The node's metrics, to which the API adds its own.
+    pub registry: Registry,
+}
+
+/// The reason why the Consul API did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Identity(#[from] NetError),
+    #[error("failed to register the metrics of the Consul API: {0}")]
+    Metrics(#[from] prometheus::Error),
 }
 
 impl ConsulApiOptions {
@@ -31,6 +46,7 @@ impl ConsulApiOptions {
         Self {
             identity,
             session_ttl_min: Duration::from_secs(10),
+            registry: Registry::new(),
         }
     }
 }
@@ -38,25 +54,30 @@ impl ConsulApiOptions {
 /// The running Consul API of this node.
 pub struct ConsulApi {
     api: Arc<Api>,
-    feed: ClusterEventFeed,
 }
 
 impl ConsulApi {
     /// Starts the background tasks. Also returns a router that must be served to peers on port 8300.
     ///
     /// # Errors
-    /// [`NetError`] if the identity's certificates cannot be used.
-    pub fn start(options: ConsulApiOptions, consensus: &Consensus, tasks: &Tasks) -> Result<(Self, Router), NetError> {
+    /// Fails if the identity's certificates cannot be used, or the registry already has the API's metrics.
+    pub fn start(
+        options: ConsulApiOptions,
+        consensus: &Consensus,
+        tasks: &Tasks,
+    ) -> Result<(Self, Router), StartError> {
         let (hub, shutdown) = (WatchHub::default(), tasks.shutdown());
-        tasks.spawn_critical("watch hub", hub.clone().run(consensus.state(), shutdown.clone()));
+        tasks.spawn_event_loop("watch hub", hub.clone().run(consensus.state(), shutdown.clone()));
         let leader_timeout = LeaderTimeout::start(consensus, tasks);
         let barrier = ReadBarrier::start(consensus.clone(), leader_timeout.clone(), tasks);
         let expiry_manager = ExpiryManager::new(consensus.clone());
-        tasks.spawn_critical("keeper", expiry_manager.clone().run(shutdown.clone()));
+        tasks.spawn_periodic(
+            "consul expiry",
+            MAX_EXPIRY_AGE,
+            expiry_manager.clone().run(shutdown.clone()),
+        );
         let prober = Prober::new(consensus.clone(), &options.identity, tasks)?;
-        tasks.spawn_critical("prober", prober.run(shutdown.clone()));
-        let feed = ClusterEventFeed::new(shutdown.clone());
-        tasks.spawn_critical("cluster events", feed.clone().run(consensus.clone()));
+        tasks.spawn_event_loop("prober", prober.run(shutdown.clone()));
         let peers = expiry::router(expiry_manager.clone());
         let api = Api {
             consensus: consensus.clone(),
@@ -69,45 +90,20 @@ impl ConsulApi {
             },
             leader_timeout,
             access: AccessControl::new(options.identity.cluster_id, options.identity.member_keys),
-            metrics: Arc::new(Metrics::default()),
+            metrics: Arc::new(Metrics::register(&options.registry)?),
             session_ttl_min: options.session_ttl_min,
             shutdown,
         };
-        Ok((
-            Self {
-                api: Arc::new(api),
-                feed,
-            },
-            peers,
-        ))
+        let api = Arc::new(api);
+        let sampled = Arc::clone(&api);
+        register_sampler(&options.registry, "consul", move |samples| {
+            crate::metrics::sample(&sampled, samples)
+        })?;
+        Ok((Self { api }, peers))
     }
 
-    /// Starts the tasks that record the history and send it to the webhooks while this node is the leader.
-    pub fn start_history(&self, webhooks: Vec<Webhook>, tasks: &Tasks) -> WebhookStatus {
-        let (consensus, shutdown) = (self.api.consensus.clone(), tasks.shutdown());
-        tasks.spawn_critical("history", async move {
-            shutdown.run_until(cluster::record_while_leader(consensus)).await
-        });
-        let status = WebhookStatus::default();
-        for (index, webhook) in webhooks.into_iter().enumerate() {
-            let (delivery, shutdown) = (
-                webhook.deliver_while_leader(index, self.api.consensus.clone(), status.clone()),
-                tasks.shutdown(),
-            );
-            tasks.spawn_critical("webhook", async move { shutdown.run_until(delivery).await });
-        }
-        status
-    }
-
-    /// Returns the feed of cluster events that this node has observed.
-    pub fn events(&self) -> ClusterEventFeed {
-        self.feed.clone()
-    }
-
-    /// Returns the router for port 8500. It serves the cluster status routes and passes all other requests to the
-    /// Consul API. Browser pages from `allowed_origins` may call the status routes.
-    pub fn router(&self, allowed_origins: &[String]) -> Router {
-        let consul = Router::new().fallback(consul::handle).with_state(Arc::clone(&self.api));
-        cluster::router(Arc::clone(&self.api), self.feed.clone(), allowed_origins).fallback_service(consul)
+    /// Returns the router of the Consul API. It handles every path, so other routers use it as their fallback.
+    pub fn router(&self) -> Router {
+        Router::new().fallback(consul::handle).with_state(Arc::clone(&self.api))
     }
 }

@@ -32,7 +32,7 @@ use crate::operator::OperatorService;
 use crate::publish::Publisher;
 use crate::reader::{ChunkSources, FileReader};
 use crate::reconciler::Reconciler;
-use crate::status::{FilesStatus, ScrubReport};
+use crate::status::{FilesDetails, ScrubReport};
 use crate::store::ChunkStore;
 use crate::transfer::{BackgroundFetcher, ChunkReplicator, ChunkService, MESSAGE_BYTES_MAX, MembershipCheck, Peers};
 use crate::tree::{Root, TreeStatePaths, restrict_to_owner};
@@ -96,7 +96,7 @@ pub struct FileSync {
     sources: ChunkSources,
     fetcher: BackgroundFetcher,
     maintenance: Maintenance,
-    status: Arc<watch::Sender<FilesStatus>>,
+    status: Arc<watch::Sender<FilesDetails>>,
     root: PathBuf,
     tasks: Tasks,
     /// The start of the last successful linearizable read of [`Self::catch_up`].
@@ -123,7 +123,7 @@ impl FileSync {
         let fetcher = BackgroundFetcher::start(&store, &peers, tasks);
         let cache = ChunkCache::default();
         let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
-        let (status, _) = watch::channel(FilesStatus::default());
+        let (status, _) = watch::channel(FilesDetails::default());
         let (disk, disk_receiver) = watch::channel(None);
         let maintenance = Maintenance {
             consensus: consensus.clone(),
@@ -187,9 +187,13 @@ impl FileSync {
             command_sender: commands,
             tasks: tasks.clone(),
         };
-        tasks.spawn_critical("file tree", reconciler.run());
+        tasks.spawn_event_loop("file tree", reconciler.run());
         tasks.spawn("chunk cache", cache.evict_idle(tasks.shutdown()));
-        tasks.spawn_critical("file maintenance", maintenance.run(tasks.shutdown()));
+        tasks.spawn_periodic(
+            "file maintenance",
+            crate::maintenance::MAX_ROUND_AGE,
+            maintenance.run(tasks.shutdown()),
+        );
         Ok(files)
     }
 
@@ -568,7 +572,7 @@ impl FileSync {
     }
 
     /// Returns the replication status of this node.
-    pub fn status(&self) -> FilesStatus {
+    pub fn status(&self) -> FilesDetails {
         let mut status = self.status.borrow().clone();
         (status.missing_chunks, status.missing_bytes) = self.fetcher.backlog();
         (status.chunks, status.chunk_bytes) = self.sources.store.totals();
@@ -595,7 +599,7 @@ impl FileSync {
     }
 
     /// Returns a receiver that is notified when the tree's status changes.
-    pub fn watch_status(&self) -> watch::Receiver<FilesStatus> {
+    pub fn watch_status(&self) -> watch::Receiver<FilesDetails> {
         self.status.subscribe()
     }
 

@@ -43,5 +43,5 @@ pub use namespace::{Namespace, NewFile};
 pub use operator::{EntryInfo, FilesClient};
 pub use reader::{ExternalChunks, FileReader};
 pub use receive::{ReceiveError, UploadLimits};
-pub use status::{FilesStatus, ScrubReport};
+pub use status::{FilesDetails, ScrubReport};
 pub use tree::{SYNC_EACH_MAX, is_not_found, open_beneath, times};

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use conclave_cluster_state::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
 use conclave_consensus::SharedStateLog;
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, progress};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
 use crate::FileSyncError;
 use crate::error::run_blocking;
 use crate::reconciler::ReconcilerCommand;
-use crate::status::{FilesStatus, ScrubReport};
+use crate::status::{FilesDetails, ScrubReport};
 use crate::store::{ChunkStore, FileChunks};
 use crate::transfer::BackgroundFetcher;
 use crate::tree::{Disk, has_content};
@@ -21,6 +21,8 @@ use crate::tree::{Disk, has_content};
 pub const PACKS_DIR: &str = "directory-packs";
 /// Interval between comparisons of the store with the manifest.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3600);
+/// The maintenance counts as stalled when two rounds in a row have failed.
+pub(crate) const MAX_ROUND_AGE: Duration = ROUND_INTERVAL.saturating_mul(3);
 /// Delay before the first round. It is short, so that chunks lost while the node was down are noticed early.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
 /// Number of maintenance rounds between two scrubs.
@@ -40,7 +42,7 @@ pub(crate) struct Maintenance {
     pub(crate) store: ChunkStore,
     pub(crate) fetcher: BackgroundFetcher,
     pub(crate) disk: watch::Receiver<Option<Arc<Disk>>>,
-    pub(crate) status: watch::Receiver<FilesStatus>,
+    pub(crate) status: watch::Receiver<FilesDetails>,
     pub(crate) commands: mpsc::Sender<ReconcilerCommand>,
     /// A lock that allows only one scrub at a time.
     pub(crate) scrub_lock: Arc<Mutex<()>>,
@@ -110,7 +112,11 @@ impl Maintenance {
                 }
                 self.fetch_missing_and_sweep().await.map(drop)
             };
-            match shutdown.run_until(done).await {
+            match shutdown
+                .run_until(progress::allow(progress::LONG_ROUND, done))
+                .await
+                .map(progress::record)
+            {
                 None => return,
                 Some(Err(error)) => tracing::warn!(%error, "chunk store maintenance failed"),
                 Some(Ok(())) => {}

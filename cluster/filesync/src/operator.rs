@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::handle::{FileSync, Listing};
-use crate::status::{FilesStatus, ScrubReport};
+use crate::status::{FilesDetails, ScrubReport};
 use crate::transfer::MembershipCheck;
 use crate::{FileSyncError, NewFile, parse_path};
 
@@ -310,7 +310,7 @@ impl FilesClient {
     ///
     /// # Errors
     /// [`FileSyncError::Remote`] if the node does not respond.
-    pub async fn status(&self) -> Result<FilesStatus, FileSyncError> {
+    pub async fn status(&self) -> Result<FilesDetails, FileSyncError> {
         let mut client = self.client.clone();
         self.call(CALL_TIMEOUT, client.status(proto::StatusRequest {})).await
     }

@@ -24,7 +24,7 @@ use crate::core::origin::is_local_edit;
 use crate::core::plan::{Job, MaterializedTree, Unit, plan};
 use crate::error::run_blocking;
 use crate::publish::{Edit, PublishResult, Publisher};
-use crate::status::FilesStatus;
+use crate::status::FilesDetails;
 use crate::store::ChunkStore;
 use crate::transfer::BackgroundFetcher;
 use crate::tree::{
@@ -65,7 +65,7 @@ pub(crate) struct Reconciler {
     pub(crate) state_paths: TreeStatePaths,
     /// The file that stores the last fully applied manifest version across restarts.
     pub(crate) applied_version_file: PathBuf,
-    pub(crate) status: watch::Sender<FilesStatus>,
+    pub(crate) status: watch::Sender<FilesDetails>,
     pub(crate) disk: watch::Sender<Option<Arc<Disk>>>,
     pub(crate) commands: mpsc::Receiver<ReconcilerCommand>,
     pub(crate) command_sender: mpsc::Sender<ReconcilerCommand>,
@@ -266,7 +266,7 @@ impl Reconciler {
         })
     }
 
-    fn publish_status(&self, tree: &TreeState, change: impl FnOnce(&mut FilesStatus)) {
+    fn publish_status(&self, tree: &TreeState, change: impl FnOnce(&mut FilesDetails)) {
         self.status.send_modify(|status| {
             status.edits = tree.debouncer.len() + tree.publishing.len();
             status.held_deletions = tree.held_deletions.len();

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
-use serde::Serialize;
 
 /// Number of recent heartbeats per peer that are remembered. An echo of one of them proves that the peer's heartbeat is
 /// fresh.
@@ -40,7 +39,7 @@ impl Default for Timing {
 }
 
 /// Health summary that a node includes in its heartbeats.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HealthSummary {
     /// One-minute load average, multiplied by 100.
     pub load: u64,
@@ -76,8 +75,7 @@ pub struct Echo {
 }
 
 /// The detected state of a peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
     /// No heartbeat has arrived yet, and the timeout has not expired.
     Unknown,
@@ -128,32 +126,21 @@ pub enum Output {
 }
 
 /// One node's view of a peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerView {
     /// The detected state of the peer.
     pub verdict: Liveness,
-    /// How long the peer has been in this state. It is serialized in milliseconds.
-    #[serde(rename = "for_ms", serialize_with = "serialize_millis")]
+    /// How long the peer has been in this state.
     pub state_duration: Duration,
     /// Whether the peer reports that it receives this node's heartbeats, or `None` if the peer is neither alive nor
     /// lossy.
     pub hears_us: Option<bool>,
     /// The nodes from which the peer receives heartbeats.
     pub hears: BTreeSet<NodeId>,
-    /// The latest round-trip time from a heartbeat to its echo. It is serialized in microseconds.
-    #[serde(rename = "round_trip_us", serialize_with = "serialize_micros")]
+    /// The latest round-trip time from a heartbeat to its echo.
     pub round_trip: Option<Duration>,
     /// The peer's latest health summary.
     pub facts: HealthSummary,
-}
-
-fn serialize_millis<S: serde::Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u64(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-}
-
-fn serialize_micros<S: serde::Serializer>(duration: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
-    let micros = duration.map(|duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
-    micros.serialize(serializer)
 }
 
 #[derive(Debug)]

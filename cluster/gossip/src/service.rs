@@ -8,7 +8,7 @@ use std::time::Duration;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Consensus;
 use conclave_net::{AcceptedStream, NetError, NodeIdentity, PeerConnector, PeerIdentity, ServerTls, accept_peers};
-use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
+use conclave_runtime::{FailureTimeout, Shutdown, Tasks, progress};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
@@ -84,16 +84,17 @@ impl Gossip {
             let shared = Arc::clone(&probe_handler);
             async move { shared.reply(stream, &peer).await }
         });
-        tasks.spawn_critical(
+        tasks.spawn_periodic(
             "gossip heartbeats",
+            progress::MAX_AGE,
             send_heartbeats(Arc::clone(&shared), options.facts, tasks.shutdown()),
         );
-        tasks.spawn_critical(
+        tasks.spawn_event_loop(
             "gossip datagrams",
             receive_datagrams(Arc::clone(&shared), tasks.shutdown()),
         );
         let (resolving, shutdown) = (resolve_names(Arc::clone(&shared)), tasks.shutdown());
-        tasks.spawn(
+        tasks.spawn_event_loop(
             "gossip name resolution",
             async move { shutdown.run_until(resolving).await },
         );
@@ -213,6 +214,7 @@ async fn send_heartbeats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> HealthSumma
             let peers: BTreeSet<NodeId> = state.borrow_and_update().nodes().keys().copied().collect();
             shared.step(Input::Peers(peers));
         }
+        progress::record_success();
         shared.step(Input::Health(facts()));
         for output in shared.step(Input::Tick) {
             match output {

@@ -13,8 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{
-    Candidate, ChangeKind, DatabaseCommand, DatabaseState, Lsn, ReplicationChange, ReplicationConfig,
+    Candidate, ChangeKind, DatabaseCommand, DatabaseState, ReplicationChange, ReplicationConfig,
 };
+pub use conclave_status::details::{Observation, Role};
 use serde::{Deserialize, Serialize};
 
 /// Time without a response from a driver after which its node counts as lost. It is measured from the start of the
@@ -39,51 +40,10 @@ const COMMIT_STALL_TIMEOUT_MS: u64 = 4_000;
 /// Minimum time between a finished change and an automatic switchover. It limits how often a switchover that keeps
 /// failing pauses writes.
 const AUTOMATIC_SWITCHOVER_DELAY_MS: u64 = 5_000;
+/// A wait counts as a hang only if it is this many times longer than the waits that slow disks or CPUs explain.
+const SLOWNESS_FACTOR: u64 = 4;
 /// Maximum replication lag at which a standby may become a quorum member.
 const MAX_QUORUM_JOIN_LAG_BYTES: u64 = 16 << 20;
-
-/// State of a node's PostgreSQL server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// There is no data directory.
-    Empty,
-    /// The data directory exists, but the postmaster is not running or does not respond yet.
-    Down,
-    /// The server is in recovery.
-    Standby,
-    /// The server accepts writes.
-    Primary,
-}
-
-/// A driver's report on the state of its node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Observation {
-    pub role: Role,
-    /// The highest epoch that the node has promised.
-    #[serde(rename = "pledge")]
-    pub promised_epoch: u64,
-    /// Whether the WAL position is final because the node no longer receives WAL. An epoch promise only counts once
-    /// this is true.
-    pub settled: bool,
-    pub timeline: u32,
-    /// The end of the node's WAL.
-    pub lsn: Lsn,
-    /// On a standby, whether it is receiving WAL.
-    pub streaming: bool,
-    /// On a primary, the epoch in which it serves clients. It is set once that epoch's quorum has acknowledged a probe
-    /// commit.
-    pub serving: Option<u64>,
-    /// On a drained primary, the epoch of the drain command and the end of the WAL after the last client finished.
-    pub drained: Option<(u64, Lsn)>,
-    /// The epoch of the switchover for which this node's own database users have paused. It is set once their in-flight
-    /// work has finished.
-    pub quiet: Option<u64>,
-    /// After a promotion, the position at which the current timeline branched from its parent.
-    pub switch_lsn: Option<Lsn>,
-    /// PostgreSQL's system identifier.
-    pub system_id: Option<String>,
-}
 
 /// The coordinator's information about one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,6 +92,8 @@ pub struct FailoverPolicy {
     pub is_paused: bool,
     /// Nodes that become primary only if no other node has every acknowledged commit, and then hand over.
     pub avoided: BTreeSet<NodeId>,
+    /// The avoided nodes whose database must be rebuilt. A clone from such a node may fail.
+    pub damaged: BTreeSet<NodeId>,
     /// The factor for the timeouts that detect failures.
     pub timeout_scale: u64,
 }
@@ -141,6 +103,7 @@ impl Default for FailoverPolicy {
         Self {
             is_paused: false,
             avoided: BTreeSet::new(),
+            damaged: BTreeSet::new(),
             timeout_scale: 1,
         }
     }
@@ -149,6 +112,12 @@ impl Default for FailoverPolicy {
 impl CoordinatorView<'_> {
     fn scaled(&self, timeout_ms: u64) -> u64 {
         timeout_ms * self.policy.timeout_scale
+    }
+
+    /// Returns the timeout for work that writes to a node's disk. It is longer while that node is slow.
+    fn scaled_for(&self, node: NodeId, timeout_ms: u64) -> u64 {
+        let slowest_seconds = response(self, node).map_or(0, |observed| observed.stall.slowest_seconds);
+        self.scaled(timeout_ms) + SLOWNESS_FACTOR * slowest_seconds * 1000
     }
 }
 
@@ -219,8 +188,25 @@ pub fn decide(view: &CoordinatorView<'_>) -> Vec<Action> {
     }
 }
 
-fn observation<'a>(view: &CoordinatorView<'a>, node: NodeId) -> Option<&'a Observation> {
+fn response<'a>(view: &CoordinatorView<'a>, node: NodeId) -> Option<&'a Observation> {
     view.nodes.get(&node).and_then(NodeObservation::if_responsive)
+}
+
+/// Returns the observation of a node that can act. A node that hangs still responds, but with an outdated observation.
+fn observation<'a>(view: &CoordinatorView<'a>, node: NodeId) -> Option<&'a Observation> {
+    response(view, node).filter(|_| !is_hung(view, node))
+}
+
+/// Returns whether a node's disk or server makes no progress while another quorum member is much faster. If all of them
+/// are slow, replacing one would not help.
+fn is_hung(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let hung_seconds = response(view, node).map_or(0, |observed| observed.stall.hung_seconds);
+    let Some(config) = view.database.replication_config.as_ref().filter(|_| hung_seconds > 0) else {
+        return false;
+    };
+    let others = config.quorum_members.iter().filter(|id| **id != node);
+    let mut responses = others.filter_map(|id| response(view, *id));
+    responses.any(|other| hung_seconds >= SLOWNESS_FACTOR * other.stall.slowest_seconds)
 }
 
 /// Initializes the database on the bootstrap node, then proposes the first configuration with its system identifier.
@@ -281,7 +267,7 @@ fn are_commits_stalled(view: &CoordinatorView<'_>, config: &ReplicationConfig) -
             .get(*id)
             .map_or(0, |node| node.stalled_ms.min(view.change_age_ms));
         let is_close = wal_end(config.primary).saturating_sub(wal_end(**id)) <= MAX_QUORUM_JOIN_LAG_BYTES;
-        is_available_standby(view, **id) && is_close && stalled_ms >= view.scaled(COMMIT_STALL_TIMEOUT_MS)
+        is_available_standby(view, **id) && is_close && stalled_ms >= view.scaled_for(**id, COMMIT_STALL_TIMEOUT_MS)
     };
     config.quorum_members.iter().filter(is_stalled).count() >= config.majority()
 }
@@ -345,7 +331,7 @@ fn is_lost(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         .nodes
         .get(&node)
         .is_some_and(|observed| observed.down_ms >= view.scaled(SERVER_DOWN_TIMEOUT_MS));
-    is_unreachable(view, node) || down
+    is_unreachable(view, node) || down || is_hung(view, node)
 }
 
 /// Returns whether a node is not running, has timed out or was removed. Every member has an entry in the view, even if
@@ -359,12 +345,17 @@ fn is_unreachable(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 /// Returns the Raft voters if all new standbys among them are streaming and nearly caught up, and otherwise the current
 /// quorum members. A node is never removed for being unreachable: a majority is still enough to commit, and a smaller
 /// quorum would only make the next failure fatal.
+///
+/// A new standby cannot clone a damaged primary, and only a quorum member can take over from it. In that case it is
+/// enough that a majority of the voters is ready.
 fn desired_quorum_members(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> BTreeSet<NodeId> {
     let (Some(voters), Some(primary)) = (view.voters, observation(view, config.primary)) else {
         return config.quorum_members.clone();
     };
     let ready = |id: &NodeId| config.quorum_members.contains(id) || is_caught_up(view, *id, primary);
-    let voters_ready = voters.contains(&config.primary) && voters.iter().all(ready);
+    let streaming = voters.iter().filter(|id| is_caught_up(view, **id, primary)).count();
+    let must_hand_over = view.policy.damaged.contains(&config.primary) && streaming >= voters.len() / 2;
+    let voters_ready = voters.contains(&config.primary) && (voters.iter().all(ready) || must_hand_over);
     let settled = primary.serving == Some(config.epoch);
     if voters_ready && settled {
         voters.clone()
@@ -428,7 +419,7 @@ fn switchover(
 
 /// Orders the candidate to promote itself and the other nodes to follow it, until the candidate serves clients.
 fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, candidate: &Candidate) -> Vec<Action> {
-    let chosen = observation(view, candidate.node);
+    let chosen = response(view, candidate.node);
     if let Some(observed) = chosen
         && observed.serving == Some(epoch)
     {
@@ -463,12 +454,14 @@ fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, c
     let timeout = if upgrades {
         UPGRADE_TIMEOUT_MS
     } else {
-        view.scaled(PROMOTION_TIMEOUT_MS)
+        view.scaled_for(candidate.node, PROMOTION_TIMEOUT_MS)
     };
+    // An upgrade copies the whole database, which can saturate the candidate's disk.
+    let hangs = is_hung(view, candidate.node) && replaceable && !upgrades;
     let timed_out = view.change_age_ms > timeout && (!promoted || replaceable);
     // The candidate may be the currently configured primary, whose server is in recovery only because it was ordered to
     // step down.
-    if is_unreachable(view, candidate.node) || unable || timed_out {
+    if is_unreachable(view, candidate.node) || unable || timed_out || hangs {
         return claim(view, ChangeKind::Failover);
     }
     let promote = DriverCommand::Promote {

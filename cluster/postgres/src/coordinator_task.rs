@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::{Command, NodeId};
 use conclave_consensus::{Consensus, ConsensusError, avoided_nodes, is_failover_paused};
-use conclave_runtime::{FailureTimeout, Shutdown, timeout_scale};
+use conclave_runtime::{FailureTimeout, Shutdown, progress, timeout_scale};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
@@ -88,13 +88,14 @@ impl CoordinatorTask {
                 // Only a change on one of the channels below can create new work.
                 Duration::MAX
             };
+            progress::record_success();
             tokio::select! {
                 () = shutdown.requested() => return,
                 changed = leadership.changed() => if changed.is_err() { return },
                 changed = state.changed() => if changed.is_err() { return },
                 changed = local.changed() => if changed.is_err() { return },
                 Some(response) = self.polls.next() => self.handle_poll_result(response),
-                () = tokio::time::sleep(pause) => {}
+                () = progress::idle(tokio::time::sleep(pause)) => {}
             }
             // The next decision uses all responses that have arrived by now.
             while let Some(Some(response)) = self.polls.next().now_or_never() {
@@ -201,6 +202,7 @@ impl CoordinatorTask {
             policy: &FailoverPolicy {
                 is_paused: is_failover_paused(&state),
                 avoided: avoided_nodes(&state),
+                damaged: state.nodes_with(|condition| condition.needs_rebuild),
                 timeout_scale: timeout_scale().into(),
             },
         };

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conclave_net::{ExternalConnector, NetError, NodeIdentity};
-use conclave_runtime::{Shutdown, Tasks};
-use serde::Serialize;
+use conclave_runtime::{Shutdown, Tasks, progress};
+use conclave_status::details::{ExternalPostgres, ExternalRole};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -47,29 +47,10 @@ pub struct ExternalOptions {
     pub ca_file: Option<PathBuf>,
 }
 
-/// Status of the external database.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct ExternalStatus {
-    /// Always `external`. With a built-in database, this field holds the role of the node's server.
-    pub role: &'static str,
-    /// Host and port.
-    pub address: String,
-    /// Whether connections use TLS with certificate verification.
-    pub tls: bool,
-    /// The version that the server reports.
-    pub version: Option<String>,
-    /// Whether the server accepts writes.
-    pub writable: bool,
-    /// Duration of the latest health check query, in milliseconds.
-    pub latency_ms: Option<f64>,
-    /// The reason why the database is currently unusable.
-    pub cause: Option<String>,
-}
-
 /// Handle to the monitored external database. Cheap to clone.
 #[derive(Clone)]
 pub struct ExternalDatabase {
-    status: watch::Receiver<ExternalStatus>,
+    status: watch::Receiver<ExternalPostgres>,
     clients: Clients,
 }
 
@@ -95,8 +76,8 @@ impl ExternalDatabase {
             port: options.port,
             tls,
         };
-        let (status, status_receiver) = watch::channel(ExternalStatus {
-            role: "external",
+        let (status, status_receiver) = watch::channel(ExternalPostgres {
+            role: ExternalRole::External,
             address: conclave_net::host_port(&options.host, options.port),
             tls: connector.tls.is_some(),
             version: None,
@@ -109,14 +90,14 @@ impl ExternalDatabase {
             .map_err(DatabaseError::file("listen on", "the proxy's address"))?;
         let clients = Clients::new();
         let accepting = accept((acceptor, connector), proxy, clients.clone(), tasks.clone());
-        tasks.spawn_critical("external database proxy", accepting);
+        tasks.spawn_event_loop("external database proxy", accepting);
         let watcher = Watcher {
             options,
             proxy: address,
             status,
             client: None,
         };
-        tasks.spawn_critical("external database watcher", watcher.run(tasks.shutdown()));
+        tasks.spawn_periodic(crate::PROBE_TASK, crate::MAX_TASK_AGE, watcher.run(tasks.shutdown()));
         Ok(Self {
             status: status_receiver,
             clients,
@@ -129,7 +110,7 @@ impl ExternalDatabase {
     }
 
     /// Returns the result of the latest health check.
-    pub fn status(&self) -> ExternalStatus {
+    pub fn status(&self) -> ExternalPostgres {
         self.status.borrow().clone()
     }
 }
@@ -250,7 +231,7 @@ struct Watcher {
     options: ExternalOptions,
     /// The proxy's address. Health checks take the same route as all other clients.
     proxy: std::net::SocketAddr,
-    status: watch::Sender<ExternalStatus>,
+    status: watch::Sender<ExternalPostgres>,
     client: Option<Client>,
 }
 
@@ -263,7 +244,7 @@ impl Watcher {
             else {
                 return;
             };
-            let result = result.unwrap_or_else(|_| Err("it is not responding".into()));
+            let result = progress::record(result.unwrap_or_else(|_| Err("it is not responding".into())));
             if result.is_err() {
                 self.client = None;
             }

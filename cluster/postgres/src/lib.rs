@@ -22,6 +22,7 @@ pub mod parameters;
 mod service;
 #[cfg(test)]
 mod simulation;
+mod status;
 mod tracking;
 
 use std::path::PathBuf;
@@ -31,9 +32,7 @@ use std::time::Duration;
 use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, PeerConnector, ServerTls};
 use conclave_runtime::account::Account;
-use conclave_runtime::{Shutdown, Tasks};
-use coordinator::{Observation, Role};
-use serde::Serialize;
+use conclave_runtime::{Shutdown, Tasks, WaitTimer};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -43,16 +42,21 @@ use manager_role::ManagerRole;
 use network::{Acceptor, Clients, Network};
 use service::DriverClients;
 
-pub use driver::{HealthDetails, Lag, programs_dir};
+pub use driver::programs_dir;
 pub use error::DatabaseError;
-pub use external::{ExternalDatabase, ExternalOptions, ExternalStatus};
+pub use external::{ExternalDatabase, ExternalOptions};
 pub use local::LocalServer;
-pub use logins::{Login, Logins};
+pub use logins::{DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
 pub use offline::{StoppedDatabase, Upgraded};
 
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that clients get to finish their transactions when the manager stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum time between two successes of this crate's periodic tasks.
+const MAX_TASK_AGE: Duration = Duration::from_secs(60);
+
+/// The periodic task that succeeds when a new connection to the server works.
+pub const PROBE_TASK: &str = "database probe";
 
 /// The superuser role, which the driver uses to connect to the local server.
 pub const SUPERUSER: &str = "conclave";
@@ -94,6 +98,10 @@ pub struct DatabaseOptions {
     pub identity: NodeIdentity,
     /// Time after which a non-empty WAL segment is closed, so that it can be archived.
     pub archive_timeout: Option<Duration>,
+    /// The interval between two verifications of all page checksums, or `None` to rely on the server's own reads.
+    pub verify_interval: Option<Duration>,
+    /// The waits of the caller's probe of the data disk.
+    pub disk_wait: WaitTimer,
     /// Listener for local clients.
     pub proxy: TcpListener,
     /// Listener for peers, bound to the node's address.
@@ -123,40 +131,6 @@ pub struct Database {
     manager: Arc<ManagerRole>,
 }
 
-/// The kind of an unhealthy database's cause.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DatabaseProblem {
-    WrongRole,
-    NotStreaming,
-    ChangeInProgress,
-    StandbyLag,
-}
-
-/// Database status, as returned by the status API.
-#[derive(Debug, Clone, Serialize)]
-pub struct DatabaseStatus {
-    /// Whether the server fulfils the role that the replication configuration assigns to this node.
-    pub healthy: bool,
-    /// The reason why the database is not healthy.
-    pub cause: Option<String>,
-    #[serde(skip)]
-    pub problem: Option<DatabaseProblem>,
-    /// The role that the replication configuration assigns to this node: `primary` or `standby`.
-    pub wanted: Option<&'static str>,
-    /// Process ID of the server.
-    pub process: Option<i32>,
-    /// The parameters that the operator has set, and the values that the server runs with.
-    pub parameters: serde_json::Value,
-    /// Number of clients connected to this node's proxy.
-    pub connections: usize,
-    /// Replication lag and PostgreSQL versions.
-    #[serde(flatten)]
-    pub details: HealthDetails,
-    /// The driver's latest observation of the server.
-    #[serde(flatten)]
-    pub observation: Observation,
-}
-
 impl Database {
     /// Starts the driver, the network layer and the coordinator. The caller must serve the returned router on port
     /// 8300.
@@ -175,6 +149,8 @@ impl Database {
             bin_dir: options.bin_dir,
             account: options.account.clone(),
             archive_timeout: options.archive_timeout,
+            verify_interval: options.verify_interval,
+            disk_wait: options.disk_wait,
             password: superuser_password(&options.identity),
             replication_password: replication_password(&options.identity),
         };
@@ -208,8 +184,9 @@ impl Database {
             consensus: consensus.clone(),
             local: driver.clone(),
         };
-        tasks.spawn_critical(
+        tasks.spawn_periodic(
             "database coordinator",
+            MAX_TASK_AGE,
             CoordinatorTask::new(drivers).run(tasks.shutdown()),
         );
         tasks.spawn(
@@ -264,7 +241,7 @@ impl Database {
         let (sender, write_pause) = watch::channel(false);
         let (driver, shutdown) = (self.driver.clone(), tasks.shutdown());
         let (mut state, mut requested_pause) = (self.consensus.state(), self.driver.requested_pause());
-        tasks.spawn_critical("planned switchover", async move {
+        tasks.spawn_event_loop("planned switchover", async move {
             loop {
                 state.mark_unchanged();
                 requested_pause.mark_unchanged();
@@ -291,64 +268,9 @@ impl Database {
         self.driver.starts()
     }
 
-    /// Returns the status of this node's database.
-    pub fn status(&self) -> DatabaseStatus {
-        let observation = self.driver.observation();
-        let state = self.consensus.state().borrow().clone();
-        let config = state.database().replication_config.as_ref();
-        let last_error = self.driver.last_error().borrow().clone();
-        let is_primary = config.map(|config| config.primary == self.consensus.me());
-        let wanted = is_primary.map(|primary| if primary { "primary" } else { "standby" });
-        let role_mismatch = match (config, is_primary) {
-            (None, _) => Some("the cluster has no database yet".to_owned()),
-            (Some(config), Some(true)) if observation.serving < Some(config.epoch) => {
-                Some("it is becoming primary and does not accept clients yet".to_owned())
-            }
-            (Some(_), Some(true)) => None,
-            _ if observation.role != Role::Standby => Some(format!(
-                "it should be a standby, but its state is {:?}",
-                observation.role
-            )),
-            _ if !observation.streaming => Some("it is not receiving WAL from the primary".to_owned()),
-            (Some(config), _) if observation.timeline < config.timeline => Some(format!(
-                "it is on timeline {}, but the primary is on timeline {}",
-                observation.timeline, config.timeline
-            )),
-            _ => None,
-        };
-        let outside_quorum = config.is_some_and(|config| !config.quorum_members.contains(&self.consensus.me()));
-        let change_in_progress = state
-            .database()
-            .change
-            .is_some()
-            .then(|| "a replication change is in progress".to_owned());
-        let waiting = outside_quorum.then(|| "it has not joined the synchronous quorum yet".to_owned());
-        let cause = role_mismatch.map(|role_mismatch| {
-            last_error.map_or(role_mismatch.clone(), |last_error| {
-                format!("{role_mismatch}: {last_error}")
-            })
-        });
-        let mismatch_kind = match observation.role {
-            _ if change_in_progress.is_some() => DatabaseProblem::ChangeInProgress,
-            Role::Standby if is_primary == Some(false) && !observation.streaming => DatabaseProblem::NotStreaming,
-            _ => DatabaseProblem::WrongRole,
-        };
-        let (problem, cause) = (cause.map(|cause| (mismatch_kind, cause)))
-            .or(change_in_progress
-                .or(waiting)
-                .map(|cause| (DatabaseProblem::ChangeInProgress, cause)))
-            .or_else(|| self.driver.warning().map(|cause| (DatabaseProblem::StandbyLag, cause)))
-            .unzip();
-        DatabaseStatus {
-            healthy: cause.is_none(),
-            cause,
-            problem,
-            wanted,
-            connections: self.clients.count(),
-            details: self.driver.details(),
-            process: self.driver.process_id(),
-            parameters: serde_json::to_value(self.driver.parameters()).unwrap_or_default(),
-            observation,
-        }
+    /// Returns whether a page is damaged or an operator has requested a rebuild. The rebuild starts once the caller has
+    /// reported this in the node's condition.
+    pub fn needs_rebuild(&self) -> bool {
+        self.driver.needs_rebuild()
     }
 }

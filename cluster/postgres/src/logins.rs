@@ -10,6 +10,26 @@ const MAX_NAME_BYTES: usize = 63;
 /// PostgreSQL's predefined roles, available since version 14.
 const READERS: &str = "pg_read_all_data";
 const WRITERS: &str = "pg_write_all_data";
+/// The number of sessions that a login may have, unless it is created with another limit.
+pub const DEFAULT_LOGIN_CONNECTIONS: u16 = 40;
+
+/// Returns the statement that gives the default limits to every login that has none. A login that forgets a transaction
+/// or queues for a lock would otherwise block the managers.
+pub(crate) fn default_limits_sql() -> String {
+    format!(
+        "DO $$
+        DECLARE login name;
+        BEGIN
+            FOR login IN SELECT rolname FROM pg_roles
+                WHERE rolcanlogin AND NOT rolsuper AND rolconnlimit = -1 AND pg_has_role(oid, '{READERS}', 'MEMBER')
+            LOOP
+                EXECUTE format('ALTER ROLE %I CONNECTION LIMIT {DEFAULT_LOGIN_CONNECTIONS}', login);
+                EXECUTE format('ALTER ROLE %I SET idle_in_transaction_session_timeout = %L', login, '60s');
+                EXECUTE format('ALTER ROLE %I SET lock_timeout = %L', login, '10s');
+            END LOOP;
+        END $$;"
+    )
+}
 
 /// Creates and removes logins through the local proxy.
 pub struct Logins(Client);
@@ -20,6 +40,8 @@ pub struct Login {
     pub name: String,
     /// Whether the login also has write access.
     pub writes: bool,
+    /// The maximum number of sessions, or `None` if there is no limit.
+    pub connections: Option<u16>,
 }
 
 impl Logins {
@@ -49,13 +71,14 @@ impl Logins {
     /// # Errors
     /// Fails if the query fails.
     pub async fn list(&self) -> Result<Vec<Login>, DatabaseError> {
-        let sql = "SELECT rolname, pg_has_role(oid, $2, 'MEMBER') FROM pg_roles
+        let sql = "SELECT rolname, pg_has_role(oid, $2, 'MEMBER'), rolconnlimit FROM pg_roles
             WHERE rolcanlogin AND NOT rolsuper AND pg_has_role(oid, $1, 'MEMBER') ORDER BY rolname";
         let rows = self.0.query(sql, &[&READERS, &WRITERS]).await;
         let rows = rows.map_err(DatabaseError::query("list the logins"))?;
         let login = |row: &tokio_postgres::Row| Login {
             name: row.get(0),
             writes: row.get(1),
+            connections: u16::try_from(row.get::<_, i32>(2)).ok(),
         };
         Ok(rows.iter().map(login).collect())
     }
@@ -80,8 +103,12 @@ impl Logins {
             (READERS.to_owned(), "on")
         };
         let password = password.replace('\'', "''");
+        let default_limits = default_limits_sql();
+        let connections = login.connections.unwrap_or(DEFAULT_LOGIN_CONNECTIONS);
         let statements = format!(
             "CREATE ROLE \"{name}\" LOGIN PASSWORD '{password}' IN ROLE {roles};
+             {default_limits}
+             ALTER ROLE \"{name}\" CONNECTION LIMIT {connections};
              ALTER ROLE \"{name}\" SET default_transaction_read_only = {read_only}"
         );
         let created = self.0.batch_execute(&statements).await;

@@ -57,7 +57,8 @@ impl ManagerRole {
         connection_closed: impl Future<Output = ()>,
     ) -> Result<(), DatabaseError> {
         let password = self.password.replace('\'', "''");
-        let statements = format!("{SET_UP_ROLE_SQL} ALTER ROLE conclave_manager PASSWORD '{password}';");
+        let login_limits = crate::logins::default_limits_sql();
+        let statements = format!("{SET_UP_ROLE_SQL} {login_limits} ALTER ROLE conclave_manager PASSWORD '{password}';");
         tokio::select! {
             done = superuser.execute("set up the manager's role", &statements) => done,
             () = connection_closed => Err(DatabaseError::Timeout("setting up the manager's role")),

@@ -8,11 +8,8 @@
 use std::collections::BTreeMap;
 
 use conclave_cluster_state::ClusterState;
-use serde::Serialize;
-
-/// Prefix of the cluster settings that hold parameters. Each parameter is one setting. Its value is a string, or null
-/// after it has been unset.
-pub const PARAMETER_SETTING: &str = "postgres.parameter.";
+use conclave_cluster_state::settings::POSTGRES_PARAMETER;
+use conclave_status::details::PendingParameter;
 
 /// A parameter that operators can set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,16 +141,16 @@ pub(crate) enum StartupRole {
 }
 
 /// The desired parameter values for the whole cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Parameters(pub BTreeMap<String, String>);
 
 impl Parameters {
     /// Reads the parameters from the cluster state. Values that fail [`check`] were not set by Conclave and are
     /// skipped.
     pub fn from_state(state: &ClusterState) -> Self {
-        let pairs = state.settings().iter().filter_map(|(key, value)| {
-            let (name, value) = (key.strip_prefix(PARAMETER_SETTING)?, value.as_str()?);
-            check(name, value).ok().map(|()| (name.to_owned(), value.to_owned()))
+        let pairs = PARAMETERS.iter().filter_map(|Parameter { name, .. }| {
+            let value = state.setting_or_default(&POSTGRES_PARAMETER.of(name));
+            check(name, &value).ok().map(|()| ((*name).to_owned(), value))
         });
         Self(pairs.collect())
     }
@@ -189,24 +186,14 @@ impl Parameters {
     pub fn pending(&self, running: &BTreeMap<String, u64>) -> Vec<PendingParameter> {
         let differs = |(parameter, default): (&'static Parameter, u64)| {
             let (desired, running) = (self.desired(parameter, default), *running.get(parameter.name)?);
-            (desired != running).then_some(PendingParameter {
-                name: parameter.name,
+            (desired != running).then(|| PendingParameter {
+                name: parameter.name.to_owned(),
                 wanted: desired,
                 running,
             })
         };
         constrained_parameters().filter_map(differs).collect()
     }
-}
-
-/// A parameter whose desired value takes effect only after a restart.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct PendingParameter {
-    pub name: &'static str,
-    /// The desired value.
-    pub wanted: u64,
-    /// The value that the server was started with.
-    pub running: u64,
 }
 
 fn constrained_parameters() -> impl Iterator<Item = (&'static Parameter, u64)> {

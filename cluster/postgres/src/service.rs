@@ -104,8 +104,10 @@ impl DriverClients {
     pub(crate) async fn command(&self, node: NodeId, command: &DriverCommand) -> Result<(), String> {
         if node == self.consensus.me() {
             let (local, command) = (self.local.clone(), command.clone());
-            let result = tokio::task::spawn_blocking(move || local.command(&command)).await;
+            let accepting = tokio::task::spawn_blocking(move || local.command(&command));
+            let result = tokio::time::timeout(COMMAND_TIMEOUT.get(), accepting).await;
             return result
+                .map_err(|_| "timed out waiting for the disk".to_owned())?
                 .map_err(|error| error.to_string())?
                 .map_err(|error| error.to_string());
         }

@@ -24,7 +24,7 @@ mod plugins_across_tenants;
 mod privilege_escalation;
 mod progress;
 mod references;
-mod resources;
+pub(crate) mod resources;
 mod scale_in;
 mod snapshot_uploads;
 mod tokens;

@@ -6,5 +6,6 @@ pub(crate) mod clients;
 mod database;
 mod executions;
 mod files;
+mod health;
 pub(crate) mod nodes;
 pub(crate) mod status;

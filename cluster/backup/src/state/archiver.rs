@@ -4,18 +4,17 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
-use conclave_runtime::{Backoff, Tasks, clock};
-use jiff::Timestamp;
-use serde::Serialize;
+use conclave_runtime::{Backoff, Tasks, clock, progress};
+use conclave_status::details::StateArchiveDetails;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use super::sampler::{self, Queue, Sample};
 use super::writer::Writer;
-use crate::manifest::lsn;
+use crate::schedule::BackupStatus;
 use crate::wal_archiver::connect;
-use crate::{ArchiveOptions, BackupError, BackupStatus};
+use crate::{ArchiveOptions, BackupError};
 
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum delay before changes are written to the archive. If the primary's node crashes, unwritten changes lose their
@@ -25,27 +24,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time for which the WAL archiver waits for a large upload.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The progress of the archive of files and cluster state. It is empty on a standby's node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct StateStatus {
-    /// Every change before this WAL position is archived.
-    #[serde(with = "lsn")]
-    pub archived_until: Lsn,
-    /// Time at which `archived_until` last advanced.
-    pub archived_at: Option<Timestamp>,
-    /// Whether the cluster's keys are archived.
-    pub has_keys: bool,
-    /// Error that currently blocks archiving.
-    pub error: Option<String>,
-    /// Reason why the keys or some files are not archived.
-    pub warning: Option<String>,
-}
-
 /// Handle to the state archiver task.
 pub(crate) struct StateArchiver {
     /// The position up to which the WAL archiver needs the state.
     flush_target: watch::Sender<Lsn>,
-    status: watch::Receiver<StateStatus>,
+    status: watch::Receiver<StateArchiveDetails>,
     /// The task's archived position when a flush last timed out.
     stalled_at: std::sync::Mutex<Option<Lsn>>,
 }
@@ -64,12 +47,13 @@ impl StateArchiver {
             flush_target,
             status,
         };
-        let shutdown = tasks.shutdown();
-        tasks.spawn_critical("state archiver", async move { shutdown.run_until(task.run()).await });
+        let archiving = tasks.until_shutdown(async move { task.run().await });
+        // The first round uploads all files.
+        tasks.spawn_periodic("state archiver", progress::LONG_ROUND, archiving);
         archiver
     }
 
-    pub(crate) fn status(&self) -> watch::Receiver<StateStatus> {
+    pub(crate) fn status(&self) -> watch::Receiver<StateArchiveDetails> {
         self.status.clone()
     }
 
@@ -87,7 +71,7 @@ impl StateArchiver {
         if *stalled_at() == Some(before) {
             return;
         }
-        let is_done = |status: &StateStatus| status.archived_until >= position || status.error.is_some();
+        let is_done = |status: &StateArchiveDetails| status.archived_until >= position || status.error.is_some();
         if tokio::time::timeout(FLUSH_TIMEOUT, status.wait_for(is_done))
             .await
             .is_err()
@@ -101,7 +85,7 @@ struct StateArchiverTask {
     options: ArchiveOptions,
     backups: watch::Receiver<BackupStatus>,
     flush_target: watch::Sender<Lsn>,
-    status: watch::Sender<StateStatus>,
+    status: watch::Sender<StateArchiveDetails>,
 }
 
 /// Pending work, which is preserved when the writer is reopened after an error.
@@ -126,8 +110,9 @@ impl StateArchiverTask {
                     Err(error) = self.archive() => self.report_error(&error),
                 }
             } else {
-                self.status.send_replace(StateStatus::default());
+                self.status.send_replace(StateArchiveDetails::default());
                 self.flush_target.send_replace(Lsn(0));
+                progress::record_success();
             }
             tokio::time::sleep(ROLE_POLL_INTERVAL).await;
         }
@@ -237,6 +222,7 @@ impl StateArchiverTask {
             if writer.last().is_some() {
                 self.handle_backup_changes(writer, &mut backlog.seen_backups).await?;
             }
+            progress::record_success();
             // The sampler changes the queue at least twice a second, and `backlog` holds a sender.
             let _open = queue.changed().await;
         }
@@ -248,7 +234,8 @@ impl StateArchiverTask {
         writer: &mut Writer<'_>,
         seen: &mut (Option<String>, Option<String>),
     ) -> Result<(), BackupError> {
-        let BackupStatus { id: newest, oldest, .. } = self.backups.borrow().clone();
+        let BackupStatus { details, oldest } = self.backups.borrow().clone();
+        let newest = details.id;
         if newest.is_some() && newest != seen.0 {
             writer.write_full().await?;
             seen.0 = newest;

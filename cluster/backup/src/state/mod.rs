@@ -14,7 +14,6 @@ mod selection;
 mod writer;
 
 pub(crate) use archiver::StateArchiver;
-pub use archiver::StateStatus;
 pub use keys::{has_keys, read_keys};
 pub use replay::Snapshot;
 pub use restore::{ArchivedState, archived_until, fetch_files, state_at};

@@ -89,7 +89,7 @@ async fn serve_api(
     let (api, _renewals) = ConsulApi::start(ConsulApiOptions::new(identity.clone()), consensus, tasks)?;
     let listener = bind(format!("{address}:0").parse()?).await?;
     let port = listener.local_addr()?.port();
-    serve(tasks, "api", listener, ServerTls::for_users(identity)?, api.router(&[]));
+    serve(tasks, "api", listener, ServerTls::for_users(identity)?, api.router());
     Ok(json!({ "port": port }))
 }
 

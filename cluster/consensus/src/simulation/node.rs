@@ -114,6 +114,12 @@ async fn run_log_writer(mut writer: Writer, world: World, me: Origin) {
             random_millis(0, 2)
         };
         tokio::time::sleep(stall).await;
+        if world.is_current(me) {
+            tokio::time::sleep(world.node(me.node, |slot| slot.write_delay)).await;
+        }
+        while world.is_current(me) && world.node(me.node, |slot| slot.is_disk_hung) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
         if !world.is_current(me) {
             return;
         }

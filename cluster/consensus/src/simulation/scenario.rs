@@ -296,7 +296,7 @@ fn restart_after(world: &World, node: u64, after: Duration) {
 
 async fn inject_fault(world: &World) {
     let (one, other) = (random_node(world), random_node(world));
-    match random_below(14) {
+    match random_below(15) {
         0..=2 => {
             node::crash(world, one);
             restart_after(world, one, random_millis(10, 3000));
@@ -359,6 +359,18 @@ async fn inject_fault(world: &World) {
             count("blocked port");
             world.log(|| format!("the port of node {one} is blocked"));
             world.conditions(|conditions| conditions.blocked_ports.insert(one));
+        }
+        13 => {
+            count("hung disk");
+            world.log(|| format!("the disk of node {one} hangs for a while"));
+            world.node(one, |slot| slot.is_disk_hung = true);
+            let world = world.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(random_millis(500, 4000)).await;
+                if world.nodes().contains(&one) {
+                    world.node(one, |slot| slot.is_disk_hung = false);
+                }
+            });
         }
         _ => {
             if chance(700) {

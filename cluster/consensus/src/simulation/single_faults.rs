@@ -76,3 +76,63 @@ fn follower_with_a_blocked_port_does_not_depose_the_leader() {
         assert_accepts_writes_except(world, Some(blocked), seed).await;
     });
 }
+
+/// Lets every node write once a second for the healing time. A write may fail.
+async fn write_while_healing(world: &World) {
+    let deadline = world.elapsed() + HEALING;
+    while world.elapsed() < deadline {
+        for (node, member) in world.members() {
+            let command = Command::PutSetting {
+                key: "key".into(),
+                value: node.into(),
+            };
+            tokio::spawn(async move { propose(&member, command).await });
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[test]
+fn leader_with_a_hung_disk_is_replaced() {
+    for_each_seed(async |world, seed| {
+        let (hung, _) = leader(world);
+        world.node(hung, |slot| slot.is_disk_hung = true);
+        write_while_healing(world).await;
+        assert_ne!(leader(world).0, hung, "seed {seed}");
+        assert_accepts_writes_except(world, Some(hung), seed).await;
+        world.node(hung, |slot| slot.is_disk_hung = false);
+        tokio::time::sleep(HEALING).await;
+        assert_accepts_writes_except(world, None, seed).await;
+    });
+}
+
+#[test]
+fn follower_with_a_hung_disk_does_not_depose_the_leader() {
+    for_each_seed(async |world, seed| {
+        let before = leader(world);
+        let hung = before.0 % 3 + 1;
+        world.node(hung, |slot| slot.is_disk_hung = true);
+        write_while_healing(world).await;
+        assert_eq!(leader(world), before, "seed {seed}");
+        assert_accepts_writes_except(world, Some(hung), seed).await;
+    });
+}
+
+#[test]
+fn disks_that_are_slow_everywhere_cause_no_election() {
+    for delay_ms in [300, 1500, 4000] {
+        for_each_seed(async |world, seed| {
+            let before = leader(world);
+            let set_delay = |delay| {
+                for node in world.nodes() {
+                    world.node(node, |slot| slot.write_delay = delay);
+                }
+            };
+            set_delay(Duration::from_millis(delay_ms));
+            write_while_healing(world).await;
+            set_delay(Duration::ZERO);
+            tokio::time::sleep(HEALING).await;
+            assert_eq!(leader(world), before, "seed {seed}, writes of {delay_ms} ms");
+        });
+    }
+}

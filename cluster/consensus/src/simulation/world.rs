@@ -124,6 +124,10 @@ pub(super) struct SimNode {
     pub(super) incarnation: u64,
     /// Offset of the node's wall clock.
     pub(super) skew_ms: i64,
+    /// Whether writes to the Raft log wait until this is reset.
+    pub(super) is_disk_hung: bool,
+    /// The time that each write takes in addition to its random delay.
+    pub(super) write_delay: Duration,
 }
 
 /// The current network faults.
@@ -193,6 +197,8 @@ impl World {
             tasks: None,
             incarnation: 0,
             skew_ms: 0,
+            is_disk_hung: false,
+            write_delay: Duration::ZERO,
         });
         access(slot)
     }

@@ -471,7 +471,7 @@ fn removed_nodes_keys_are_rejected_after_key_rotation() {
         .unwrap();
     let has = |node: &Node, id| {
         let state = node.consensus.state().borrow().clone();
-        state.generation().is_some() && state.has_generation(NodeId(id))
+        state.generation().unwrap().is_some() && state.has_generation(NodeId(id)).unwrap()
     };
     wait_until("key rotation on the running nodes", || has(&one, 1) && has(&one, 3));
     assert!(
@@ -513,7 +513,7 @@ fn client_facing_ca_is_replaced_after_all_members_trust_it() {
             authorities(node).starts_with(&original_ca) == (true, true)
         });
     }
-    let next = one.consensus.state().borrow().generation().unwrap().id;
+    let next = one.consensus.state().borrow().generation().unwrap().unwrap().id;
     one.block_on(one.consensus.propose(request_client_facing_ca(&next)))
         .unwrap();
     for node in [&one, &two] {

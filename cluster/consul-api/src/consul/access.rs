@@ -5,14 +5,12 @@
 //! keys, so every node knows it, it is not stored, and it changes when the keys are rotated. A connection that is
 //! authenticated as a node of this cluster needs no token.
 
+use conclave_cluster_state::settings::CONSUL_ACL;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_net::{MemberKeys, NodeIdentity, PeerIdentity, sha256_hex};
-use serde_json::Value;
 
 use super::error::ApiError;
 
-/// The cluster setting that turns off token checks when its value is `disabled`.
-pub const ACL_SETTING: &str = "consul_acl";
 const DISABLED: &str = "disabled";
 /// Consul's anonymous token.
 const ANONYMOUS: &str = "anonymous";
@@ -65,7 +63,7 @@ impl AccessControl {
 
     /// Returns whether token checks are enabled.
     pub(super) fn is_enforced(&self, state: &ClusterState) -> bool {
-        state.settings().get(ACL_SETTING).and_then(Value::as_str) != Some(DISABLED)
+        state.setting_or_default(&CONSUL_ACL) != DISABLED
     }
 
     /// Returns whether the caller has full access. Fails if the caller presents an unknown token.

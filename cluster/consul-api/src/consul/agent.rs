@@ -200,9 +200,11 @@ pub(super) fn version(request: &ApiRequest) -> Result<ApiResponse, ApiError> {
 
 pub(super) fn metrics(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     if request.value("format") == Some("prometheus") {
-        let text = api.metrics_text();
+        let text = api
+            .metrics_text()
+            .map_err(|error| ApiError::Failed(error.to_string()))?;
         return Ok(ApiResponse::with_content_type(
-            "text/plain; version=0.0.4; charset=utf-8",
+            conclave_telemetry::metrics::CONTENT_TYPE,
             text,
         ));
     }

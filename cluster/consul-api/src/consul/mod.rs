@@ -39,7 +39,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 pub(crate) use access::AccessControl;
-pub use access::{ACL_SETTING, token};
+pub use access::token;
 use error::ApiError;
 use request::ApiRequest;
 
@@ -131,7 +131,7 @@ impl Api {
         })
     }
 
-    fn metrics_text(&self) -> String {
+    fn metrics_text(&self) -> prometheus::Result<String> {
         self.metrics
             .consul_text(&self.consensus, self.renewer.expiry_manager.sessions())
     }

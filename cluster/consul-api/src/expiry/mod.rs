@@ -15,7 +15,7 @@ use std::time::Duration;
 use conclave_cluster_state::consul::{CheckStatus, ConsulCommand, ConsulState};
 use conclave_cluster_state::{ClusterState, Command};
 use conclave_consensus::{Consensus, ConsensusError};
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, progress};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -124,6 +124,7 @@ impl ExpiryManager {
                 self.propose_expiry(term, state.consul(), expired).await;
                 continue;
             }
+            progress::record_success();
             let sleep = async {
                 match next {
                     Some(next) => tokio::time::sleep_until(self.start + next).await,
@@ -134,7 +135,7 @@ impl ExpiryManager {
                 () = shutdown.requested() => return,
                 changed = state.changed() => if changed.is_err() { return },
                 changed = leadership.changed() => if changed.is_err() { return },
-                () = sleep => {}
+                () = progress::idle(sleep) => {}
             }
         }
     }

@@ -1,10 +1,12 @@
 //! Metrics under the names that Consul dashboards use (docs/reference/prometheus.md#consul-metrics).
 
+use std::sync::atomic::Ordering;
+
 use conclave_consensus::{Consensus, DurationStats, Role};
+use conclave_telemetry::metrics::{Samples, encode, resident_bytes, sample_memory};
 use serde_json::{Value, json};
 
-use super::page::MetricsPage;
-use super::{Metrics, load, resident_bytes, write_process_metrics};
+use super::Metrics;
 
 /// Metric values under Consul's names. Durations are in milliseconds.
 struct ConsulMetrics<'a> {
@@ -41,9 +43,9 @@ impl Metrics {
         ];
         let counters = vec![
             ("consul_raft_apply", self.all.count()),
-            ("consul_client_rpc", load(&self.requests)),
-            ("consul_rpc_request", load(&self.requests)),
-            ("consul_rpc_query", load(&self.queries)),
+            ("consul_client_rpc", self.requests.get()),
+            ("consul_rpc_request", self.requests.get()),
+            ("consul_rpc_query", self.queries.load(Ordering::Relaxed)),
         ];
         let [dispatch, apply, append, heartbeat] = raft_steps(consensus);
         let timings = [
@@ -63,26 +65,24 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn consul_text(&self, consensus: &Consensus, sessions: usize) -> String {
+    pub(crate) fn consul_text(&self, consensus: &Consensus, sessions: usize) -> prometheus::Result<String> {
         let ConsulMetrics {
             gauges,
             counters,
             timings,
         } = self.consul_metrics(consensus, sessions);
-        let mut page = MetricsPage::default();
+        let mut samples = Samples::default();
         for (name, value) in gauges {
-            page.gauge(name, name, value);
+            samples.gauge(name, name, &[], value);
         }
         for (name, value) in counters {
-            page.kind(name, "counter", name);
-            page.line(name, "", value);
+            samples.counter(name, name, &[], value as f64);
         }
         for (name, timings) in timings {
-            page.summary(name, millis(timings), timings.count());
+            samples.summary(name, name, millis(timings), timings.count());
         }
-        self.write_counters(&mut page);
-        write_process_metrics(&mut page);
-        page.text
+        sample_memory(&mut samples);
+        encode(&[samples.into_families(), self.registered_families()].concat())
     }
 
     pub(crate) fn consul_json(&self, consensus: &Consensus, sessions: usize) -> Value {
@@ -136,9 +136,9 @@ fn raft_steps(consensus: &Consensus) -> [(&'static str, &DurationStats); 4] {
 }
 
 /// Writes the timings of the Raft steps as Prometheus summaries.
-pub(super) fn raft_summaries(page: &mut MetricsPage, consensus: &Consensus) {
+pub(super) fn raft_summaries(samples: &mut Samples, consensus: &Consensus) {
     for (name, timings) in raft_steps(consensus) {
-        page.summary(name, millis(timings), timings.count());
+        samples.summary(name, name, millis(timings), timings.count());
     }
 }
 

@@ -163,7 +163,7 @@ async fn token_is_required_and_validated() {
     assert_eq!(client.get("/v1/acl/token/self").await.json()["SecretID"], token);
 
     let disable_acl = conclave_cluster_state::Command::PutSetting {
-        key: conclave_consul_api::ACL_SETTING.into(),
+        key: conclave_cluster_state::settings::CONSUL_ACL.key().into(),
         value: "disabled".into(),
     };
     cluster.nodes[0].consensus.propose(disable_acl).await.unwrap();

@@ -13,6 +13,7 @@ use conclave_consensus::{
 use conclave_consul_api::{ConsulApi, ConsulApiOptions, token};
 use conclave_net::{HttpsClient, NodeIdentity, ServerTls, install_crypto_provider, serve};
 use conclave_runtime::Tasks;
+use conclave_status_api::StatusApi;
 use http::HeaderMap;
 use http_body_util::Full;
 use serde_json::Value;
@@ -87,7 +88,10 @@ impl Node {
                     report: Arc::new(|| Value::Null),
                 };
                 let (consensus, routes) = start(options, &tasks).await.unwrap();
+                let registry = prometheus::Registry::new();
+                let status_api = StatusApi::start(&consensus, registry.clone(), &tasks).unwrap();
                 let api_options = ConsulApiOptions {
+                    registry,
                     identity: identity.clone(),
                     session_ttl_min: Duration::from_secs(1),
                 };
@@ -97,7 +101,8 @@ impl Node {
                 let routes = routes.merge(peer_routes).into_router();
                 serve(&tasks, "peers", listen(listeners.peer), peer_tls, routes);
                 let tls = ServerTls::for_users_and_peers(&identity).unwrap();
-                serve(&tasks, "status", listen(listeners.status), tls, api.router(&[]));
+                let router = status_api.router(&[]).fallback_service(api.router());
+                serve(&tasks, "status", listen(listeners.status), tls, router);
                 std::mem::forget(tasks);
                 consensus
             });

@@ -51,7 +51,7 @@ impl BackgroundFetcher {
             arrived: sender,
             failure: Arc::clone(&failure),
         };
-        tasks.spawn_critical(
+        tasks.spawn_event_loop(
             "chunk fetcher",
             run(Arc::new(driver), receiver, Arc::clone(&backlog), tasks.shutdown()),
         );

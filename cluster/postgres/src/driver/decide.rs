@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{DatabaseState, Lineage, Lsn};
+use conclave_status::details::Stall;
 
 use super::epoch_promise::Goal;
+use super::rebuild::{Rebuild, RebuildView};
 use super::server_settings::SyncQuorum;
 use super::session::ServerState;
 use super::stall_timer::StallTimer;
@@ -110,6 +112,8 @@ pub(crate) struct DriverView<'a> {
     pub(crate) source: Option<u32>,
     /// Whether that primary runs a different major version, in which case only cloning works.
     pub(crate) source_version_differs: bool,
+    /// Whether this node must be rebuilt, and whether it can be now.
+    pub(crate) rebuild: RebuildView,
     /// The replicated database state, as far as this node has applied it.
     pub(crate) database: &'a DatabaseState,
     /// Monotonic time since an arbitrary start.
@@ -135,6 +139,10 @@ pub(crate) enum Step {
     Rewind,
     /// Clone the primary. The existing data directory stays in use until the copy is complete.
     Clone,
+    /// Stop a standby that is about to be rebuilt.
+    StopForRebuild,
+    /// Clone the primary while the server is stopped, and keep the old data directory.
+    Rebuild,
     /// Promote the server.
     Promote {
         /// The timeline to start.
@@ -167,6 +175,7 @@ pub(crate) struct DriverState {
     pub(crate) last_promotion: Option<(u32, Lsn)>,
     recovery_method: RecoveryMethod,
     stall_timer: StallTimer,
+    pub(crate) rebuild: Rebuild,
     /// The timeline and position at which the WAL was last found to have diverged. Finding the same values again means
     /// that rewinding did not help.
     diverged: Option<(u32, Lsn)>,
@@ -191,6 +200,7 @@ impl Default for DriverState {
             last_promotion: None,
             recovery_method: RecoveryMethod::Start,
             stall_timer: StallTimer::default(),
+            rebuild: Rebuild::default(),
             diverged: None,
             start_attempts: 0,
             last_lsn: None,
@@ -240,6 +250,7 @@ impl DriverState {
             serving: self.serving,
             drained: self.drained,
             quiet: None,
+            stall: Stall::default(),
             switch_lsn: self
                 .last_promotion
                 .filter(|(new, _)| *new == timeline)
@@ -273,7 +284,7 @@ impl DriverState {
         // Clients are waiting for the first clone of an upgraded database.
         let is_awaited = matches!(view.goal, Goal::Standby { epoch, .. } if view.database.upgrade_version(*epoch).is_some())
             && !view.server.is_some_and(|server| server.receiving);
-        has_upstream(view) && (needs_repair || is_awaited)
+        has_upstream(view) && (needs_repair || is_awaited || self.rebuild.needs_source(view))
     }
 
     /// Returns the next step. `quorum` is the goal's quorum if the goal is to be primary.
@@ -288,7 +299,10 @@ impl DriverState {
                 // The switchover has become a failover, in which this node counts as a standby.
                 None => Step::Idle,
             },
-            Goal::Standby { upstream, .. } => self.towards_standby(view, upstream.is_some()),
+            Goal::Standby { upstream, .. } => match self.rebuild.step(view) {
+                Some(step) => step,
+                None => self.towards_standby(view, upstream.is_some()),
+            },
             Goal::Promote { epoch, timeline, .. } => match view.server {
                 // The server always starts as a standby. If an earlier attempt crashed after removing `standby.signal`
                 // and before starting the new timeline, the server would otherwise come up as a second primary on the
@@ -548,6 +562,7 @@ mod tests {
             shutdown_state: None,
             source: None,
             source_version_differs: false,
+            rebuild: RebuildView::default(),
             database,
             now: Duration::ZERO,
         }

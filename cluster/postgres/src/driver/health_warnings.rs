@@ -1,37 +1,13 @@
 //! Early warnings about replication lag. They appear in the status, so that an operator can act before a
 //! failover becomes necessary or impossible.
 
-use std::collections::BTreeMap;
-
-use serde::Serialize;
+use conclave_status::details::Lag;
 
 use super::task::DriverTask;
 use crate::DatabaseError;
 
 /// Lag above which the status shows a warning. A standby that is further behind would delay a failover.
 const MAX_LAG_BYTES: i64 = 64 << 20;
-
-/// Replication lag and version information for the status.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct HealthDetails {
-    /// On the primary, the replication lag of each standby by name.
-    pub lag: BTreeMap<String, Lag>,
-    /// The major version of the data directory.
-    pub version: Option<u32>,
-    /// A newer installed version, which is not used until `conclave database upgrade` is run.
-    pub newer_version: Option<u32>,
-    /// The error of the last upgrade on this node, if it failed.
-    pub upgrade_failure: Option<String>,
-}
-
-/// Replication lag of a standby.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct Lag {
-    /// Amount of WAL that the standby has not flushed.
-    pub bytes: i64,
-    /// Recent delay between a flush on the primary and its replay on the standby. Zero while idle.
-    pub seconds: f64,
-}
 
 impl DriverTask {
     /// Checks the lag of the standbys, if this node is the primary.

@@ -96,6 +96,10 @@ impl Layout {
         self.base.join("pledge.json")
     }
 
+    pub(crate) fn checksums_file(&self) -> PathBuf {
+        self.base.join("checksums.json")
+    }
+
     pub(crate) fn standby_signal(&self) -> PathBuf {
         self.data.join("standby.signal")
     }

@@ -10,8 +10,12 @@ pub(crate) mod decide;
 pub(crate) mod epoch_promise;
 mod health_warnings;
 mod installed;
+mod integrity;
 mod layout;
+mod page_checksums;
+mod probe;
 mod programs;
+pub(crate) mod rebuild;
 pub(crate) mod server_settings;
 pub(crate) mod session;
 mod settings_sync;
@@ -21,31 +25,32 @@ mod timelines;
 mod upgrade;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 use std::time::Duration;
 
-use conclave_cluster_state::database::{ChangeKind, DatabaseState, Lsn};
+use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_cluster_state::{ClusterState, NodeId};
-use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_runtime::process::StartMonitor;
+use conclave_runtime::{Tasks, WaitTimer};
+use conclave_status::details::ManagedPostgres;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::DatabaseError;
-use crate::coordinator::{DriverCommand, Observation, Role};
+use crate::coordinator::{DriverCommand, Observation};
+use crate::{DatabaseError, MAX_TASK_AGE, PROBE_TASK};
 use admission::Admission;
 pub(crate) use admission::Admitted;
 use decide::DriverState;
 pub(crate) use decide::Gates;
 use epoch_promise::{EpochPromise, EpochPromiseFile, Goal};
-pub use health_warnings::{HealthDetails, Lag};
 pub use installed::programs_dir;
 use installed::version_of;
+use integrity::Integrity;
 pub(crate) use layout::{LOCAL_PORT, Layout};
+use probe::{Probe, Waits};
 pub(crate) use programs::Programs;
 pub(crate) use session::Session;
-pub(crate) use settings_sync::ParameterStatus;
 use settings_sync::SettingsSync;
 use task::DriverTask;
 
@@ -57,6 +62,8 @@ pub(crate) struct DriverOptions {
     pub(crate) bin_dir: Option<PathBuf>,
     pub(crate) account: Account,
     pub(crate) archive_timeout: Option<Duration>,
+    pub(crate) verify_interval: Option<Duration>,
+    pub(crate) disk_wait: WaitTimer,
     pub(crate) password: String,
     pub(crate) replication_password: String,
 }
@@ -71,7 +78,10 @@ struct Shared {
     me: NodeId,
     layout: Layout,
     promise: Mutex<EpochPromise>,
-    promise_file: EpochPromiseFile,
+    /// Its lock is held during a write, which a hung disk blocks. Readers of `promise` never wait for it.
+    promise_file: Mutex<EpochPromiseFile>,
+    waits: Waits,
+    integrity: Integrity,
     wake: Notify,
     observation: watch::Sender<Observation>,
     gates: watch::Sender<Gates>,
@@ -82,7 +92,8 @@ struct Shared {
     last_error: watch::Sender<Option<String>>,
     /// A warning about low disk space or replication lag, shown in the status.
     warning: watch::Sender<Option<String>>,
-    details: watch::Sender<HealthDetails>,
+    /// The parameters, the replication lag and the last upgrade failure.
+    details: watch::Sender<ManagedPostgres>,
     /// Number of times that the local server has requested WAL through the upstream socket.
     wal_requests: watch::Sender<u64>,
     /// Epoch of the latest switchover for which this node's database users were ordered to pause.
@@ -91,8 +102,6 @@ struct Shared {
     quiesced: watch::Sender<bool>,
     /// Number of requested server restarts.
     restarts: watch::Sender<u64>,
-    /// The parameters that the server runs with.
-    parameters: watch::Sender<ParameterStatus>,
     admission: Admission,
     starts: StartMonitor,
     state: watch::Receiver<Arc<ClusterState>>,
@@ -116,7 +125,9 @@ impl Driver {
         let shared = Arc::new(Shared {
             me: options.me,
             layout: layout.clone(),
-            promise_file: file,
+            promise_file: Mutex::new(file),
+            waits: Waits::new(options.disk_wait),
+            integrity: Integrity::open(layout.checksums_file())?,
             wake: Notify::new(),
             observation: watch::channel(empty_observation(promise.epoch)).0,
             gates: watch::channel(Gates::default()).0,
@@ -128,12 +139,12 @@ impl Driver {
             requested_pause: watch::channel(0).0,
             quiesced: watch::channel(false).0,
             restarts: watch::channel(0).0,
-            parameters: watch::channel(ParameterStatus::default()).0,
             admission: Admission::default(),
             starts: StartMonitor::default(),
             state,
             promise: Mutex::new(promise),
         });
+        let probe = Probe::new(Arc::clone(&shared), options.password.clone());
         let programs = Programs {
             layout: layout.clone(),
             account: options.account,
@@ -155,7 +166,10 @@ impl Driver {
             settings_sync: SettingsSync::default(),
             started: Instant::now(),
         };
-        tasks.spawn_critical("database driver", task.run(tasks.shutdown()));
+        tasks.spawn_periodic("database driver", MAX_TASK_AGE, task.run(tasks.shutdown()));
+        tasks.spawn_periodic(PROBE_TASK, MAX_TASK_AGE, probe.run(tasks.shutdown()));
+        let verification = integrity::maintain(Arc::clone(&shared), options.verify_interval, tasks.shutdown());
+        tasks.spawn_periodic("database verification", MAX_TASK_AGE, verification);
         Ok((Self { shared }, layout))
     }
 
@@ -168,13 +182,24 @@ impl Driver {
             self.shared.requested_pause.send_if_modified(raise);
             return Ok(());
         }
-        let mut promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = promise.clone();
+        // The coordinator repeats a command until it takes effect, so waiting here would only accumulate threads.
+        let file = match self.shared.promise_file.try_lock() {
+            Ok(file) => file,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => return Err(DatabaseError::Timeout("writing the previous command")),
+        };
+        let mut next = self
+            .shared
+            .promise
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         if !next.accept(command) {
             return Ok(());
         }
-        self.shared.promise_file.write(&next)?;
+        file.write(&next)?;
         tracing::info!(?command, "accepted a database command");
+        let mut promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
         *promise = next;
         // The gates must close before the response is sent, so that no traffic from an older epoch passes after it.
         let goal = promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me);
@@ -196,9 +221,15 @@ impl Driver {
         self.shared.wake.notify_one();
     }
 
-    /// Returns the cluster-wide parameters and the values that the server runs with.
-    pub(crate) fn parameters(&self) -> ParameterStatus {
-        self.shared.parameters.borrow().clone()
+    /// Returns whether a page is damaged or an operator has requested a rebuild.
+    pub(crate) fn needs_rebuild(&self) -> bool {
+        let state = Arc::clone(&self.shared.state.borrow());
+        self.shared.integrity.needs_rebuild(&state, self.shared.me)
+    }
+
+    /// Returns the probe that has exceeded its timeout, and its wait.
+    pub(crate) fn hung_probe(&self) -> Option<(&'static str, Duration)> {
+        self.shared.waits.hung()
     }
 
     /// Admits a client, unless the server is about to close to clients.
@@ -213,11 +244,6 @@ impl Driver {
 
     pub(crate) fn starts(&self) -> StartMonitor {
         self.shared.starts.clone()
-    }
-
-    /// Returns the process ID of the running server.
-    pub(crate) fn process_id(&self) -> Option<i32> {
-        self.shared.layout.postmaster().map(|server| server.pid)
     }
 
     /// Records that the local server has requested WAL, which means that it has replayed all of its local WAL.
@@ -235,6 +261,7 @@ impl Driver {
     pub(crate) fn observation(&self) -> Observation {
         Observation {
             quiet: self.pause_epoch().filter(|_| *self.shared.quiesced.borrow()),
+            stall: self.shared.waits.stall(),
             ..self.shared.observation.borrow().clone()
         }
     }
@@ -250,7 +277,12 @@ impl Driver {
                 quiesced.mark_unchanged();
                 state.mark_unchanged();
                 let current = self.observation();
-                if current != *known {
+                // A coordinator of release 3 does not send the stall back. It changes by the second, so it can wait.
+                let comparable = Observation {
+                    stall: known.stall,
+                    ..current.clone()
+                };
+                if comparable != *known {
                     return current;
                 }
                 // A closed channel means that this node is shutting down, so nothing will change any more.
@@ -297,11 +329,14 @@ impl Driver {
         self.shared.warning.borrow().clone()
     }
 
-    pub(crate) fn details(&self) -> HealthDetails {
+    pub(crate) fn details(&self) -> ManagedPostgres {
         // The versions are read on demand, so that they are correct as soon as a start or a clone has finished.
         let layout = &self.shared.layout;
         let details = self.shared.details.borrow().clone();
-        HealthDetails {
+        ManagedPostgres {
+            process: layout.postmaster().map(|server| server.pid),
+            checksums: Some(self.shared.integrity.details()),
+            observation: self.observation(),
             version: version_of(&layout.data),
             newer_version: layout.installed.newer_version(&layout.data),
             ..details
@@ -321,17 +356,8 @@ pub(crate) fn is_switchover_in_progress(database: &DatabaseState) -> bool {
 
 fn empty_observation(promised_epoch: u64) -> Observation {
     Observation {
-        role: Role::Empty,
         promised_epoch,
-        settled: false,
-        timeline: 0,
-        lsn: Lsn(0),
-        streaming: false,
-        serving: None,
-        drained: None,
-        quiet: None,
-        switch_lsn: None,
-        system_id: None,
+        ..Observation::default()
     }
 }
 

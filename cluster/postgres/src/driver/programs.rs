@@ -136,7 +136,12 @@ impl Programs {
     /// Replaces the data directory with a complete staging directory. The old one is kept as `data.old` until the next
     /// replacement.
     pub(crate) fn replace_data_dir(&self, staging: &Path) -> Result<(), DatabaseError> {
-        let (data, old) = (&self.layout.data, self.layout.base.join("data.old"));
+        self.replace_data_dir_keeping(staging, "data.old")
+    }
+
+    /// Replaces the data directory, and keeps the old one under the name `kept`.
+    pub(crate) fn replace_data_dir_keeping(&self, staging: &Path, kept: &str) -> Result<(), DatabaseError> {
+        let (data, old) = (&self.layout.data, self.layout.base.join(kept));
         if old.exists() {
             std::fs::remove_dir_all(&old).map_err(DatabaseError::file("remove", &old))?;
         }

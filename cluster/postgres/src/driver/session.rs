@@ -5,17 +5,23 @@ use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
 use conclave_runtime::FailureTimeout;
+use conclave_status::details::Lag;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_postgres::{Client, Config, NoTls, Row, Statement};
 
-use super::Lag;
 use super::layout::{COPY_PORT, LOCAL_PORT, Layout};
-use crate::{DatabaseError, SUPERUSER};
+use crate::{DatabaseError, RESERVED_USERS, SUPERUSER};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the driver's status query. A server that does not respond in time is not considered healthy.
 const OBSERVE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(500);
+/// Timeout for the queries that only read the server's memory.
+const QUERY_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
+/// The sessions that are kept free for superusers, the driver and backups.
+const SPARE_SESSIONS: usize = 10;
+/// The sessions that logins may have together, however many the managers need.
+const MIN_LOGIN_SHARE: usize = 10;
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(4);
 
@@ -39,12 +45,39 @@ pub(crate) struct ServerState {
     pub(crate) standbys: BTreeSet<String>,
 }
 
+/// A sample of the server's work. Two consecutive samples show whether it makes progress.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Activity {
+    pub(crate) flushed: Lsn,
+    pub(crate) replayed: Lsn,
+    /// Whether a process is writing or syncing WAL, or waiting for one that does.
+    pub(crate) is_writing_wal: bool,
+    /// On a standby that streams, the time of the primary's last message. Only its changes matter.
+    pub(crate) last_message: Option<String>,
+    pub(crate) checksum_failures: i64,
+    pub(crate) login_sessions: usize,
+    pub(crate) max_sessions: usize,
+}
+
+impl Activity {
+    /// Returns the number of sessions that the managers leave to the logins, if the logins have more.
+    pub(crate) fn exceeded_login_share(&self, reserved: usize) -> Option<usize> {
+        let share = self
+            .max_sessions
+            .saturating_sub(SPARE_SESSIONS + reserved)
+            .max(MIN_LOGIN_SHARE);
+        (self.login_sessions > share).then_some(share)
+    }
+}
+
 /// A primary that can be the source of a clone or rewind.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct CopySource {
     pub(crate) timeline: u32,
     /// The primary's major version.
     pub(crate) version: u32,
+    /// Names of the standbys that stream from the primary.
+    pub(crate) standbys: BTreeSet<String>,
 }
 
 /// A connection to the local server.
@@ -53,6 +86,7 @@ pub(crate) struct Session {
     /// The prepared status query. It runs several times per second, so it is parsed and planned only once per
     /// connection.
     observe: OnceCell<Statement>,
+    activity: OnceCell<Statement>,
 }
 
 /// The status query. A standby's timeline is the highest one for which it has WAL, either in its current stream or in
@@ -81,6 +115,35 @@ const OBSERVE_SQL: &str = "
         pg_last_wal_receive_lsn() IS NOT NULL,
         EXISTS (SELECT FROM pg_stat_wal_receiver),
         pg_last_wal_replay_lsn()::text";
+
+/// The query for [`Activity`]. The case of the wait events' names differs between PostgreSQL's versions.
+const ACTIVITY_SQL: &str = "
+    SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn() ELSE pg_current_wal_flush_lsn() END::text,
+        pg_last_wal_replay_lsn()::text,
+        bool_or(lower(wait_event) IN
+            ('walwrite', 'walsync', 'walinsert', 'walinitwrite', 'walinitsync', 'walbufmapping')) IS TRUE,
+        (SELECT last_msg_receipt_time::text FROM pg_stat_get_wal_receiver() WHERE status = 'streaming'),
+        (SELECT coalesce(sum(pg_stat_get_db_checksum_failures(oid)), 0)::bigint
+            FROM (SELECT oid FROM pg_database UNION ALL SELECT 0::oid) databases),
+        count(*) FILTER (WHERE backend_type = 'client backend' AND pg_get_userbyid(usesysid) <> ALL($1))::int,
+        current_setting('max_connections')::int
+    FROM pg_stat_get_activity(NULL)";
+
+/// Awaits a query that a working server answers at once.
+async fn quickly<T>(
+    what: &'static str,
+    query: impl Future<Output = Result<T, tokio_postgres::Error>>,
+) -> Result<T, DatabaseError> {
+    let result = tokio::time::timeout(QUERY_TIMEOUT.get(), query).await;
+    result
+        .map_err(|_| DatabaseError::Timeout("a query of the local server"))?
+        .map_err(DatabaseError::query(what))
+}
+
+fn lsn_in(row: &Row, column: usize) -> Lsn {
+    let text: Option<&str> = row.get(column);
+    text.and_then(|text| text.parse().ok()).unwrap_or_default()
+}
 
 impl Session {
     /// Connects to the local server. The returned future resolves when the connection is lost, which lets the driver
@@ -131,6 +194,7 @@ impl Session {
         let session = Self {
             client,
             observe: OnceCell::new(),
+            activity: OnceCell::new(),
         };
         Ok((session, connection_closed))
     }
@@ -138,7 +202,8 @@ impl Session {
     /// Returns a primary's timeline and version, after making sure that its control file records that timeline. Returns
     /// `None` on a standby.
     pub(crate) async fn prepare_as_source(&self) -> Result<Option<CopySource>, DatabaseError> {
-        let sql = "SELECT timeline, known, current_setting('server_version_num')::int / 10000 FROM
+        let sql = "SELECT timeline, known, current_setting('server_version_num')::int / 10000,
+                ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming') FROM
             (SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END AS timeline) here,
             (SELECT timeline_id AS known FROM pg_control_checkpoint()) file";
@@ -154,6 +219,7 @@ impl Session {
         Ok(timeline.map(|timeline| CopySource {
             timeline: timeline.unsigned_abs(),
             version: row.get::<_, i32>(2).unsigned_abs(),
+            standbys: row.get::<_, Vec<String>>(3).into_iter().collect(),
         }))
     }
 
@@ -170,22 +236,54 @@ impl Session {
             .await
             .map_err(|_| DatabaseError::Timeout("observing the local server"))?
             .map_err(DatabaseError::query("observe"))?;
-        let lsn: Option<String> = row.get(1);
-        let lsn = lsn.as_deref().unwrap_or("0/0").parse().unwrap_or_default();
-        let replayed: Option<String> = row.get(8);
         let timeline: Option<i32> = row.get(2);
         let standbys: Vec<String> = row.get(5);
         Ok(ServerState {
             in_recovery: row.get(0),
-            lsn,
+            lsn: lsn_in(&row, 1),
             timeline: timeline.and_then(|timeline| u32::try_from(timeline).ok()).unwrap_or(0),
-            replayed: replayed.and_then(|text| text.parse().ok()).unwrap_or_default(),
+            replayed: lsn_in(&row, 8),
             receiving: row.get(3),
             has_received: row.get(6),
             has_receiver: row.get(7),
             system_id: row.get(4),
             standbys: standbys.into_iter().collect(),
         })
+    }
+
+    pub(crate) async fn activity(&self) -> Result<Activity, DatabaseError> {
+        let query = async {
+            let statement = self
+                .activity
+                .get_or_try_init(|| self.client.prepare(ACTIVITY_SQL))
+                .await?;
+            self.client.query_one(statement, &[&&RESERVED_USERS[..]]).await
+        };
+        let row = quickly("probe", query).await?;
+        Ok(Activity {
+            flushed: lsn_in(&row, 0),
+            replayed: lsn_in(&row, 1),
+            is_writing_wal: row.get(2),
+            last_message: row.get(3),
+            checksum_failures: row.get(4),
+            login_sessions: row.get::<_, i32>(5).unsigned_abs() as usize,
+            max_sessions: row.get::<_, i32>(6).unsigned_abs() as usize,
+        })
+    }
+
+    /// Terminates all but the `share` oldest sessions of logins.
+    pub(crate) async fn close_login_sessions_beyond(&self, share: usize) -> Result<(), DatabaseError> {
+        let sql = format!(
+            "SELECT pg_terminate_backend(pid) FROM (SELECT pid FROM pg_stat_activity
+                WHERE backend_type = 'client backend' AND usename <> ALL($1)
+                ORDER BY backend_start OFFSET {share}) excess"
+        );
+        quickly(
+            "close login sessions",
+            self.client.execute(&sql, &[&&RESERVED_USERS[..]]),
+        )
+        .await
+        .map(drop)
     }
 
     /// Creates the replication role and the database of a new cluster.
@@ -218,19 +316,16 @@ impl Session {
     }
 
     pub(crate) async fn reload(&self) -> Result<(), DatabaseError> {
-        self.client
-            .batch_execute("SELECT pg_reload_conf()")
-            .await
-            .map_err(DatabaseError::query("reload"))
+        quickly("reload", self.client.batch_execute("SELECT pg_reload_conf()")).await
     }
 
     /// Returns the server's current `synchronous_standby_names`.
     pub(crate) async fn synchronous_standby_names(&self) -> Result<String, DatabaseError> {
-        let row = self
-            .client
-            .query_one("SHOW synchronous_standby_names", &[])
-            .await
-            .map_err(DatabaseError::query("show the quorum"))?;
+        let row = quickly(
+            "show the quorum",
+            self.client.query_one("SHOW synchronous_standby_names", &[]),
+        )
+        .await?;
         Ok(row.get(0))
     }
 
@@ -240,11 +335,7 @@ impl Session {
         let sql = "SELECT count(*), count(*) FILTER (WHERE state IS DISTINCT FROM 'idle') FROM pg_stat_activity
             WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
                 AND application_name NOT IN ('conclave driver', 'conclave archiver')";
-        let row = self
-            .client
-            .query_one(sql, &[])
-            .await
-            .map_err(DatabaseError::query("count client sessions"))?;
+        let row = quickly("count client sessions", self.client.query_one(sql, &[])).await?;
         Ok((row.get(0), row.get(1)))
     }
 
@@ -252,10 +343,7 @@ impl Session {
     pub(crate) async fn terminate_clients(&self) -> Result<(), DatabaseError> {
         let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
             WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
-        self.client
-            .batch_execute(sql)
-            .await
-            .map_err(DatabaseError::query("terminate client sessions"))
+        quickly("terminate client sessions", self.client.batch_execute(sql)).await
     }
 
     /// On a primary, returns the name and lag of each WAL receiver.
@@ -263,8 +351,7 @@ impl Session {
         let sql = "SELECT application_name, pg_wal_lsn_diff(pg_current_wal_flush_lsn(), flush_lsn)::bigint,
                 coalesce(extract(epoch FROM replay_lag), 0)::float8
             FROM pg_stat_replication WHERE flush_lsn IS NOT NULL ORDER BY 1";
-        let rows = self.client.query(sql, &[]).await;
-        let rows = rows.map_err(DatabaseError::query("read the replication lag"))?;
+        let rows = quickly("read the replication lag", self.client.query(sql, &[])).await?;
         Ok(rows
             .iter()
             .map(|row| {
@@ -288,8 +375,7 @@ impl Session {
     ) -> Result<(BTreeMap<String, u64>, Vec<String>, bool), DatabaseError> {
         let sql = "SELECT name, setting, pending_restart, name = ANY($1) FROM pg_settings
             WHERE name = ANY($1) OR pending_restart ORDER BY name";
-        let rows = self.client.query(sql, &[&names]).await;
-        let rows = rows.map_err(DatabaseError::query("read the parameters"))?;
+        let rows = quickly("read the parameters", self.client.query(sql, &[&names])).await?;
         let (mut running, mut pending) = (BTreeMap::new(), Vec::new());
         for row in rows {
             let (name, setting, pending_restart, requested): (String, &str, bool, bool) =
@@ -305,21 +391,22 @@ impl Session {
         if !in_recovery {
             return Ok((running, pending, false));
         }
-        let row = self
-            .client
-            .query_one("SELECT pg_get_wal_replay_pause_state() = 'paused'", &[])
-            .await
-            .map_err(DatabaseError::query("check WAL replay"))?;
+        let row = quickly(
+            "check WAL replay",
+            self.client
+                .query_one("SELECT pg_get_wal_replay_pause_state() = 'paused'", &[]),
+        )
+        .await?;
         Ok((running, pending, row.get(0)))
     }
 
     /// Returns the end of the flushed WAL.
     pub(crate) async fn flush_lsn(&self) -> Result<Lsn, DatabaseError> {
-        let row = self
-            .client
-            .query_one("SELECT pg_current_wal_flush_lsn()::text", &[])
-            .await
-            .map_err(DatabaseError::query("read the current WAL position"))?;
+        let row = quickly(
+            "read the current WAL position",
+            self.client.query_one("SELECT pg_current_wal_flush_lsn()::text", &[]),
+        )
+        .await?;
         let text: String = row.get(0);
         text.parse()
             .map_err(|error: conclave_cluster_state::database::MalformedLsn| {

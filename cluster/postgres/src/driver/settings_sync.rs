@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::Serialize;
+use conclave_runtime::{allow_blocking, progress};
+use conclave_status::details::ParameterStatus;
 use tokio::time::Instant;
 
 use super::decide::DriverView;
 use super::epoch_promise::Goal;
 use super::programs::ShutdownMode;
 use super::server_settings::{self, SyncQuorum};
-use super::task::{DriverTask, STOP_TIMEOUT};
+use super::task::{DriverTask, MAX_STEP_TIME, STOP_TIMEOUT};
 use crate::DatabaseError;
-use crate::parameters::{Parameters, PendingParameter, StartupRole, constrained_names, parse_control_data};
+use crate::parameters::{Parameters, StartupRole, constrained_names, parse_control_data};
 
 /// Interval between queries for the server's running parameters.
 const PARAMETER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -20,19 +21,6 @@ const PARAMETER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// longer than this.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The cluster-wide parameters, and the values that this node's server runs with.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct ParameterStatus {
-    /// The desired values.
-    pub(crate) wanted: Parameters,
-    /// The running values of the parameters that constrain standbys.
-    pub(crate) running: BTreeMap<String, u64>,
-    /// The standby-constraining parameters whose running value differs from the desired one.
-    pub(crate) pending: Vec<PendingParameter>,
-    /// Other parameters that are pending a restart.
-    pub(crate) pending_restart: Vec<String>,
-}
 
 /// State for syncing settings and handling restart requests.
 #[derive(Debug, Default)]
@@ -91,7 +79,7 @@ impl DriverTask {
         if self.settings_sync.parameters.as_ref() != Some(&parameters)
             && let Some(quorum) = self.settings_sync.quorum.clone()
         {
-            self.write_settings_to_start(&quorum).await?;
+            allow_blocking(self.write_settings_to_start(&quorum)).await?;
             if let Some(session) = &self.session {
                 session.reload().await?;
             }
@@ -109,7 +97,7 @@ impl DriverTask {
                 self.settings_sync.restarts_handled = restart_requests;
                 self.settings_sync.last_check = None;
                 self.session = None;
-                self.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
+                progress::idle(self.stop(ShutdownMode::Fast, STOP_TIMEOUT)).await?;
                 self.shared.wake.notify_one();
                 Ok(true)
             }
@@ -122,7 +110,7 @@ impl DriverTask {
                 self.settings_sync.restarts_handled = restart_requests;
                 // The restart changes the running parameters.
                 self.settings_sync.last_check = None;
-                self.restart_primary(*epoch, &quorum).await?;
+                progress::allow(MAX_STEP_TIME, allow_blocking(self.restart_primary(*epoch, &quorum))).await?;
                 Ok(true)
             }
             // A replication change is in progress, so the restart waits until it is over.
@@ -148,16 +136,12 @@ impl DriverTask {
         self.update_health_warnings(in_recovery).await?;
         let (running, pending_restart, paused) = session.parameters(&constrained_names(), in_recovery).await?;
         let status = ParameterStatus {
-            wanted: wanted.clone(),
+            wanted: wanted.0.clone(),
             pending: wanted.pending(&running),
             running,
             pending_restart,
         };
-        self.shared.parameters.send_if_modified(|old| {
-            let changed = *old != status;
-            *old = status;
-            changed
-        });
+        self.shared.details.send_modify(|details| details.parameters = status);
         // A pause seen on the first check may be caused by the server's startup.
         Ok(paused && !is_first_check)
     }

@@ -8,12 +8,13 @@ use std::time::Duration;
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::DatabaseState;
 use conclave_runtime::process::StartGuard;
-use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
+use conclave_runtime::{FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
 use tokio::time::Instant;
 
 use super::decide::{DriverState, DriverView, Gates, ShutdownState, Step};
 use super::epoch_promise::Goal;
 use super::programs::{Programs, ShutdownMode};
+use super::rebuild::{self, RebuildView};
 use super::server_settings::SyncQuorum;
 use super::session::{CopySource, ServerState, Session};
 use super::settings_sync::SettingsSync;
@@ -33,6 +34,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Timeout for preparing the upstream as a copy source, which may include a checkpoint.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time after which a step that copies no data shows as stalled in the status.
+pub(super) const MAX_STEP_TIME: Duration = Duration::from_secs(300);
+/// The name under which a rebuild keeps the old data directory, until the next rebuild.
+const KEPT_BY_REBUILD: &str = "data.before-rebuild";
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 
 pub(super) struct DriverTask {
@@ -85,6 +90,8 @@ impl DriverTask {
                     false
                 }
             };
+            // A step that fails shows in the server's state. The task itself only has to keep running.
+            progress::record_success();
             // During a switchover, clients wait until the successor reports that it has received all WAL.
             let urgent = is_switchover_in_progress(&database)
                 || matches!(
@@ -117,8 +124,19 @@ impl DriverTask {
         server: Option<&'a ServerState>,
         database: &'a DatabaseState,
     ) -> DriverView<'a> {
+        let state = Arc::clone(&self.shared.state.borrow());
+        let is_due = self.shared.integrity.needs_rebuild(&state, self.shared.me)
+            && rebuild::is_turn(
+                self.shared.me,
+                &state.nodes_with(|condition| condition.needs_rebuild),
+                database,
+            );
         DriverView {
             goal,
+            rebuild: RebuildView {
+                is_due,
+                is_spare: false,
+            },
             server,
             running: server.is_some() || self.programs.postmaster().is_some(),
             starting: self.server_starting,
@@ -215,11 +233,19 @@ impl DriverTask {
         let mut source = None;
         if self.driver_state.needs_source(&view) {
             source = self.prepare_source().await;
-            view.source = source.map(|source| source.timeline);
+        }
+        if let Some(source) = &source {
+            view.source = Some(source.timeline);
             let local_version = version_of(&self.programs.layout.data);
-            view.source_version_differs = source
-                .zip(local_version)
-                .is_some_and(|(source, local_version)| source.version != local_version);
+            view.source_version_differs = local_version.is_some_and(|version| version != source.version);
+            let state = Arc::clone(&self.shared.state.borrow());
+            let is_streaming = |id| {
+                state
+                    .nodes()
+                    .get(&id)
+                    .is_some_and(|node| source.standbys.contains(&node.name))
+            };
+            view.rebuild.is_spare = rebuild::is_spare(self.shared.me, view.database, is_streaming);
         }
         let (epoch, quorum) = match view.goal {
             Goal::Promote {
@@ -233,27 +259,39 @@ impl DriverTask {
             Goal::Drain { epoch } | Goal::Standby { epoch, .. } => (*epoch, SyncQuorum::default()),
             Goal::Wait | Goal::Initialize => (0, SyncQuorum::default()),
         };
-        match self.driver_state.step(&view, &quorum) {
+        let step = self.driver_state.step(&view, &quorum);
+        let allowed_time = match step {
             Step::Idle => return Ok(true),
-            Step::Initialize => self.initialize(view.server).await,
-            Step::Start => self.start(&quorum).await,
-            Step::StartStandby => self.start_standby().await,
-            Step::Demote => self.demote().await,
-            Step::StopDiverged => self.stop_diverged().await,
-            Step::Rewind => self.rewind().await,
-            Step::Clone => self.clone_primary(source).await,
-            Step::Promote { timeline, from } => self.promote(epoch, timeline, from, &quorum).await,
-            Step::VerifyQuorum => self.verify_quorum(epoch, &quorum).await,
             Step::Open => {
                 let before = *self.shared.gates.borrow();
                 self.allow_replication(epoch);
                 self.open(epoch);
                 return Ok(*self.shared.gates.borrow() == before);
             }
-            Step::Drain => self.drain(epoch).await,
-            Step::Fail(reason) => Err(DatabaseError::Unexpected(reason)),
-        }
-        .map(|()| false)
+            // The programs that copy data are stopped when they make no progress. A promotion can include an upgrade.
+            Step::Rewind | Step::Clone | Step::Rebuild | Step::Promote { .. } => Duration::MAX,
+            _ => MAX_STEP_TIME,
+        };
+        let performing = async {
+            match step {
+                Step::Idle | Step::Open => Ok(()),
+                Step::Initialize => self.initialize(view.server).await,
+                Step::Start => self.start(&quorum).await,
+                Step::StartStandby => self.start_standby().await,
+                Step::Demote => self.demote().await,
+                Step::StopDiverged => self.stop_standby("its WAL has diverged from the primary's").await,
+                Step::StopForRebuild => self.stop_standby("it must be rebuilt").await,
+                Step::Rewind => self.rewind().await,
+                Step::Clone => self.clone_primary(source).await,
+                Step::Rebuild => self.rebuild(source).await,
+                Step::Promote { timeline, from } => self.promote(epoch, timeline, from, &quorum).await,
+                Step::VerifyQuorum => self.verify_quorum(epoch, &quorum).await,
+                Step::Drain => self.drain(epoch).await,
+                Step::Fail(reason) => Err(DatabaseError::Unexpected(reason)),
+            }
+        };
+        progress::allow(allowed_time, allow_blocking(performing)).await?;
+        Ok(false)
     }
 
     pub(super) fn quorum(
@@ -475,10 +513,9 @@ impl DriverTask {
         }
     }
 
-    /// Stops a standby whose WAL has diverged, so that it can be rewound. The server itself only reports that it cannot
-    /// follow.
-    async fn stop_diverged(&mut self) -> Result<(), DatabaseError> {
-        tracing::info!("this node's WAL has diverged from the primary's; rewinding it");
+    /// Stops a standby, so that it can be rewound or rebuilt.
+    async fn stop_standby(&mut self, reason: &'static str) -> Result<(), DatabaseError> {
+        tracing::info!(reason, "stopping the standby");
         self.session = None;
         self.stop(ShutdownMode::Fast, Duration::from_secs(5)).await?;
         self.shared.wake.notify_one();
@@ -574,8 +611,24 @@ impl DriverTask {
         let copy = self.programs.base_backup(source.version).await?;
         self.session = None;
         self.stop(ShutdownMode::Immediate, Duration::from_secs(5)).await?;
-        self.programs.replace_data_dir(&copy)?;
+        let state = Arc::clone(&self.shared.state.borrow());
+        let integrity = &self.shared.integrity;
+        if integrity.needs_rebuild(&state, self.shared.me) {
+            self.programs.replace_data_dir_keeping(&copy, KEPT_BY_REBUILD)?;
+        } else {
+            self.programs.replace_data_dir(&copy)?;
+        }
+        integrity.record_replaced(integrity.pending_request(&state, self.shared.me))?;
         self.driver_state.reset_recovery();
         self.start(&SyncQuorum::unsatisfiable()).await
+    }
+
+    /// Clones the primary while the server is stopped. After a failure, the server starts again with its old data.
+    async fn rebuild(&mut self, source: Option<CopySource>) -> Result<(), DatabaseError> {
+        let result = self.clone_primary(source).await;
+        self.driver_state
+            .rebuild
+            .record_attempt(self.started.elapsed(), result.is_err());
+        result.inspect_err(|error| self.shared.integrity.record_rebuild_failure(error))
     }
 }

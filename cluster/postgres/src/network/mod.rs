@@ -213,7 +213,7 @@ fn start_upstream(
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o777))
         .map_err(DatabaseError::file("open", socket))?;
     let (context, connections, shutdown) = (context.clone(), tasks.clone(), tasks.shutdown());
-    tasks.spawn_critical("database upstream", async move {
+    tasks.spawn_event_loop("database upstream", async move {
         while let Some(accepted) = shutdown.run_until(listener.accept()).await {
             let Ok((stream, _)) = accepted else { continue };
             if from_server {
@@ -269,9 +269,9 @@ async fn retry_connect_upstream(context: &ListenerContext, gates: &mut watch::Re
 fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
     let (route, routes) = watch::channel(Route::default());
     let (consensus, shutdown) = (context.consensus.clone(), tasks.shutdown());
-    tasks.spawn_critical("database route", update_route(consensus, route, shutdown.clone()));
+    tasks.spawn_event_loop("database route", update_route(consensus, route, shutdown.clone()));
     let connections = tasks.clone();
-    tasks.spawn_critical("database proxy", async move {
+    tasks.spawn_event_loop("database proxy", async move {
         while let Some(accepted) = shutdown.run_until(listener.accept()).await {
             let Ok((stream, _)) = accepted else { continue };
             if stream.set_nodelay(true).is_err() {

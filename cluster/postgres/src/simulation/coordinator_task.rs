@@ -6,7 +6,7 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{DatabaseCommand, DatabaseState};
 
 use super::world::{Message, World, note};
-use crate::coordinator::{Action, CoordinatorView, NodeObservation, Observation, decide};
+use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, NodeObservation, Observation, decide};
 use crate::tracking::{NodeTracker, ObserveError};
 
 const OBSERVE_TIMEOUT_MS: u64 = 500;
@@ -37,7 +37,7 @@ impl World {
                 let round = coordinator.round;
                 coordinator.in_flight.insert(to, (round, now));
                 if to == id {
-                    let own = Ok(self.peek(id).observation.clone());
+                    let own = Ok(self.peek(id).response(now));
                     self.record_response(id, id, round, own);
                 } else {
                     self.send(Message::Observe { from: id, to, round });
@@ -92,13 +92,19 @@ impl World {
         let tracker = &mut self.node(id).coordinator.tracker;
         let age = tracker.change_age_ms(clock, state.change.as_ref());
         let observed = tracker.snapshot(clock);
+        let damaged = self.damaged_nodes();
+        let policy = FailoverPolicy {
+            avoided: &self.policy.avoided | &damaged,
+            damaged,
+            ..self.policy.clone()
+        };
         let view = CoordinatorView {
             me: id,
             database: state,
             voters: Some(&self.raft.voters).filter(|_| !changing),
             nodes: &observed,
             change_age_ms: age,
-            policy: &self.policy,
+            policy: &policy,
         };
         let mut actions = decide(&view);
         super::mutants::corrupt(self.mutant, &view, &mut actions);

@@ -109,6 +109,7 @@ impl World {
             |world: &Self, receiver: &Receiver| world.is_attached(receiver.from, receiver.incarnation, id);
         match &self.peek(id).server {
             Server::Off => {}
+            _ if self.peek(id).is_disk_hung() => {}
             Server::Recovery(recovery) => {
                 let alive = recovery
                     .receiver
@@ -321,7 +322,7 @@ impl World {
             Some(upstream_end) if flowing => self.wal.advance(receiver.sent, upstream_end, ships),
             _ => receiver.sent,
         };
-        if self.peek(id).disk_full {
+        if self.peek(id).disk_full || self.peek(id).is_disk_hung() {
             return;
         }
         let (wal, node) = (&self.wal, &mut self.nodes[id.0 as usize - 1]);

@@ -11,6 +11,7 @@ use super::world::{Mutant, World, note};
 use crate::coordinator::{DriverCommand, Role};
 use crate::driver::decide::{DriverView, Gates, ShutdownState, Step};
 use crate::driver::epoch_promise::Goal;
+use crate::driver::rebuild::{self, RebuildView};
 use crate::driver::server_settings::SyncQuorum;
 
 const PROBE_TIMEOUT_MS: u64 = 5000;
@@ -23,7 +24,7 @@ impl World {
         let node = self.node(id);
         let before = node.promise.epoch;
         let mut next = node.promise.clone();
-        if node.disk_full || !next.accept(command) {
+        if node.disk_full || node.is_disk_hung() || !next.accept(command) {
             return;
         }
         node.promise = next;
@@ -74,7 +75,7 @@ impl World {
                 goal,
                 promised_epoch,
             } if now >= at => self.view(id, &goal, promised_epoch),
-            TaskState::Working { at, job } if now >= at => self.run_job(id, job),
+            TaskState::Working { at, job } if now >= at && !self.peek(id).is_disk_hung() => self.run_job(id, job),
             _ => {}
         }
     }
@@ -94,6 +95,10 @@ impl World {
             shutdown_state: None,
             source: None,
             source_version_differs: false,
+            rebuild: RebuildView {
+                is_due: node.damaged && rebuild::is_turn(id, &self.damaged_nodes(), &state),
+                is_spare: false,
+            },
             database: &state,
             now: self.clock(),
         };
@@ -114,6 +119,8 @@ impl World {
         }
         if driver_state.needs_source(&observe_and_step) {
             observe_and_step.source = self.source_timeline(node);
+            let is_streaming = |other| self.peek(other).observation.streaming && self.peek(other).is_running();
+            observe_and_step.rebuild.is_spare = rebuild::is_spare(id, &state, is_streaming);
         }
         let (epoch, quorum) = match goal {
             Goal::Promote {
@@ -189,7 +196,7 @@ impl World {
             Step::Start => (quick, Job::Start { quorum }),
             Step::StartStandby => (quick, Job::StartStandby),
             Step::Demote => (quick, Job::Demote),
-            Step::StopDiverged => (quick, Job::Stop),
+            Step::StopDiverged | Step::StopForRebuild => (quick, Job::Stop),
             Step::Rewind => {
                 let Some(copy) = copy else { return };
                 self.checkpoint(copy.from);
@@ -199,6 +206,10 @@ impl World {
             Step::Clone => {
                 let Some(copy) = copy else { return };
                 (long, Job::Clone(copy))
+            }
+            Step::Rebuild => {
+                let Some(copy) = copy else { return };
+                (long, Job::Rebuild(copy))
             }
             Step::Promote { timeline, .. } => {
                 if self.peek(id).disk_full {
@@ -344,6 +355,13 @@ impl World {
             }
             Job::Rewind(copy) => self.finish_rewind(id, copy),
             Job::Clone(copy) => self.finish_clone(id, copy),
+            Job::Rebuild(copy) => {
+                self.count("rebuild");
+                self.finish_clone(id, copy);
+                let clock = self.clock();
+                let node = self.node(id);
+                node.driver_state.rebuild.record_attempt(clock, node.damaged);
+            }
             Job::Promote {
                 epoch,
                 timeline,
@@ -392,7 +410,7 @@ impl World {
     }
 
     fn finish_clone(&mut self, id: NodeId, copy: CopyJob) {
-        let Some(source) = self.source(id, copy) else {
+        let Some(source) = self.source(id, copy).filter(|_| !self.peek(copy.from).damaged) else {
             note!(self, "{id}: the clone failed");
             return;
         };
@@ -400,6 +418,7 @@ impl World {
         let node = self.node(id);
         node.stop_server();
         (node.data, node.rewind_incomplete) = (Some(clone_data(&source)), false);
+        node.damaged = false;
         node.driver_state.reset_recovery();
         self.start_standby(id);
     }

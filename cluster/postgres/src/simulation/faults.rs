@@ -141,7 +141,19 @@ impl World {
     /// Starts or ends a fault that leaves every process running.
     fn toggle_gray_fault(&mut self, id: NodeId) {
         let toggle = |set: &mut BTreeSet<NodeId>| set.remove(&id) || set.insert(id);
-        match self.rng.below(5) {
+        let now = self.now;
+        match self.rng.below(9) {
+            5 | 6 => {
+                note!(self, "fault: the disk of {id} hangs or resumes");
+                self.count("hung disk");
+                let node = self.node(id);
+                node.disk_hung_since = node.disk_hung_since.xor(Some(now));
+            }
+            // Only a cluster with an intact node can recover.
+            7 | 8 if self.damaged_nodes().is_empty() && self.raft.voters.len() > 1 => {
+                note!(self, "fault: a page of {id} is damaged");
+                self.node(id).damaged = true;
+            }
             0 | 1 => _ = toggle(&mut self.blocked_ports),
             2 | 3 => _ = toggle(&mut self.policy.avoided),
             _ => self.policy.is_paused = !self.policy.is_paused,
@@ -292,7 +304,7 @@ impl World {
             .all(|quorum_members| quorum_members.iter().filter(has_data).count() > quorum_members.len() / 2)
     }
 
-    fn join(&mut self) {
+    pub(super) fn join(&mut self) {
         let id = NodeId(self.nodes.len() as u64 + 1);
         note!(self, "operator: {id} joins");
         let mut node = Node::new(id);
@@ -321,6 +333,7 @@ impl World {
         self.cut_links.clear();
         for id in self.members() {
             (self.node(id).disk_full, self.node(id).disk_slow) = (false, false);
+            (self.node(id).disk_hung_since, self.node(id).damaged) = (None, false);
             self.recover_manager(id);
         }
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use conclave_cluster_state::NodeId;
-use conclave_cluster_state::database::Lsn;
+use conclave_status::details::Stall;
 
 use super::server::{DataDirectory, Server};
 use super::wal::Record;
-use crate::coordinator::{Observation, Role};
+use crate::coordinator::Observation;
 use crate::driver::decide::{DriverState, Gates};
 use crate::driver::epoch_promise::{EpochPromise, Goal};
 use crate::driver::server_settings::SyncQuorum;
@@ -33,6 +33,12 @@ pub(super) struct Node {
     pub(super) rewind_incomplete: bool,
     pub(super) disk_full: bool,
     pub(super) disk_slow: bool,
+    /// The time since which no write to the disk has completed.
+    pub(super) disk_hung_since: Option<u64>,
+    /// The longest recent wait for the disk.
+    pub(super) slowest_seconds: u64,
+    /// Whether a page fails its checksum, which also fails every clone of this node.
+    pub(super) damaged: bool,
     // State of the server process.
     pub(super) server: Server,
     /// Counter that increases whenever the server starts or stops.
@@ -68,6 +74,7 @@ pub(super) enum Job {
     Stop,
     Rewind(CopyJob),
     Clone(CopyJob),
+    Rebuild(CopyJob),
     /// The promotion has been requested, and the server is starting the new timeline.
     Promote {
         epoch: u64,
@@ -123,6 +130,9 @@ impl Node {
             rewind_incomplete: false,
             disk_full: false,
             disk_slow: false,
+            disk_hung_since: None,
+            slowest_seconds: 0,
+            damaged: false,
             server: Server::Off,
             incarnation: 0,
             applied: 0,
@@ -138,6 +148,23 @@ impl Node {
 
     pub(super) fn is_running(&self) -> bool {
         self.manager == ManagerState::Running
+    }
+
+    pub(super) fn is_disk_hung(&self) -> bool {
+        self.disk_hung_since.is_some()
+    }
+
+    /// Returns the driver's response to the coordinator, which it gives from memory.
+    pub(super) fn response(&self, now: u64) -> Observation {
+        let wait_seconds = self.disk_hung_since.map_or(0, |since| (now - since) / 1000);
+        let stall = Stall {
+            hung_seconds: if wait_seconds >= 3 { wait_seconds } else { 0 },
+            slowest_seconds: self.slowest_seconds.max(wait_seconds),
+        };
+        Observation {
+            stall,
+            ..self.observation.clone()
+        }
     }
 
     /// Stops the manager process, which loses its in-memory state and its connections.
@@ -178,16 +205,7 @@ impl Node {
 
 fn empty_observation(promised_epoch: u64) -> Observation {
     Observation {
-        role: Role::Empty,
         promised_epoch,
-        settled: false,
-        timeline: 0,
-        lsn: Lsn(0),
-        streaming: false,
-        serving: None,
-        drained: None,
-        quiet: None,
-        switch_lsn: None,
-        system_id: None,
+        ..Observation::default()
     }
 }

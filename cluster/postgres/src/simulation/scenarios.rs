@@ -128,3 +128,99 @@ fn paused_cluster_fails_over_only_after_it_is_resumed() {
         world.assert_accepts_writes(seed);
     });
 }
+
+#[test]
+fn writes_resume_within_ten_seconds_of_a_hung_disk() {
+    for_each_cluster(|world, seed| {
+        let hung = world.primary();
+        world.node(hung).disk_hung_since = Some(world.now);
+        world.run_for(1_000);
+        let acknowledged = world.checks.acknowledged;
+        world.run_for(9_000);
+        assert!(
+            world.checks.acknowledged > acknowledged,
+            "seed {seed}: {}",
+            world.summary()
+        );
+        assert_ne!(world.primary(), hung, "seed {seed}");
+        world.node(hung).disk_hung_since = None;
+        assert!(world.run_until_healthy(HEALING_MS), "seed {seed}: {}", world.summary());
+    });
+}
+
+#[test]
+fn a_standby_with_a_hung_disk_is_never_promoted() {
+    for_each_cluster(|world, seed| {
+        let lost = world.primary();
+        let standbys: Vec<NodeId> = world.members().into_iter().filter(|id| *id != lost).collect();
+        world.node(standbys[0]).disk_hung_since = Some(world.now);
+        world.run_for(HEALING_MS);
+        assert_eq!(world.primary(), lost, "seed {seed}");
+        world.node(lost).stop_server();
+        world.run_for(HEALING_MS);
+        assert_ne!(world.primary(), standbys[0], "seed {seed}");
+        world.assert_accepts_writes(seed);
+    });
+}
+
+#[test]
+fn a_cluster_that_is_slow_everywhere_keeps_its_primary() {
+    for_each_cluster(|world, seed| {
+        let epoch = world.raft.latest().last_epoch;
+        // Each sync takes between 3 and 9 s, and the disks are not in step.
+        let mut sync_ends = vec![0; world.nodes.len()];
+        let acknowledged = world.checks.acknowledged;
+        for _ in 0..600 {
+            let now = world.now;
+            for (index, sync_end) in sync_ends.iter_mut().enumerate() {
+                let duration = world.rng.between(3_000, 9_000);
+                let node = &mut world.nodes[index];
+                match node.disk_hung_since {
+                    Some(since) if now >= *sync_end => {
+                        node.slowest_seconds = node.slowest_seconds.max((now - since) / 1000);
+                        node.disk_hung_since = None;
+                    }
+                    Some(_) => {}
+                    None => (node.disk_hung_since, *sync_end) = (Some(now), now + duration),
+                }
+            }
+            world.run_for(200);
+        }
+        assert_eq!(world.raft.latest().last_epoch, epoch, "seed {seed}");
+        assert!(world.checks.acknowledged > acknowledged, "seed {seed}");
+    });
+}
+
+#[test]
+fn damaged_nodes_are_rebuilt_from_an_intact_one() {
+    for_each_cluster(|world, seed| {
+        let intact = world.members().into_iter().rfind(|id| *id != world.primary()).unwrap();
+        for id in world.members() {
+            world.node(id).damaged = id != intact;
+        }
+        world.run_for(2 * HEALING_MS);
+        assert_eq!(world.primary(), intact, "seed {seed}");
+        assert!(world.damaged_nodes().is_empty(), "seed {seed}: {}", world.summary());
+        world.assert_accepts_writes(seed);
+    });
+}
+
+#[test]
+fn a_node_can_be_replaced_while_the_primary_is_damaged() {
+    for_each_cluster(|world, seed| {
+        // Of two nodes, only one is a voter and a quorum member.
+        let damaged = world.primary();
+        world.elect(damaged);
+        world.raft.voters = [damaged].into();
+        let standbys: Vec<NodeId> = world.members().into_iter().filter(|id| *id != damaged).collect();
+        world.run_for(HEALING_MS);
+        standbys[1..].iter().for_each(|id| world.remove_node(*id));
+        world.node(damaged).damaged = true;
+        world.join();
+        world.raft.voters = world.members().into_iter().collect();
+        world.run_for(2 * HEALING_MS);
+        assert_eq!(world.primary(), standbys[0], "seed {seed}: {}", world.summary());
+        assert!(world.damaged_nodes().is_empty(), "seed {seed}");
+        assert!(world.run_until_healthy(HEALING_MS), "seed {seed}: {}", world.summary());
+    });
+}

@@ -8,7 +8,9 @@ use super::world::Mutant;
 const SEEDS: u64 = 1000;
 const TRACE_TAIL: usize = 150;
 /// Events that must occur at least once across the seeds. Otherwise the runs prove nothing.
-const REQUIRED_COVERAGE: [&str; 11] = [
+const REQUIRED_COVERAGE: [&str; 13] = [
+    "hung disk",
+    "rebuild",
     "choice",
     "clone",
     "election",

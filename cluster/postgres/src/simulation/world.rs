@@ -173,6 +173,11 @@ impl World {
             .collect()
     }
 
+    pub(super) fn damaged_nodes(&self) -> BTreeSet<NodeId> {
+        let damaged = self.nodes.iter().filter(|node| node.member && node.damaged);
+        damaged.map(|node| node.id).collect()
+    }
+
     pub(super) fn count(&mut self, event: &'static str) {
         *self.coverage.entry(event).or_default() += 1;
     }
@@ -276,7 +281,7 @@ impl World {
         }
         match message {
             Message::Observe { round, .. } => {
-                let response = Ok(self.peek(to).observation.clone());
+                let response = Ok(self.peek(to).response(self.now));
                 self.send(Message::Observed {
                     from: to,
                     to: from,

@@ -8,9 +8,10 @@ use std::time::Duration;
 use conclave_cluster_state::NodePorts;
 use conclave_consensus::{BootstrapOptions, bootstrap_cluster, identity_dir};
 use conclave_net::{CertificateAuthority, NodeIdentity, bind, new_key_and_request};
-use conclave_postgres::{ExternalDatabase, ExternalOptions, ExternalStatus};
+use conclave_postgres::{ExternalDatabase, ExternalOptions};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
+use conclave_status::details::ExternalPostgres;
 use conclave_testkit::{TestPostgres, wait_until};
 use tokio_postgres::{Client, NoTls};
 
@@ -86,8 +87,8 @@ async fn start_external(
 fn wait_for_status(
     database: &ExternalDatabase,
     description: &str,
-    condition: impl Fn(&ExternalStatus) -> bool,
-) -> ExternalStatus {
+    condition: impl Fn(&ExternalPostgres) -> bool,
+) -> ExternalPostgres {
     wait_until(description, || condition(&database.status()));
     database.status()
 }
@@ -149,7 +150,7 @@ async fn external_database_is_proxied_and_monitored() {
     std::fs::write(&other, ca.certificate_pem()).unwrap();
     let (wrong_ca, _) = start_external(&postgres, &identity, Some(&other), &tasks).await;
     let (plain, _) = start_external(&postgres, &identity, None, &tasks).await;
-    let rejected = |status: &ExternalStatus| {
+    let rejected = |status: &ExternalPostgres| {
         status
             .cause
             .as_ref()

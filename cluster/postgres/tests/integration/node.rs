@@ -97,6 +97,8 @@ impl Node {
                 account,
                 identity,
                 archive_timeout: None,
+                verify_interval: None,
+                disk_wait: conclave_runtime::WaitTimer::default(),
                 proxy,
                 relay,
                 primary_wait_timeout: Duration::from_secs(15),

@@ -311,6 +311,9 @@ pub struct DatabaseSection {
     /// Keeps the primary and the Raft leadership away from this node, for example at a remote site. The node takes
     /// either role only while no other node safely can.
     pub never_primary: bool,
+    /// Seconds between two verifications of the checksums of all pages in this node's copy of the database. With 0,
+    /// only the pages that PostgreSQL reads are verified.
+    pub verify_interval: u64,
 }
 
 impl Default for DatabaseSection {
@@ -319,6 +322,7 @@ impl Default for DatabaseSection {
             client_wait: 15,
             proxy_address: None,
             never_primary: false,
+            verify_interval: 86_400,
         }
     }
 }
@@ -464,6 +468,8 @@ pub struct Workflows {
     pub spread_operations: bool,
     /// Absolute path of a file with event hooks, in the format of Cloudify's `hooks.conf`. Changes take effect at once.
     pub hooks_file: Option<PathBuf>,
+    /// Seconds without an event or a log line after which the status reports an execution as stuck; 0 disables this.
+    pub stuck_after: u64,
 }
 
 impl Default for Workflows {
@@ -475,6 +481,7 @@ impl Default for Workflows {
             concurrent_operations: 16,
             spread_operations: false,
             hooks_file: None,
+            stuck_after: 3600,
         }
     }
 }

@@ -47,7 +47,7 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, NetError> {
 pub fn serve(tasks: &Tasks, name: &'static str, listener: TcpListener, tls: ServerTls, router: Router) {
     let connections = tasks.clone();
     let shutdown = tasks.shutdown();
-    tasks.spawn_critical(name, async move {
+    tasks.spawn_event_loop(name, async move {
         accept(listener, tls, name, shutdown, |established| {
             let (router, shutdown) = (router.clone(), connections.shutdown());
             connections.spawn("http connection", serve_connection(established, router, shutdown));
@@ -64,7 +64,7 @@ where
 {
     let connections = tasks.clone();
     let shutdown = tasks.shutdown();
-    tasks.spawn_critical(name, async move {
+    tasks.spawn_event_loop(name, async move {
         accept(listener, tls, name, shutdown, |established| match established.peer {
             Some(peer) => {
                 connections.spawn("peer connection", handler(established.stream, peer));

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
 use crate::TaskFailed;
@@ -51,6 +51,16 @@ where
 {
     let runtime = Handle::current();
     run_with_permit(&FUTURE_PERMITS, move || runtime.block_on(work)).await
+}
+
+/// Awaits a future that makes blocking system calls. Other tasks move to another thread while it is polled, so a disk
+/// that hangs stops only the calling task.
+pub async fn allow_blocking<F: Future>(work: F) -> F::Output {
+    if Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
+        return work.await;
+    }
+    let mut work = std::pin::pin!(work);
+    std::future::poll_fn(|context| tokio::task::block_in_place(|| work.as_mut().poll(context))).await
 }
 
 #[cfg(test)]

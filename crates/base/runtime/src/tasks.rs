@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
+use crate::progress::{Registry, TaskProgress};
 use crate::{Shutdown, ShutdownTrigger, watched};
 
 /// A set of tasks with one owner and one shutdown signal. The tasks run on the runtime in which the set was created,
@@ -28,6 +29,8 @@ struct Inner {
     next_id: std::sync::atomic::AtomicU64,
     /// The name of the first critical task that failed in this set or its children.
     failure: watch::Sender<Option<&'static str>>,
+    /// The permanent tasks of this set and its children.
+    registry: Registry,
 }
 
 /// A running task. Dropping the handle leaves the task running under its owner.
@@ -58,6 +61,7 @@ impl Tasks {
             Handle::try_current().ok(),
             ShutdownTrigger::new(),
             watch::Sender::default(),
+            Registry::default(),
         )
     }
 
@@ -68,6 +72,7 @@ impl Tasks {
             Some(runtime.clone()),
             ShutdownTrigger::new(),
             watch::Sender::default(),
+            Registry::default(),
         )
     }
 
@@ -78,6 +83,7 @@ impl Tasks {
             self.inner.runtime.clone(),
             self.shutdown().child(),
             self.inner.failure.clone(),
+            self.inner.registry.clone(),
         )
     }
 
@@ -86,6 +92,7 @@ impl Tasks {
         runtime: Option<Handle>,
         trigger: ShutdownTrigger,
         failure: watch::Sender<Option<&'static str>>,
+        registry: Registry,
     ) -> Self {
         let inner = Inner {
             owner,
@@ -95,6 +102,7 @@ impl Tasks {
             running: Mutex::default(),
             next_id: std::sync::atomic::AtomicU64::new(0),
             failure,
+            registry,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -102,6 +110,13 @@ impl Tasks {
     /// Returns the shutdown signal for the tasks in this set.
     pub fn shutdown(&self) -> Shutdown {
         self.inner.trigger.signal()
+    }
+
+    /// Returns a future that runs `work` until it completes or this set shuts down.
+    pub fn until_shutdown<F: Future>(&self, work: F) -> impl Future<Output = ()> + use<F> {
+        let shutdown = self.shutdown();
+        let work = Box::pin(work);
+        async move { drop(shutdown.run_until(work).await) }
     }
 
     /// Spawns `work` under `name`. A panic is logged and affects only that task.
@@ -135,9 +150,33 @@ impl Tasks {
         TaskHandle { handle }
     }
 
-    /// Spawns a task that must run until shutdown. If it panics or returns earlier, [`Self::critical_failure`]
-    /// resolves, so that the process can restart instead of running without it.
-    pub fn spawn_critical<T, F>(&self, name: &'static str, work: F)
+    /// Spawns a permanent task that repeats some work. It must call [`crate::progress::record_success`] at least once
+    /// in `max_age`, or [`Self::progress`] shows it as overdue.
+    ///
+    /// A permanent task must run until shutdown. If it panics or returns earlier, [`Self::critical_failure`] resolves,
+    /// so that the process can restart instead of running without it.
+    pub fn spawn_periodic<F>(&self, name: &'static str, max_age: Duration, work: F)
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        self.spawn_permanent(name, self.inner.registry.track(name, Some(max_age), work));
+    }
+
+    /// Spawns a permanent task that has nothing to do until an event arrives, such as a listener. It is overdue only
+    /// while it blocks its thread, so a probe must use what it serves.
+    pub fn spawn_event_loop<F>(&self, name: &'static str, work: F)
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        self.spawn_permanent(name, self.inner.registry.track(name, None, work));
+    }
+
+    /// Returns the progress of the permanent tasks of this set and of its children.
+    pub fn progress(&self) -> Vec<TaskProgress> {
+        self.inner.registry.progress()
+    }
+
+    fn spawn_permanent<T, F>(&self, name: &'static str, work: F)
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
@@ -273,16 +312,16 @@ mod tests {
         let parent = Tasks::new("parent");
         parent
             .child("child")
-            .spawn_critical("panics", async { panic!("expected by the test") });
+            .spawn_event_loop("panics", async { panic!("expected by the test") });
         assert_eq!(parent.critical_failure().await, "panics");
 
         let tasks = Tasks::new("test");
-        tasks.spawn_critical("returns", async {});
+        tasks.spawn_event_loop("returns", async {});
         assert_eq!(tasks.critical_failure().await, "returns");
 
         let tasks = Tasks::new("test");
         let shutdown = tasks.shutdown();
-        tasks.spawn_critical("waits", async move { shutdown.requested().await });
+        tasks.spawn_event_loop("waits", async move { shutdown.requested().await });
         assert_eq!(tasks.stop(Duration::from_secs(60)).await, StopReport::Clean);
         assert_eq!(tasks.critical_failure().now_or_never(), None);
     }

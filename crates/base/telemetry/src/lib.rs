@@ -1,10 +1,12 @@
-//! Logging setup for the process.
+//! Logging setup for the process, and support for its [`metrics`].
 //!
 //! Each event is one line on standard error, as text or as JSON. The levels are used as follows:
 //! *error* needs an operator, *warn* may need one, *info* is a notable state change, and *debug* is for
 //! troubleshooting.
 //!
 //! This crate is independent of what is logged.
+
+pub mod metrics;
 
 use std::io::IsTerminal;
 

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use conclave_messaging::{AgentAccount, BrokerState, MessagingError};
+use conclave_runtime::progress;
 
 use crate::{AgentManager, AgentManagerError};
 
@@ -17,15 +18,14 @@ impl AgentManager {
     pub(crate) async fn sync_accounts_loop(&self) {
         let mut status = self.options.broker.status();
         let (mut last_pid, mut synced) = (None, None);
-        while let Ok(pid) = status
-            .wait_for(|status| status.state == BrokerState::Running)
+        while let Ok(pid) = progress::idle(status.wait_for(|status| status.state == BrokerState::Running))
             .await
             .map(|status| status.pid)
         {
             if std::mem::replace(&mut last_pid, pid) != pid {
                 synced = None;
             }
-            let pause = match self.sync_accounts(&mut synced).await {
+            let pause = match progress::record(self.sync_accounts(&mut synced).await) {
                 Ok(()) => POLL_INTERVAL,
                 // This is not logged, because the node's status already reports database problems.
                 Err(AgentManagerError::Store(_)) => RETRY_INTERVAL,

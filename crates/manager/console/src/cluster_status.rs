@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use conclave_consul_api::ClusterStatus;
+use conclave_status::ClusterStatus;
 use http::Request;
 use serde::de::DeserializeOwned;
 

@@ -1,6 +1,6 @@
 //! The layout around every page: navigation, cluster health and the user menu.
 
-use conclave_consul_api::{ClusterStatus, NodeStatus};
+use conclave_status::{ClusterStatus, NodeStatus};
 use maud::{Markup, html};
 
 use crate::api::ApiError;

@@ -76,7 +76,7 @@ fn page(html: Markup) -> RenderedPage {
 async fn render_outage(console: &Console) -> Markup {
     let status = console.cluster.status_or_stale().await;
     html! {
-        @if let Some(status) = status.filter(|status| status.status == conclave_consul_api::Health::Unavailable) {
+        @if let Some(status) = status.filter(|status| status.status == conclave_status::Health::Unavailable) {
             aside.outage.stack aria-label="Cluster status" { (crate::pages::render_cluster_status(&status)) (crate::pages::render_causes(&status)) }
         }
     }

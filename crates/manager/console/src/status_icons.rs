@@ -1,7 +1,7 @@
 //! Status icons. Each status has the same icon on every page.
 
-use conclave_consul_api::{Health, NodeStatus};
 use conclave_model::{Event, Execution, ExecutionStatus, HealthStatus, Operation, OperationState};
+use conclave_status::{Health, NodeStatus};
 use maud::{Markup, PreEscaped, html};
 
 /// The icon and colour of a status.

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use conclave_messaging::{BrokerAddress, BrokerCredentials, Consumer, ConsumerOptions, Delivery, Queue};
 use conclave_runtime::{Shutdown, Tasks, clock};
+pub use conclave_status::details::PipelineStatus;
 use conclave_store::Store;
 use conclave_types::{EventRecord, ExecutionId};
 use lru::LruCache;
-use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -41,21 +41,6 @@ pub struct PipelineOptions {
     /// Becomes true when the database is ready for this version of the program. Until then, messages stay in the
     /// broker.
     pub ready: watch::Receiver<bool>,
-}
-
-/// The pipeline's state for the status API. Counters start at zero when the manager starts.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct PipelineStatus {
-    /// Whether the consumer is connected to the broker.
-    pub consuming: bool,
-    /// Messages that were stored.
-    pub recorded: u64,
-    /// Messages that could not be parsed or stored.
-    pub rejected: u64,
-    /// Messages that were dropped because their execution does not exist.
-    pub unknown: u64,
-    /// Messages that are waiting for their execution to appear.
-    pub parked: usize,
 }
 
 #[derive(Default)]
@@ -92,7 +77,7 @@ impl EventPipeline {
             parking: ParkingQueue::new(MAX_PARKED),
             shutdown: tasks.shutdown(),
         };
-        tasks.spawn_critical("event pipeline", task.run(deliveries, options.ready));
+        tasks.spawn_event_loop("event pipeline", task.run(deliveries, options.ready));
         Self { consumer, counts }
     }
 

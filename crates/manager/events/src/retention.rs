@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, progress};
 use conclave_store::Store;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
@@ -11,10 +11,8 @@ const BATCH_PAUSE: Duration = Duration::from_secs(1);
 
 /// Deletes logs and events `days` days after their execution ended, and runs until shutdown. Zero keeps them forever.
 pub async fn run_retention(store: Store, days: u16, shutdown: Shutdown) {
-    while days > 0
-        && let Some(removed) = shutdown.run_until(store.events_expire(days)).await
-    {
-        let pause = match removed {
+    while let Some(removed) = shutdown.run_until(store.events_expire(days)).await {
+        let pause = match progress::record(removed) {
             Ok(0) => CHECK_INTERVAL,
             Ok(_) => BATCH_PAUSE,
             Err(error) => {
@@ -22,7 +20,7 @@ pub async fn run_retention(store: Store, days: u16, shutdown: Shutdown) {
                 10 * BATCH_PAUSE
             }
         };
-        if !shutdown.sleep(pause).await {
+        if !progress::idle(shutdown.sleep(pause)).await {
             return;
         }
     }

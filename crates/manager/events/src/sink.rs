@@ -66,7 +66,7 @@ impl EventSink {
         let (queue, lines) = mpsc::channel(QUEUE_CAPACITY);
         let counts = Arc::<Counts>::default();
         let writer = Writer { store, filter };
-        tasks.spawn_critical(
+        tasks.spawn_event_loop(
             "log writer",
             write_loop(writer.clone(), lines, Arc::clone(&counts), tasks.shutdown()),
         );

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use conclave_events::EventSink;
 use conclave_secrets::Secrets;
+use conclave_status::details::ExecutorDetails;
 use conclave_store::Store;
 use conclave_types::ExecutionId;
 use conclave_worker::ManagementWorker;
@@ -76,12 +77,17 @@ pub(crate) struct Inner {
 impl Executor {
     /// Returns the numbers of running executions, running operations and waiting operations on this manager, and
     /// whether it is drained.
-    pub fn stats(&self) -> serde_json::Value {
+    pub fn stats(&self) -> ExecutorDetails {
         let (operations, waiting) = self.inner.admission.load();
-        let operations = operations + self.inner.without_permit.count();
-        serde_json::json!({
-            "running": self.lock_running().len(), "operations": operations, "waiting": waiting, "drained": self.is_drained(),
-        })
+        let running = self.lock_running().len();
+        ExecutorDetails {
+            running,
+            operations: operations + self.inner.without_permit.count(),
+            waiting,
+            drained: Some(self.is_drained()),
+            custom_workflows: Some(self.custom_workflow_count()),
+            ..ExecutorDetails::default()
+        }
     }
 
     /// Returns whether this manager must not get new work.

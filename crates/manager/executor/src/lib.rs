@@ -15,6 +15,7 @@ mod assumptions;
 mod availability;
 mod central;
 mod children;
+mod clock_repair;
 mod composition;
 mod create;
 mod data;

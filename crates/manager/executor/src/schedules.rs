@@ -2,7 +2,7 @@
 //! concurrently, the database accepts only one.
 
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, Strictness, parse};
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, progress};
 use conclave_schedules::{DueAction, DueSchedule, Timetable, decide};
 use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, TenantUser, Transient};
 use jiff::Timestamp;
@@ -51,7 +51,7 @@ impl Executor {
     /// Polls the schedules until the manager stops.
     pub(crate) async fn run_schedules(self, shutdown: Shutdown) {
         loop {
-            if let Some(Err(error)) = shutdown.run_until(self.schedules_advance()).await {
+            if let Some(Err(error)) = shutdown.run_until(self.schedules_advance()).await.map(progress::record) {
                 tracing::debug!(%error, "failed to poll schedules");
             }
             if !shutdown.sleep(POLL_INTERVAL).await {

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use conclave_auth::{new_secret, secret_hash};
-use conclave_runtime::{Backoff, Shutdown, Tasks};
+use conclave_runtime::{Backoff, Shutdown, Tasks, progress};
 use conclave_store::{StoreError, StoreNotification};
 use conclave_worker::WorkerTask;
 use futures::StreamExt;
@@ -19,6 +19,8 @@ use crate::run::Run;
 
 /// Interval for polling the database, in case a notification is lost.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The limit for the tasks whose round handles a batch of deployments.
+const MAX_BATCH_AGE: Duration = Duration::from_secs(600);
 
 impl Executor {
     /// Continues the `inherited` operations of the node's management workers, and starts polling for work.
@@ -39,17 +41,26 @@ impl Executor {
         });
         let executor = Self { inner };
         inherited.into_iter().for_each(|task| executor.inherit(task));
-        tasks.spawn_critical("execution announcements", executor.clone().listen(tasks.shutdown()));
-        tasks.spawn_critical("updates of plugins", executor.clone().update_plugins(tasks.shutdown()));
-        tasks.spawn_critical(
-            "operations of other managers",
-            executor.clone().work_for_peers(tasks.clone()),
+        tasks.spawn_event_loop("execution announcements", executor.clone().listen(tasks.shutdown()));
+        let plugin_updates = executor.clone().update_plugins(tasks.shutdown());
+        tasks.spawn_periodic("updates of plugins", MAX_BATCH_AGE, plugin_updates);
+        let offers = executor.clone().work_for_peers(tasks.clone());
+        tasks.spawn_periodic("operations of other managers", MAX_BATCH_AGE, offers);
+        tasks.spawn_periodic(
+            "schedules",
+            MAX_BATCH_AGE,
+            executor.clone().run_schedules(tasks.shutdown()),
         );
-        tasks.spawn_critical("schedules", executor.clone().run_schedules(tasks.shutdown()));
-        tasks.spawn_critical("execution supervisor", executor.clone().supervise(tasks.clone()));
+        let repair = tasks.until_shutdown(executor.clone().repair_after_clock_changes());
+        tasks.spawn_periodic("clock repair", MAX_BATCH_AGE, repair);
+        tasks.spawn_periodic(
+            "execution supervisor",
+            progress::MAX_AGE,
+            executor.clone().supervise(tasks.clone()),
+        );
         let watcher = executor.clone();
         let shutdown = tasks.shutdown();
-        tasks.spawn_critical("transactions of hung managers", async move {
+        tasks.spawn_event_loop("transactions of hung managers", async move {
             shutdown.run_until(watcher.end_hung_transactions()).await;
         });
         executor
@@ -99,6 +110,7 @@ impl Executor {
             match shutdown
                 .run_until(self.claim_executions(&available, &owned, &tasks))
                 .await
+                .map(progress::record)
             {
                 None => return,
                 Some(Ok(())) => {}

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use conclave_executor::Executor;
 use conclave_messaging::{BrokerAddress, BrokerCredentials};
 use conclave_net::NodeIdentity;
-use conclave_runtime::Tasks;
 use conclave_runtime::process::StartMonitor;
+use conclave_runtime::{Tasks, progress};
+use conclave_status::details::MetricsDetails;
 use conclave_store::Store;
-use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::influx::{Influx, MetricsError, ResponseFormat};
@@ -116,25 +116,37 @@ impl Metrics {
     /// Starts InfluxDB and the background tasks.
     pub fn start(options: MetricsOptions, tasks: &Tasks) -> Arc<Self> {
         let metrics = Self::unstarted(options);
-        let (this, owner) = (Arc::clone(&metrics), tasks.clone());
-        tasks.spawn_critical("metrics", async move {
-            let run = async {
-                drop(this.options.ready.clone().wait_for(|ready| *ready).await);
-                let (fired, firings) = mpsc::channel(FIRING_QUEUE_CAPACITY);
-                let access = BrokerCredentials::for_managers(&this.options.identity);
-                tokio::join!(
-                    this.supervise_server(),
-                    this.ingest(access, fired, &owner),
-                    this.run_writer(),
-                    this.poll_watches(),
-                    this.run_triggers(firings),
-                    this.scrape()
-                );
-            };
-            // Dropping the future kills InfluxDB. Its write-ahead log contains every write that it has acknowledged.
-            owner.shutdown().run_until(Box::pin(run)).await;
-        });
+        let (fired, firings) = mpsc::channel(FIRING_QUEUE_CAPACITY);
+        let access = BrokerCredentials::for_managers(&metrics.options.identity);
+        // Dropping this future kills InfluxDB. Its write-ahead log contains every write that it has acknowledged.
+        let server = metrics.once_ready(tasks, |this| async move { this.supervise_server().await });
+        tasks.spawn_periodic("InfluxDB", progress::MAX_AGE, server);
+        let owner = tasks.clone();
+        let ingest = metrics.once_ready(tasks, |this| async move { this.ingest(access, fired, &owner).await });
+        tasks.spawn_event_loop("metrics consumer", ingest);
+        let writer = metrics.once_ready(tasks, |this| async move { this.run_writer().await });
+        tasks.spawn_periodic("metrics writer", progress::MAX_AGE, writer);
+        let policies = metrics.once_ready(tasks, |this| async move { this.poll_watches().await });
+        tasks.spawn_periodic("policies", progress::MAX_AGE, policies);
+        let triggers = metrics.once_ready(tasks, |this| async move { this.run_triggers(firings).await });
+        tasks.spawn_event_loop("policy triggers", triggers);
+        let scraper = metrics.once_ready(tasks, |this| async move { this.scrape().await });
+        tasks.spawn_periodic("metrics of the managers", progress::MAX_AGE, scraper);
         metrics
+    }
+
+    /// Returns a future that runs `work` from the time at which the database is ready until shutdown.
+    fn once_ready<W, F>(self: &Arc<Self>, tasks: &Tasks, work: W) -> impl Future<Output = ()> + use<W, F>
+    where
+        W: FnOnce(Arc<Self>) -> F,
+        F: Future<Output = ()>,
+    {
+        let this = Arc::clone(self);
+        tasks.until_shutdown(async move {
+            let mut ready = this.options.ready.clone();
+            drop(progress::idle(ready.wait_for(|ready| *ready)).await);
+            work(this).await;
+        })
     }
 
     /// Returns the record of InfluxDB's starts and failures.
@@ -171,14 +183,18 @@ impl Metrics {
 
     /// Returns the current problem, if any, and the counters. A node without InfluxDB installed is healthy, because its
     /// policies still work.
-    pub fn health(&self) -> (Option<String>, Value) {
+    pub fn health(&self) -> (Option<String>, MetricsDetails) {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let state = self.influx.state.borrow().clone();
-        let details = json!({
-            "influxdb": state.to_string(), "stored": count(&self.stored), "dropped": count(&self.dropped),
-            "rejected": count(&self.rejected), "watched": count(&self.watched),
-            "rollups": count(&self.rollup_count), "recalled": count(&self.rollup_hits),
-        });
+        let details = MetricsDetails {
+            influxdb: state.to_string(),
+            stored: count(&self.stored),
+            dropped: count(&self.dropped),
+            rejected: count(&self.rejected),
+            watched: count(&self.watched),
+            rollups: count(&self.rollup_count),
+            rollup_hits: count(&self.rollup_hits),
+        };
         let cause = match state {
             crate::server::ServerState::Failed(reason) => Some(reason),
             _ if self.is_disk_full.load(Ordering::Relaxed) => Some(MetricsError::DiskFull.to_string()),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conclave_net::HttpsClient;
 use conclave_operations::ApiAccess;
-use conclave_runtime::clock;
+use conclave_runtime::{clock, progress};
 
 use crate::handle::lock;
 use crate::{Metrics, line_protocol};
@@ -78,6 +78,7 @@ impl Metrics {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
+            progress::record_success();
             let nodes = self.options.brokers.borrow().clone();
             for node in nodes {
                 let Ok(request) = http::Request::get(access.url(&node.host, "/metrics")).body(Default::default())

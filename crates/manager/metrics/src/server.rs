@@ -5,9 +5,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use conclave_runtime::Backoff;
 use conclave_runtime::account::Account;
 use conclave_runtime::process::Process;
+use conclave_runtime::{Backoff, progress};
 use tokio::process::{Child, Command};
 
 use crate::Metrics;
@@ -105,6 +105,7 @@ impl Metrics {
                 }
             } else {
                 state.send_replace(ServerState::NotInstalled);
+                progress::record_success();
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
@@ -174,7 +175,7 @@ impl Metrics {
                 tokio::time::sleep(backoff.next_delay()).await;
             }
         };
-        let started = process.while_progressing(START_STALL_TIMEOUT, initialized).await;
+        let started = progress::idle(process.while_progressing(START_STALL_TIMEOUT, initialized)).await;
         if let Err(stalled) = started {
             return format!("InfluxDB did not start: it {stalled}. {last_error}");
         }
@@ -185,6 +186,7 @@ impl Metrics {
             if let Err(stalled) = response.await {
                 return format!("InfluxDB has not responded: it {stalled}");
             }
+            progress::record_success();
             tokio::time::sleep(PING_INTERVAL).await;
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use conclave_executor::Ring;
 use conclave_policies::{Engine, Firing, Point};
+use conclave_runtime::progress;
 use conclave_store::{PolicyDeployment, StoreError};
 
 use crate::Metrics;
@@ -80,7 +81,7 @@ impl Watches {
 impl Metrics {
     pub(crate) async fn poll_watches(&self) {
         loop {
-            if let Err(error) = self.refresh_watches().await {
+            if let Err(error) = progress::record(self.refresh_watches().await) {
                 tracing::debug!(%error, "failed to load policies");
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_runtime::{RESERVE_BYTES, free_bytes};
+use conclave_runtime::{RESERVE_BYTES, free_bytes, progress};
 use tokio::time::Instant;
 
 use crate::handle::lock;
@@ -64,7 +64,7 @@ impl Metrics {
     pub(crate) async fn run_writer(&self) {
         let mut is_failing = false;
         loop {
-            let pending = self.pending.take().await;
+            let pending = progress::idle(self.pending.take()).await;
             let pause = tokio::time::sleep(WRITE_INTERVAL);
             let has_free_space = self.has_free_space().await;
             for (tenant_key, (lines, count)) in pending {
@@ -82,12 +82,15 @@ impl Metrics {
                 }
                 is_failing = result.is_err();
                 self.count_write(count, &result);
+                // A write that fails has its own cause in the status.
+                progress::record_success();
             }
             match self.load_rollups().await {
                 Ok(true) => self.pending.wake(),
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "some series will have no rollup until they are queried again"),
             }
+            progress::record_success();
             if self.are_rollups_awaited().await {
                 self.pending.wake();
             } else if !self.pending.is_full() {

@@ -116,6 +116,14 @@ impl Dispatcher {
         self.scripts.read_file(context, path).await
     }
 
+    /// Runs a trivial process the way an operation's script is run.
+    ///
+    /// # Errors
+    /// Fails if the process cannot be started or does not succeed.
+    pub async fn probe(&self) -> std::io::Result<()> {
+        self.scripts.probe().await
+    }
+
     /// Runs the code of a plugin workflow until it finishes or is cancelled through `shutdown`. The owner of the other
     /// ends of `channels` runs the workflow's operations.
     pub async fn run_workflow(

@@ -10,7 +10,7 @@ use conclave_blueprint::compare_versions;
 use conclave_operations::{
     Environment, Environments, OperationError, OperationServices, PluginSpec, Sandboxes, TenantAccounts,
 };
-use conclave_runtime::Tasks;
+use conclave_runtime::{Tasks, progress};
 use conclave_types::Wagon;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -115,7 +115,11 @@ impl PluginEnvironments {
             bases: Mutex::default(),
             selected_uploads: Mutex::default(),
         });
-        tasks.spawn("old plugin environments", Arc::clone(&inner).cleanup_loop());
+        tasks.spawn_periodic(
+            "old plugin environments",
+            CLEANUP_INTERVAL * 30,
+            Arc::clone(&inner).cleanup_loop(),
+        );
         Ok(Self { inner })
     }
 
@@ -592,7 +596,8 @@ impl Inner {
             }
         }
         let store = self.store.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || store.remove_unlinked()).await {
+        let removed = tokio::task::spawn_blocking(move || store.remove_unlinked()).await;
+        if let Err(error) = progress::record(removed) {
             tracing::warn!(%error, "failed to remove old plugin environments");
         }
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use conclave_cluster_state::settings::{SettingFamily, secrets_key};
 use conclave_net::{ClusterKey, EncryptionKey, NetError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -14,8 +15,7 @@ use uuid::Uuid;
 
 use crate::settings_store::Settings;
 
-/// The prefix of the settings that contain keys. It is followed by the key's ID.
-const KEY_SETTING_PREFIX: &str = "secrets.key.";
+const KEYS: SettingFamily<StoredKey> = secrets_key();
 const ID_BYTES: usize = 16;
 
 /// A key as it is stored in the cluster settings.
@@ -41,13 +41,17 @@ pub(crate) struct KeyRing(BTreeMap<Uuid, Key>);
 impl KeyRing {
     /// Loads and decrypts the keys in the settings.
     pub(crate) fn load(settings: &Settings, cluster_key: &ClusterKey) -> Result<Self, String> {
-        let first = KEY_SETTING_PREFIX.to_owned();
+        let first = KEYS.prefix().to_owned();
         let stored = settings
             .range(first..)
-            .map_while(|(name, value)| Some((name.strip_prefix(KEY_SETTING_PREFIX)?, value)));
+            .map_while(|(name, value)| Some((name.strip_prefix(KEYS.prefix())?, value)));
         let keys = stored.map(|(id, value)| {
-            let invalid =
-                |reason: String| format!("the setting {KEY_SETTING_PREFIX}{id} does not contain a valid key: {reason}");
+            let invalid = |reason: String| {
+                format!(
+                    "the setting {} does not contain a valid key: {reason}",
+                    KEYS.of(id).key()
+                )
+            };
             let id: Uuid = id.parse().map_err(|error: uuid::Error| invalid(error.to_string()))?;
             let stored: StoredKey =
                 serde_json::from_value(value.clone()).map_err(|error| invalid(error.to_string()))?;
@@ -79,8 +83,7 @@ impl KeyRing {
             request_id,
             sealed: STANDARD.encode(cluster_key.seal(key.as_bytes())?),
         };
-        let value = serde_json::to_value(stored).unwrap_or_default();
-        Ok((format!("{KEY_SETTING_PREFIX}{}", Uuid::new_v4()), value))
+        Ok(KEYS.of(Uuid::new_v4()).entry(&stored))
     }
 
     /// Returns the key for new encryptions, which is the latest one. Ties within a generation are broken by ID, so all

@@ -4,32 +4,15 @@
 //! old keys stay in the key ring, and a ciphertext is only replaced if it has not changed since it was decrypted. For
 //! the same reasons, no epoch is needed: a deposed leader that continues does no harm.
 
+use conclave_cluster_state::settings::SECRETS_ROTATION;
+pub use conclave_status::details::SecretsDetails;
 use conclave_store::{EncryptedValueKind, EncryptedValueLocation};
-use serde::Serialize;
-use serde_json::Value;
 use uuid::Uuid;
 
 use crate::secrets::encryption_error;
 use crate::{SecretError, Secrets};
 
-/// The cluster setting that requests a key rotation. Setting it to any new UUID starts one.
-pub const ROTATION_SETTING: &str = "secrets.rotation";
 const BATCH_SIZE: i64 = 200;
-
-/// The leader's key rotation progress.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Rotation {
-    /// The generation of the current key, or 0 if nothing has been encrypted yet.
-    pub generation: u64,
-    /// The last rotation request that was completed.
-    #[serde(rename = "order")]
-    pub request_id: Option<Uuid>,
-    /// Number of values that this node re-encrypted for that request.
-    #[serde(rename = "sealed_anew")]
-    pub reencrypted: u64,
-    /// Number of values that no key can decrypt.
-    pub unreadable: u64,
-}
 
 impl Secrets {
     /// Creates the requested key if needed, and re-encrypts all values that use another key with the latest one.
@@ -38,8 +21,8 @@ impl Secrets {
     /// Fails if the rotation could not be completed. Progress is kept, and the next call resumes.
     pub async fn run_key_rotation(&self) -> Result<(), SecretError> {
         let mut settings = self.settings_store.latest().await?;
-        let request_id = settings.get(ROTATION_SETTING).and_then(Value::as_str);
-        let request_id: Option<Uuid> = request_id.and_then(|request_id| request_id.parse().ok());
+        let request_id = SECRETS_ROTATION.decode(settings.get(SECRETS_ROTATION.key()));
+        let request_id = request_id.map_err(|error| SecretError::Unavailable(error.to_string()))?;
         let mut ring = self.ring(&settings)?;
         if let Some(request_id) = request_id.filter(|request_id| !ring.has_key_for_request(*request_id)) {
             let (name, value) = ring
@@ -50,10 +33,10 @@ impl Secrets {
             ring = self.ring(&settings)?;
             tracing::info!(generation = ring.generation(), "created a new secrets encryption key");
         }
-        let mut progress = Rotation {
+        let mut progress = SecretsDetails {
             generation: ring.generation(),
             request_id,
-            ..Rotation::default()
+            ..SecretsDetails::default()
         };
         if let Some(current) = ring.current() {
             for kind in EncryptedValueKind::ALL {
@@ -76,7 +59,7 @@ impl Secrets {
         &self,
         kind: EncryptedValueKind,
         current: Uuid,
-        progress: &mut Rotation,
+        progress: &mut SecretsDetails,
     ) -> Result<(), SecretError> {
         let mut last: Option<EncryptedValueLocation> = None;
         loop {

@@ -17,7 +17,7 @@ mod token_renewal;
 mod vault;
 
 pub use error::SecretError;
-pub use key_rotation::{ROTATION_SETTING, Rotation};
+pub use key_rotation::SecretsDetails;
 pub use passphrase::Passphrase;
 pub use provider::Provider;
 pub use secrets::Secrets;

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use crate::key_ring::KeyRing;
-use crate::{Provider, Rotation, SecretError, SettingsStore};
+use crate::{Provider, SecretError, SecretsDetails, SettingsStore};
 
 /// The cluster's secrets. It is cheap to clone.
 #[derive(Clone)]
@@ -16,7 +16,7 @@ pub struct Secrets {
     pub(crate) store: Store,
     pub(crate) settings_store: Arc<dyn SettingsStore>,
     pub(crate) cluster_key: ClusterKey,
-    pub(crate) progress: watch::Sender<Rotation>,
+    pub(crate) progress: watch::Sender<SecretsDetails>,
 }
 
 /// Returns the associated data for a storage location, so that a ciphertext cannot be decrypted in another row.
@@ -62,7 +62,7 @@ impl Secrets {
     }
 
     /// Returns this node's key rotation progress. A node only rotates keys while it is the leader.
-    pub fn rotation(&self) -> Rotation {
+    pub fn rotation(&self) -> SecretsDetails {
         self.progress.borrow().clone()
     }
 

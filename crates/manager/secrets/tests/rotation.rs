@@ -5,8 +5,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use conclave_cluster_state::settings::SECRETS_ROTATION;
 use conclave_net::ClusterKey;
-use conclave_secrets::{ROTATION_SETTING, SecretError, Secrets, SettingsStore};
+use conclave_secrets::{SecretError, Secrets, SettingsStore};
 use conclave_store::{EncryptedValueKind, EncryptedValueLocation, NewSecret, Store};
 use conclave_testkit::TestDatabase;
 use imbl::OrdMap;
@@ -84,7 +85,7 @@ impl Fixture {
             .0
             .lock()
             .unwrap()
-            .insert(ROTATION_SETTING.into(), request_id);
+            .insert(SECRETS_ROTATION.key().into(), request_id);
     }
 
     fn keys(&self) -> usize {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_filesync::Expected;
-use conclave_runtime::Tasks;
+use conclave_runtime::{Tasks, progress};
 use conclave_snapshots::Snapshots;
 use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{FileCleanup, FileUsage, ResourceWithFiles};
@@ -15,6 +15,8 @@ use conclave_store::{FileCleanup, FileUsage, ResourceWithFiles};
 use crate::{Result, Services, Session};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// One round can remove the files of thousands of deleted deployments.
+const MAX_ROUND_AGE: Duration = Duration::from_secs(1800);
 /// An upload that has not committed this long after its files started to replicate counts as abandoned.
 const ABANDONED_UPLOAD_DELAY: Duration = Duration::from_secs(2 * 3600);
 const BLUEPRINT_AREAS: [&str; 2] = ["blueprints", "uploaded-blueprints"];
@@ -71,7 +73,7 @@ impl Services {
     pub fn start_cleanup(self: &Arc<Self>, tasks: &Tasks) {
         let services = Arc::clone(self);
         let shutdown = tasks.shutdown();
-        tasks.spawn_critical("request cleanup", async move {
+        tasks.spawn_periodic("request cleanup", MAX_ROUND_AGE, async move {
             shutdown.run_until(services.clean_up_periodically()).await;
         });
     }
@@ -79,7 +81,7 @@ impl Services {
     async fn clean_up_periodically(&self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            match self.run_due_cleanups().await {
+            match progress::record(self.run_due_cleanups().await) {
                 Ok(()) => {}
                 Err(error) if error.is_transient() => tracing::debug!(%error, "failed to poll for cleanups; retrying"),
                 Err(error) => tracing::warn!(%error, cause = error.cause, "failed to poll for cleanups; retrying"),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_filesync::{FileReader, FileSync, FileSyncError};
-use conclave_runtime::{Tasks, compute};
+use conclave_runtime::{Tasks, compute, progress};
 use conclave_secrets::Secrets;
 use conclave_store::{NewSnapshot, NewSnapshotJob, Store, request_transaction};
 use conclave_types::ExecutionId;
@@ -94,7 +94,11 @@ impl Snapshots {
                 job_created: Notify::new(),
             }),
         };
-        tasks.spawn_critical("snapshots", Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()));
+        tasks.spawn_periodic(
+            "snapshots",
+            progress::MAX_AGE,
+            Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()),
+        );
         snapshots
     }
 

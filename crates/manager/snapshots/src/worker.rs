@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_runtime::{Backoff, Shutdown, clock, spawn_blocking_future};
+use conclave_runtime::{Backoff, Shutdown, clock, progress, spawn_blocking_future};
 use conclave_store::{SnapshotJob, SnapshotTask, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionStatus};
 use uuid::Uuid;
@@ -22,13 +22,13 @@ const MAX_ATTEMPTS: u32 = 10;
 impl Inner {
     pub(crate) async fn run_worker(self: Arc<Self>, shutdown: Shutdown) {
         while !shutdown.is_requested() {
-            match shutdown.run_until(self.claim()).await {
+            match shutdown.run_until(self.claim()).await.map(progress::record) {
                 None => return,
                 Some(Ok(Some(job))) => {
                     let (inner, stop) = (Arc::clone(&self), shutdown.clone());
                     // The job mixes blocking compression work with async I/O, so it runs on the blocking pool.
-                    let done = spawn_blocking_future(async move { stop.run_until(inner.run_job(&job)).await }).await;
-                    if done.is_ok() {
+                    let running = spawn_blocking_future(async move { stop.run_until(inner.run_job(&job)).await });
+                    if progress::allow(progress::LONG_ROUND, running).await.is_ok() {
                         continue;
                     }
                 }

@@ -20,6 +20,9 @@ use crate::{JsonText, StoreError};
 /// [`PLAN_CACHE_TTL`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
 /// plans look alike.
 const PLANNER_SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
+/// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction that
+/// its manager has abandoned is rolled back.
+const TIMEOUT_SETTINGS: &str = "SET lock_timeout = '30s'; SET idle_in_transaction_session_timeout = '10min'";
 const PLAN_CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any
 /// number of distinct statements.
@@ -232,7 +235,9 @@ impl Deref for Transaction<'_> {
 
 /// Returns the pool hook that configures a new connection.
 pub(crate) fn post_create_hook() -> Hook {
-    Hook::async_fn(|client, _| Box::pin(run_hook_statement(client, PLANNER_SETTINGS)))
+    Hook::async_fn(|client, _| {
+        Box::pin(async move { run_hook_statement(client, &format!("{PLANNER_SETTINGS}; {TIMEOUT_SETTINGS}")).await })
+    })
 }
 
 /// Returns the pool hook that runs before a connection is reused. It limits the statement cache, expires cached plans

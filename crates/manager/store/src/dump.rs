@@ -139,7 +139,9 @@ impl Store {
     pub async fn database_dump(&self) -> Result<DumpReader, StoreError> {
         // The connection is detached from the pool, so that no other caller gets a connection with an open transaction.
         let client = Object::take(self.pooled_client().await?);
-        let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+        // The transaction is idle while the snapshot's files are copied.
+        let begin =
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0";
         client.batch_execute(begin).await.map_err(StoreError::from_read)?;
         // The first query fixes the transaction's snapshot.
         let schema = schema_version(&client).await?;

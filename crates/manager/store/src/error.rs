@@ -93,8 +93,15 @@ impl StoreError {
         if *code == SqlState::LOCK_NOT_AVAILABLE {
             return Self::Unavailable("timed out waiting for another request that changes the same data".into());
         }
+        // The cluster moves the primary away from a damaged node.
+        if [SqlState::DATA_CORRUPTED, SqlState::INDEX_CORRUPTED].contains(code) {
+            return Self::Unavailable(format!("its data is damaged ({})", db.message()));
+        }
+        if *code == SqlState::TOO_MANY_CONNECTIONS {
+            return Self::Unavailable(db.message().to_owned());
+        }
         // This happens in a newly bootstrapped cluster, whose first manager creates the schema just after the database.
-        if *code == SqlState::UNDEFINED_TABLE {
+        if [SqlState::UNDEFINED_TABLE, SqlState::INVALID_SCHEMA_NAME].contains(code) {
             return Self::Unavailable("the schema has not been created yet".into());
         }
         if *code == SqlState::UNIQUE_VIOLATION {

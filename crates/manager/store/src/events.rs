@@ -147,13 +147,17 @@ impl Store {
     }
 
     /// Deletes one batch of the records of executions that ended more than `days` days ago. Returns the number of
-    /// records deleted.
+    /// records deleted. With 0 days, it keeps all records.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn events_expire(&self, days: u16) -> Result<u64, StoreError> {
+        if days == 0 {
+            return Ok(0);
+        }
         let sql = "DELETE FROM events WHERE storage_id = ANY(ARRAY(SELECT v.storage_id FROM events v JOIN executions e ON e.id = v.execution_id
-            WHERE v.reported_timestamp < now() - make_interval(days => $1) AND e.ended_at < now() - make_interval(days => $1)
+            WHERE v.reported_timestamp < (SELECT health.trusted_now()) - make_interval(days => $1)
+                AND e.ended_at < (SELECT health.trusted_now()) - make_interval(days => $1)
             ORDER BY v.reported_timestamp LIMIT 10000 FOR UPDATE OF v SKIP LOCKED))";
         self.client().await?.write(sql, &[&i32::from(days)]).await
     }

@@ -58,7 +58,7 @@ impl Store {
     /// When the database cannot be written.
     pub async fn execution_secrets_expire(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM execution_secrets s USING executions e
-            WHERE e.id = s.execution_id AND e.ended_at < now() - interval '10 minutes'";
+            WHERE e.id = s.execution_id AND e.ended_at < (SELECT health.trusted_now()) - interval '10 minutes'";
         self.client().await?.write(sql, &[]).await?;
         Ok(())
     }

@@ -49,7 +49,8 @@ impl Store {
                 (user_id, username, tenant_name, key, fingerprint, expires_at)
             VALUES ($1, $2, $3, $4, $5, now() + interval '24 hours')
             ON CONFLICT (user_id, username, tenant_name, key)
-            DO UPDATE SET fingerprint = $5, expires_at = excluded.expires_at WHERE k.expires_at <= now()";
+            DO UPDATE SET fingerprint = $5, expires_at = excluded.expires_at
+            WHERE k.expires_at <= (SELECT health.trusted_now())";
         let claimed = client
             .write(claim, &[user_id, username, tenant, key, &fingerprint])
             .await?;
@@ -91,7 +92,8 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn idempotency_keys_expire(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM requests.idempotency_keys WHERE ctid = ANY (ARRAY(
-            SELECT ctid FROM requests.idempotency_keys WHERE expires_at <= now() FOR UPDATE SKIP LOCKED))";
+            SELECT ctid FROM requests.idempotency_keys WHERE expires_at <= (SELECT health.trusted_now())
+            FOR UPDATE SKIP LOCKED))";
         self.client().await?.write(sql, &[]).await.map(drop)
     }
 }

@@ -24,8 +24,9 @@ mod embedded {
 /// Advisory lock key that serializes the migrations of managers that start concurrently. The value is arbitrary but
 /// must not be used for any other lock.
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
-/// See [`Store::revision`].
-pub(crate) const REVISION: &str = "hashtextextended(pg_current_snapshot()::text, 0)";
+/// See [`Store::revision`]. It is the number of transactions that have ended, without the probe commits.
+pub(crate) const REVISION: &str = "(pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+    - (SELECT count(*) FROM pg_snapshot_xip(pg_current_snapshot())) - (SELECT commits FROM health.probes))";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Database connection settings.

@@ -213,7 +213,8 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn remote_tasks_clear(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM remote_tasks t WHERE NOT EXISTS (
-            SELECT FROM executions e WHERE e.id = t.execution_id AND coalesce(e.ended_at > now() - interval '1 min', true))";
+            SELECT FROM executions e WHERE e.id = t.execution_id
+                AND coalesce(e.ended_at > (SELECT health.trusted_now()) - interval '1 min', true))";
         self.client().await?.write(sql, &[]).await.map(drop)
     }
 }

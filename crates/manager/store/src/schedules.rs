@@ -184,6 +184,42 @@ impl Store {
             .collect()
     }
 
+    /// Returns the enabled schedules that have no occurrence in the next minute but may have one later, each with the
+    /// database's current time.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn schedules_waiting(&self) -> Result<Vec<(StoredSchedule, Timestamp)>, StoreError> {
+        let sql = format!(
+            "{SELECT_SCHEDULES} WHERE s.enabled AND (s.next_occurrence <= now() + interval '1 minute') IS NOT TRUE
+                AND (s.until <= now()) IS NOT TRUE"
+        );
+        let rows = self.client().await?.read(&sql, &[]).await?;
+        rows.iter()
+            .map(|row| Ok((schedule_from_row(row)?, row.get("now"))))
+            .collect()
+    }
+
+    /// Makes a schedule continue at `next`. The executions that it started for later times no longer count as its
+    /// occurrences. Returns `false` if the schedule has changed since it was read.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn schedule_rewind(&self, schedule: &StoredSchedule, next: Timestamp) -> Result<bool, StoreError> {
+        let sql = "WITH rewound AS (
+                UPDATE execution_schedules SET next_occurrence = $3, latest_error = NULL, version = version + 1
+                WHERE row_id = $1 AND version = $2 RETURNING row_id),
+            detached AS (
+                UPDATE executions SET schedule_row_id = NULL, occurrence = NULL
+                WHERE schedule_row_id IN (SELECT row_id FROM rewound) AND occurrence >= $3)
+            SELECT FROM rewound";
+        let client = self.client().await?;
+        Ok(client
+            .write_opt(sql, &[&schedule.row_id, &schedule.version, &next])
+            .await?
+            .is_some())
+    }
+
     /// Applies the outcome of an occurrence and advances the schedule to `next`. Returns `false` if the schedule has
     /// changed since it was read, because another manager handled the occurrence first or a user edited the schedule.
     /// It also returns `false` while the deployment is locked; the occurrence then stays due.

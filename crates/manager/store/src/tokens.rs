@@ -62,7 +62,7 @@ impl Store {
         let transaction = client.transaction().await?;
         transaction
             .execute(
-                "DELETE FROM tokens WHERE user_id = $1 AND expires_at < now()",
+                "DELETE FROM tokens WHERE user_id = $1 AND expires_at < health.trusted_now()",
                 &[&new.user],
             )
             .await

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use conclave_events::EventSink;
+use conclave_runtime::progress;
 use conclave_store::{Store, StoreError};
 
 /// Attempts that finish sooner never renew their lease.
@@ -70,7 +71,7 @@ impl LeaseRenewal {
     pub(crate) async fn run(&self, store: &Store) {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
-            if let Err(error) = self.renew(store).await {
+            if let Err(error) = progress::record(self.renew(store).await) {
                 tracing::debug!(%error, "failed to renew the leases on directories; retrying");
             }
         }

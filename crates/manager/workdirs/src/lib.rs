@@ -29,7 +29,7 @@ use std::sync::{Arc, Weak};
 
 use conclave_filesync::{FileSync, Namespace};
 use conclave_operations::{Directories, DirectoryName};
-use conclave_runtime::Tasks;
+use conclave_runtime::{Tasks, progress};
 use conclave_store::Store;
 use conclave_trees::Result;
 use tokio::sync::Notify;
@@ -105,17 +105,20 @@ impl Workdirs {
             leases: Arc::default(),
             used: Arc::default(),
         };
-        let maintained = workdirs.clone();
-        let shutdown = tasks.shutdown();
-        tasks.spawn_critical("working directory maintenance", async move {
-            tokio::select! {
-                () = shutdown.requested() => {}
-                () = maintained.maintain() => {}
-                () = maintained.limit_cache() => {}
-                () = maintained.storage.maintain(&shutdown) => {}
-                () = maintained.leases.run(&maintained.shared.store) => {}
-            }
-        });
+        let this = workdirs.clone();
+        let cleanup = tasks.until_shutdown(async move { this.maintain().await });
+        tasks.spawn_periodic("directory cleanup", progress::LONG_ROUND, cleanup);
+        let this = workdirs.clone();
+        tasks.spawn_event_loop(
+            "directory cache",
+            tasks.until_shutdown(async move { this.limit_cache().await }),
+        );
+        let (storage, shutdown) = (workdirs.storage.clone(), tasks.shutdown());
+        let collection = tasks.until_shutdown(async move { storage.maintain(&shutdown).await });
+        tasks.spawn_periodic("directory garbage collection", progress::LONG_ROUND, collection);
+        let this = workdirs.clone();
+        let renewal = tasks.until_shutdown(async move { this.leases.run(&this.shared.store).await });
+        tasks.spawn_periodic("directory leases", progress::MAX_AGE, renewal);
         Ok(workdirs)
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use conclave_filesync::{FileSyncError, run_blocking};
 use conclave_operations::{Area, Directories, DirectoryName};
-use conclave_runtime::Backoff;
+use conclave_runtime::{Backoff, progress};
 use conclave_store::FileOwner;
 use conclave_trees::Purpose;
 
@@ -61,6 +61,7 @@ impl Workdirs {
                 tokio::time::sleep(backoff.next_delay()).await;
                 continue;
             }
+            progress::record_success();
             backoff.reset();
             let changed = async { status.wait_for(|status| status.seen != seen).await.is_ok() };
             if tokio::time::timeout(IDLE_TIMEOUT, changed).await == Ok(false) {

@@ -76,6 +76,8 @@ pub(crate) enum OpenRequest {
     /// Suspends the processes of the deployment with this number. The worker responds with [`FromWorker::Paused`], also
     /// to each [`FromManager::Ping`]. The processes resume when the pings stop.
     Pause(i64),
+    /// Runs a trivial process in a sandbox. The worker responds with an empty [`FromWorker::File`].
+    Probe,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

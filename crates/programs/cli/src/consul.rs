@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Subcommand, ValueEnum};
-use conclave_cluster_state::Command;
+use conclave_cluster_state::settings::CONSUL_ACL;
 use serde_json::json;
 
 use crate::cluster::{NodeArgs, identity};
@@ -47,11 +47,7 @@ async fn set_acl(node: &NodeArgs, mode: AclMode) -> Result<()> {
         AclMode::Enabled => "enabled",
         AclMode::Disabled => "disabled",
     };
-    let setting = Command::PutSetting {
-        key: conclave_consul_api::ACL_SETTING.into(),
-        value: value.into(),
-    };
-    admin.propose(setting).await?;
+    admin.propose(CONSUL_ACL.put(&value.to_owned())).await?;
     node.print_result(
         &json!({"acl": value}),
         &format!("Consul API token authentication: {value}"),

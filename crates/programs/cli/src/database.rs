@@ -1,5 +1,6 @@
-//! `conclave database`: manages database users and upgrades PostgreSQL.
+//! `conclave database`: manages database users, rebuilds a node's database, and upgrades PostgreSQL.
 
+mod rebuild;
 mod upgrade;
 
 use std::process::ExitCode;
@@ -7,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use conclave_auth::new_secret;
-use conclave_postgres::{DATABASE, Login, Logins};
+use conclave_postgres::{DATABASE, DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
 use serde_json::json;
 
 use crate::cluster::{NodeArgs, identity};
@@ -21,6 +22,17 @@ pub(crate) enum DatabaseCommand {
     /// These users can read all tables, including password hashes and encrypted secrets.
     #[command(subcommand)]
     Login(LoginCommand),
+    /// Replace a node's copy of the database with a copy of the primary's.
+    ///
+    /// If the node is the primary, another one takes over first. The old data stays in `postgres/data.before-rebuild`.
+    /// A node with a damaged page is rebuilt automatically.
+    #[command(after_help = "Example:\n  conclave database rebuild node2")]
+    Rebuild {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Name of the node.
+        name: String,
+    },
     /// Upgrade to the newest PostgreSQL major version that all nodes have installed.
     ///
     /// Clients wait while the data is copied. In a single-node cluster, stop the node first.
@@ -39,6 +51,9 @@ pub(crate) enum LoginCommand {
         /// Also allow writes.
         #[arg(long)]
         writes: bool,
+        /// The maximum number of concurrent sessions.
+        #[arg(long, default_value_t = DEFAULT_LOGIN_CONNECTIONS, value_parser = clap::value_parser!(u16).range(1..))]
+        connections: u16,
     },
     /// List the database users.
     List(NodeArgs),
@@ -64,6 +79,7 @@ async fn open_logins(node: &NodeArgs) -> Result<(Logins, String, u16)> {
 pub(crate) async fn run(command: DatabaseCommand) -> Result<ExitCode> {
     match command {
         DatabaseCommand::Login(command) => login(command).await?,
+        DatabaseCommand::Rebuild { node, name } => rebuild::run(&node, &name).await?,
         DatabaseCommand::Upgrade(node) => upgrade::run(&node).await?,
     }
     Ok(ExitCode::SUCCESS)
@@ -71,9 +87,19 @@ pub(crate) async fn run(command: DatabaseCommand) -> Result<ExitCode> {
 
 async fn login(command: LoginCommand) -> Result<()> {
     match command {
-        LoginCommand::Create { node, name, writes } => {
+        LoginCommand::Create {
+            node,
+            name,
+            writes,
+            connections,
+        } => {
             let (logins, host, port) = open_logins(&node).await?;
-            let (password, login) = (new_secret(PASSWORD_LENGTH), Login { name, writes });
+            let password = new_secret(PASSWORD_LENGTH);
+            let login = Login {
+                name,
+                writes,
+                connections: Some(connections),
+            };
             logins.create(&login, &password).await?;
             let value = json!({"name": login.name, "writes": writes, "password": password, "host": host, "port": port});
             let text = format!(

@@ -62,7 +62,7 @@ pub(crate) async fn support_bundle(BundleCommand { node, file }: BundleCommand) 
     let checks = examine(&config, &[], &std::env::current_exe()?).await?;
     let status = fetch_status(&config)
         .await
-        .unwrap_or_else(|error| json!({"error": format!("{error:#}")}));
+        .map_or_else(|error| json!({"error": format!("{error:#}")}), |status| json!(status));
     let os_release = std::fs::read_to_string("/etc/os-release").unwrap_or_else(|error| error.to_string());
     let files = vec![
         (

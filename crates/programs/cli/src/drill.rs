@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_consul_api::{DrillReport, Severity};
 use conclave_drill::{ProcessFault, Runner, Step};
 use conclave_localcluster::{LocalCluster, default_dir};
 use conclave_runtime::ShutdownTrigger;
+use conclave_status::{DrillReport, Severity};
 use serde_json::json;
 
 use crate::interrupt::Interrupts;

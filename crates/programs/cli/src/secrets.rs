@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
-use conclave_cluster_state::Command;
-use conclave_secrets::ROTATION_SETTING;
-use serde_json::{Value, json};
+use conclave_cluster_state::settings::SECRETS_ROTATION;
+use conclave_status::details::SecretsDetails;
+use conclave_status::{ClusterStatus, NodeReport};
+use serde_json::json;
 use uuid::Uuid;
 
 use crate::cluster::{NodeArgs, fetch_status};
@@ -33,27 +34,27 @@ pub(crate) async fn run(command: SecretsCommand) -> Result<ExitCode> {
 /// interrupted.
 async fn rotate(node: &NodeArgs) -> Result<()> {
     let (config, admin) = node.connect()?;
-    let request_id = Uuid::new_v4().to_string();
-    let setting = Command::PutSetting {
-        key: ROTATION_SETTING.into(),
-        value: request_id.as_str().into(),
-    };
-    admin.propose(setting).await?;
+    let request_id = Uuid::new_v4();
+    admin.propose(SECRETS_ROTATION.put(&request_id)).await?;
     let deadline = Instant::now() + ROTATION_TIMEOUT;
     loop {
         // Errors are ignored, because the local node may be losing its leader or restarting.
-        let status = fetch_status(&config).await.unwrap_or_default();
-        if let Some(done) = rotation_result(&status, &request_id) {
-            let text = format!(
-                "key {} now encrypts all secrets: {} values were re-encrypted",
-                done["generation"], done["sealed_anew"]
+        let status = fetch_status(&config).await.ok();
+        if let Some(done) = status.as_ref().and_then(|status| rotation_result(status, request_id)) {
+            let SecretsDetails {
+                generation,
+                reencrypted,
+                unreadable,
+                ..
+            } = *done;
+            node.print_result(
+                &json!({"generation": generation, "sealed_anew": reencrypted, "unreadable": unreadable}),
+                &format!("key {generation} now encrypts all secrets: {reencrypted} values were re-encrypted"),
             );
-            node.print_result(&done, &text);
-            if done["unreadable"] != 0 {
+            if unreadable > 0 {
                 bail!(
-                    "{} values cannot be decrypted with any key of this cluster and were left unchanged; the \
-                     leader's log lists them",
-                    done["unreadable"]
+                    "{unreadable} values cannot be decrypted with any key of this cluster and were left unchanged; the \
+                     leader's log lists them"
                 );
             }
             return Ok(());
@@ -70,11 +71,7 @@ async fn rotate(node: &NodeArgs) -> Result<()> {
 }
 
 /// Returns the leader's result for a rotation request, once the rotation has finished.
-fn rotation_result(status: &Value, request_id: &str) -> Option<Value> {
-    let nodes = status["nodes"].as_array()?.iter();
-    let mut rotations = nodes.map(|node| &node["report"]["parts"]["secrets"]["details"]);
-    let done = rotations.find(|rotation| rotation["order"] == request_id)?;
-    Some(json!({
-        "generation": done["generation"], "sealed_anew": done["sealed_anew"], "unreadable": done["unreadable"],
-    }))
+fn rotation_result(status: &ClusterStatus, request_id: Uuid) -> Option<&SecretsDetails> {
+    let mut rotations = status.reports().filter_map(NodeReport::secrets);
+    rotations.find(|rotation| rotation.request_id == Some(request_id))
 }

@@ -3,7 +3,7 @@
 //! All times are in seconds since the start of the drill.
 
 use conclave_config::NodeConfig;
-use conclave_consul_api::{LatencySample, Objective, Phase, StepReport};
+use conclave_status::{LatencySample, Objective, Phase, StepReport};
 
 /// Number of latency samples above which their interval grows, to keep a report small.
 const MAX_LATENCY_SAMPLES: f64 = 400.0;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use anyhow::{Context, Result};
-use conclave_consul_api::{ClusterStatus, NodeStatus};
+use conclave_status::{ClusterStatus, NodeStatus};
 use serde::{Deserialize, Serialize};
 
 /// What happens to a node.

@@ -1,5 +1,6 @@
 //! The messages between a drill's runner and the managers, on `ports.internal`.
 
+use conclave_cluster_state::settings::{Setting, drill_lock};
 use conclave_cluster_state::{ClusterState, Command};
 use conclave_net::NodeIdentity;
 use conclave_runtime::FailureTimeout;
@@ -11,7 +12,9 @@ use crate::plan::Fault;
 
 /// Duration of a fault. It is longer than a failover.
 pub(crate) const FAULT_DURATION: FailureTimeout = FailureTimeout::from_secs(4);
-const LOCK_SETTING: &str = "drill.lock";
+const LOCK: Setting<Option<Lock>> = drill_lock();
+/// A lock that lasts longer was taken while a clock was ahead.
+const MAX_LOCK_SECONDS: i64 = 3600;
 
 /// Returns the valid values of the `Authorization` header, newest first. They are derived from the member keys, so
 /// only an account that can read a current member's identity can run a drill.
@@ -29,15 +32,17 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
+    /// Returns the lock. One that cannot be decoded would never expire, so it counts as absent.
     pub(crate) fn read(state: &ClusterState) -> Option<Self> {
-        Self::deserialize(state.settings().get(LOCK_SETTING)?).ok()
+        state.setting_or_default(&LOCK)
     }
 
     pub(crate) fn write(lock: Option<Self>) -> Command {
-        Command::PutSetting {
-            key: LOCK_SETTING.to_owned(),
-            value: serde_json::json!(lock),
-        }
+        LOCK.put(&lock)
+    }
+
+    pub(crate) fn is_held_at(&self, now: Timestamp) -> bool {
+        self.until > now && self.until.duration_since(now).as_secs() < MAX_LOCK_SECONDS
     }
 }
 

@@ -8,9 +8,9 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use conclave_cluster_state::NodeRecord;
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Inspection};
-use conclave_consul_api::{ClusterStatus, DrillReport, Severity, StepReport};
 use conclave_net::NodeIdentity;
 use conclave_runtime::{FailureTimeout, Shutdown, ShutdownTrigger, clock};
+use conclave_status::{ClusterStatus, DrillReport, Severity, StepReport};
 use futures::future::join_all;
 use uuid::Uuid;
 
@@ -161,7 +161,7 @@ impl Runner {
             .state(own)
             .await?
             .lock
-            .is_some_and(|lock| lock.until > clock::now()))
+            .is_some_and(|lock| lock.is_held_at(clock::now())))
     }
 
     /// Checks that the step has a target. Roles move during a drill, so every node must support the fault.
@@ -259,13 +259,20 @@ impl Runner {
             steps,
         };
         // The caller still gets the measurements if the drill has left the cluster unable to store them.
-        if let Err(error) = report.store(&self.admin).await {
+        if let Err(error) = self.store(&report).await {
             report.passed = false;
             report
                 .error
                 .get_or_insert_with(|| format!("failed to store the report: {error}"));
         }
         Ok(report)
+    }
+
+    async fn store(&self, report: &DrillReport) -> Result<()> {
+        for command in report.store_commands() {
+            self.admin.propose(command).await?;
+        }
+        Ok(())
     }
 
     async fn unless_interrupted(&self, work: impl Future<Output = Result<()>>) -> Result<()> {
@@ -288,7 +295,7 @@ impl Run<'_> {
     async fn take_lock(&self, node: &NodeRecord) -> Result<()> {
         if let Some(lock) = self.runner.client.state(node).await?.lock {
             ensure!(
-                lock.run == self.id || lock.until <= clock::now(),
+                lock.run == self.id || !lock.is_held_at(clock::now()),
                 "another drill has started"
             );
         }

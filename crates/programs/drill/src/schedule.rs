@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use chrono::DateTime;
 use conclave_consensus::Consensus;
-use conclave_runtime::clock;
+use conclave_runtime::{clock, progress};
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::{SignedDuration, Timestamp};
@@ -12,6 +12,7 @@ use crate::Runner;
 
 /// The longest sleep between two looks at the clock, which may be adjusted in the meantime.
 const MAX_SLEEP: SignedDuration = SignedDuration::from_secs(60);
+const MIN_SLEEP: SignedDuration = SignedDuration::from_millis(1);
 
 /// The times of the scheduled drills.
 pub struct DrillSchedule(Cron);
@@ -46,19 +47,25 @@ impl DrillSchedule {
     /// Runs a drill at each scheduled time at which this node is the leader. A missed time is skipped, because a drill
     /// at an unexpected time would surprise the operators.
     pub async fn run(self, runner: Runner, consensus: Consensus) {
-        while let Some(next) = self.next_after(clock::now()) {
-            while clock::now() < next {
-                tokio::time::sleep(next.duration_since(clock::now()).min(MAX_SLEEP).unsigned_abs()).await;
-            }
+        loop {
+            progress::record_success();
+            // The next time is computed anew after each sleep, because the clock may have been corrected.
+            let next = self.next_after(clock::now()).unwrap_or(Timestamp::MAX);
+            tokio::time::sleep(
+                next.duration_since(clock::now())
+                    .clamp(MIN_SLEEP, MAX_SLEEP)
+                    .unsigned_abs(),
+            )
+            .await;
+            let is_due = (SignedDuration::ZERO..MAX_SLEEP).contains(&clock::now().duration_since(next));
             let is_leader = consensus.leadership().borrow().is_leader;
-            if is_leader
-                && clock::now().duration_since(next) < MAX_SLEEP
-                && let Err(error) = run_once(&runner).await
+            if is_due
+                && is_leader
+                && let Err(error) = progress::allow(progress::LONG_ROUND, run_once(&runner)).await
             {
                 tracing::warn!("failed to start the scheduled drill: {error:#}");
             }
         }
-        std::future::pending().await
     }
 }
 

@@ -12,12 +12,13 @@ use axum::routing::{delete, get, post, put};
 use conclave_auth::ApiToken;
 use conclave_cluster_state::database::ChangeKind;
 use conclave_consensus::Consensus;
-use conclave_consul_api::{DrillReport, Severity, collect};
 use conclave_messaging::Broker;
 use conclave_net::NodeIdentity;
 use conclave_postgres::Database;
 use conclave_runtime::process::{Process, Signal};
 use conclave_runtime::{Tasks, clock};
+use conclave_status::{DrillReport, Severity};
+use conclave_status_api::StatusCollector;
 use conclave_store::{NewToken, Store, StoreError, retry_on_unavailable};
 use http::{StatusCode, header};
 use uuid::Uuid;
@@ -36,6 +37,7 @@ type Failure = (StatusCode, String);
 /// The components of a node that a drill uses.
 pub struct DrillTarget {
     pub consensus: Consensus,
+    pub status: StatusCollector,
     pub identity: NodeIdentity,
     pub store: Store,
     /// The node's PostgreSQL, unless the database is external.
@@ -73,7 +75,7 @@ impl DrillTarget {
             Lock::read(&state).is_some_and(|lock| lock.run == request.run),
             "another drill has started"
         );
-        if let Some(cause) = collect(&self.consensus).await.causes_from(Severity::Error).next() {
+        if let Some(cause) = self.status.status().await.causes_from(Severity::Error).next() {
             bail!("the cluster is not healthy: {}: {}", cause.what, cause.why);
         }
         tracing::warn!(fault = ?request.fault, "a drill is injecting a fault into this node");

@@ -12,7 +12,7 @@ use conclave_net::NodeIdentity;
 use conclave_postgres::{Database, REPLICATION_USER};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
-use serde_json::Value;
+use conclave_status::details::ArchiveDetails;
 
 /// Returns the maximum age of a WAL segment before it is switched so that it can be archived. Returns `None` if backups
 /// are not configured.
@@ -99,11 +99,8 @@ impl Archive {
         Ok(Self(Some(conclave_backup::Archive::start(&options, tasks))))
     }
 
-    /// Returns the cause if the archive is unhealthy, and its details.
-    pub(crate) fn health(&self) -> (Option<String>, Value) {
-        let Some(report) = self.0.as_ref().map(conclave_backup::Archive::report) else {
-            return (None, Value::Null);
-        };
-        (report.cause(), serde_json::to_value(&report).unwrap_or(Value::Null))
+    /// Returns the cause if the archive is unhealthy, and its details. Returns `None` if no target is configured.
+    pub(crate) fn health(&self) -> Option<(Option<String>, ArchiveDetails)> {
+        self.0.as_ref().map(conclave_backup::Archive::health)
     }
 }

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
+use conclave_cluster_state::settings::ADMIN_PASSWORD_HASH;
 use conclave_consensus::Consensus;
 use conclave_postgres::Database;
 use conclave_runtime::{Backoff, Shutdown, Tasks};
 use conclave_store::{Store, StoreError};
 use tokio::sync::watch;
-
-/// The cluster setting that holds the first administrator's password hash.
-pub(crate) const ADMIN_SETTING: &str = "admin_password_hash";
 
 /// Starts the bootstrap task. The returned value becomes `true` once the database is ready for this version.
 ///
@@ -40,11 +38,10 @@ async fn run(store: &Store, consensus: &Consensus, managed: Option<&Database>, s
         let Some(Ok(state)) = shutdown.run_until(initialized).await else {
             return false;
         };
-        state
-            .settings()
-            .get(ADMIN_SETTING)
-            .and_then(|value| value.as_str())
-            .map(str::to_owned)
+        state.setting(&ADMIN_PASSWORD_HASH).unwrap_or_else(|error| {
+            tracing::error!(%error, "the first administrator cannot be created");
+            None
+        })
     };
     let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
     if let Some(managed) = managed {

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, NodeCondition, avoided_nodes, is_failover_paused};
-use tokio::sync::watch;
+use conclave_postgres::Database;
+use conclave_runtime::progress;
 
-use crate::disk::DiskSpace;
-use crate::store_probe::StoreProbe;
+use crate::monitors::Monitors;
 
+/// The name of the periodic task.
+pub(crate) const TASK: &str = "node condition";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a leadership transfer that failed, because each attempt pauses Raft's writes.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -17,9 +19,8 @@ const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(crate) struct ConditionReporter {
     pub(crate) consensus: Consensus,
     pub(crate) never_primary: bool,
-    pub(crate) disk_space: watch::Receiver<Option<DiskSpace>>,
-    pub(crate) store: StoreProbe,
-    pub(crate) is_file_port_blocked: watch::Receiver<bool>,
+    pub(crate) database: Option<Database>,
+    pub(crate) monitors: Monitors,
 }
 
 impl ConditionReporter {
@@ -27,11 +28,13 @@ impl ConditionReporter {
         let me = self.consensus.me();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
+            progress::record_success();
             let state = self.consensus.state().borrow().clone();
             let condition = NodeCondition {
                 never_primary: self.never_primary,
-                low_disk: self.disk_space.borrow().is_some_and(|space| space.is_low),
-                cannot_commit: self.store.is_unreachable() || *self.is_file_port_blocked.borrow(),
+                low_disk: self.monitors.disk.space().is_some_and(|space| space.is_low),
+                cannot_commit: self.monitors.cannot_commit(),
+                needs_rebuild: self.database.as_ref().is_some_and(Database::needs_rebuild),
             };
             let leadership = self.consensus.leadership().borrow().clone();
             if leadership.has_quorum && condition != NodeCondition::of(&state, me) {

@@ -1,20 +1,20 @@
 //! The node's database, which is either managed by the cluster or external.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
-use conclave_consul_api::CauseCode;
 use conclave_net::NodeIdentity;
-use conclave_postgres::coordinator::Role;
-use conclave_postgres::{Database, DatabaseOptions, DatabaseProblem, ExternalDatabase, ExternalOptions};
-use conclave_runtime::Tasks;
+use conclave_postgres::{Database, DatabaseOptions, ExternalDatabase, ExternalOptions};
 use conclave_runtime::account::Account;
-use serde_json::Value;
+use conclave_runtime::{Tasks, WaitTimer};
+use conclave_status::details::PostgresDetails;
+use conclave_status::{CauseCode, Problem};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::archive;
-use crate::report::Problem;
 
 /// A managed or an external database.
 #[derive(Clone)]
@@ -58,6 +58,7 @@ impl DatabaseBackend {
         proxy: TcpListener,
         relay: TcpListener,
         consensus: &Consensus,
+        disk_wait: WaitTimer,
         control_plane: &Tasks,
     ) -> Result<(Self, DatabaseLogin, axum::Router)> {
         let login = DatabaseLogin::new(config, identity)?;
@@ -79,6 +80,8 @@ impl DatabaseBackend {
             account: Account::for_children(&config.accounts.postgres)?,
             identity: identity.clone(),
             archive_timeout: archive::max_segment_age(config),
+            verify_interval: Some(Duration::from_secs(config.database.verify_interval)).filter(|time| !time.is_zero()),
+            disk_wait,
             proxy,
             relay,
             primary_wait_timeout: config.database.client_wait(),
@@ -124,27 +127,24 @@ impl DatabaseBackend {
     ///
     /// `is_non_voter` is set if this node does not vote, like the last node in a cluster of even size. Its standby then
     /// deliberately acknowledges no commits until it is needed, and still counts as healthy.
-    pub(crate) fn health(&self, is_non_voter: bool) -> (Option<Problem>, Value) {
+    pub(crate) fn health(&self, is_non_voter: bool) -> (Option<Problem>, PostgresDetails) {
         match self {
             Self::Managed(database) => {
                 let mut status = database.status();
-                if is_non_voter && status.observation.role == Role::Standby && status.observation.streaming {
+                let is_outside_quorum = is_non_voter && status.code == Some(CauseCode::ReplicationChange);
+                if is_outside_quorum && status.observation.streaming && !database.needs_rebuild() {
                     status.cause = None;
                     status.healthy = true;
                 }
-                let details = serde_json::to_value(&status).unwrap_or(Value::Null);
-                let code = match status.problem {
-                    Some(DatabaseProblem::NotStreaming) => CauseCode::StandbyNotStreaming,
-                    Some(DatabaseProblem::ChangeInProgress) => CauseCode::ReplicationChange,
-                    Some(DatabaseProblem::StandbyLag) => CauseCode::ReplicationLag,
-                    Some(DatabaseProblem::WrongRole) | None => CauseCode::PostgresUnhealthy,
-                };
-                (status.cause.map(|cause| (code, cause)), details)
+                (
+                    status.code.zip(status.cause.clone()),
+                    PostgresDetails::Managed(status.into()),
+                )
             }
             Self::External(database) => {
                 let status = database.status();
-                let details = serde_json::to_value(&status).unwrap_or(Value::Null);
-                (status.cause.map(|cause| (CauseCode::PostgresUnhealthy, cause)), details)
+                let problem = status.cause.clone().map(|cause| (CauseCode::PostgresUnhealthy, cause));
+                (problem, PostgresDetails::External(status))
             }
         }
     }

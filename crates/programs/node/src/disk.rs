@@ -1,15 +1,21 @@
-//! Monitors the free space on the disk that holds the data directory, and keeps a reserve for when it fills up.
+//! Monitors the disk that holds the data directory: whether it completes a sync, and its free space. It also keeps a
+//! reserve for when the disk fills up.
 //!
 //! The reserve is a file. Deleting it gives Raft and PostgreSQL enough space to hand their roles to another node.
 
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use conclave_runtime::Tasks;
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, progress};
+use nix::errno::Errno;
 use tokio::sync::watch;
 
+/// The name of the periodic task.
+pub(crate) const TASK: &str = "disk probe";
+const HUNG_AFTER: FailureTimeout = FailureTimeout::from_secs(3);
+const PROBE_FILE: &str = "disk-probe";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESERVE_FILE: &str = "reserve";
 /// The size of four WAL segments.
@@ -45,28 +51,112 @@ impl DiskSpace {
     }
 }
 
-/// Starts a task that measures the disk space and manages the reserve. An unresponsive disk only blocks that task.
-pub(crate) fn watch(dir: PathBuf, tasks: &Tasks) -> watch::Receiver<Option<DiskSpace>> {
-    let (publish, space) = watch::channel(None::<DiskSpace>);
-    let shutdown = tasks.shutdown();
-    tasks.spawn_critical("disk space", async move {
-        while !shutdown.is_requested() {
-            let (dir, was_low) = (dir.clone(), publish.borrow().is_some_and(|space| space.is_low));
-            let measurement = tokio::task::spawn_blocking(move || check(&dir, was_low));
-            let Some(found) = shutdown.run_until(measurement).await else {
-                return;
-            };
-            publish.send_replace(found.ok().flatten());
-            shutdown.sleep(POLL_INTERVAL).await;
-        }
-    });
-    space
+#[derive(Debug, Clone, Default)]
+struct Measurement {
+    space: Option<DiskSpace>,
+    /// The duration of the last sync, or its error.
+    sync: Option<Result<Duration, String>>,
+}
+
+/// The running probe. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct DiskProbe {
+    last: watch::Receiver<Measurement>,
+    wait: WaitTimer,
+}
+
+impl DiskProbe {
+    /// Starts a task that measures the disk and manages the reserve. A hung disk blocks only that task.
+    pub(crate) fn start(dir: PathBuf, tasks: &Tasks) -> Self {
+        let (publish, last) = watch::channel(Measurement::default());
+        let wait = WaitTimer::default();
+        let timer = wait.clone();
+        let probing = async move {
+            loop {
+                let was_low = publish.borrow().space.is_some_and(|space| space.is_low);
+                let (dir, timer) = (dir.clone(), timer.clone());
+                let measured = tokio::task::spawn_blocking(move || measure(&dir, was_low, &timer)).await;
+                let measurement = measured.unwrap_or_default();
+                match &measurement.sync {
+                    Some(Ok(_)) => progress::record_success(),
+                    Some(Err(error)) => progress::record_failure(error),
+                    None => {}
+                }
+                publish.send_replace(measurement);
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tasks.spawn_periodic(TASK, progress::MAX_AGE, tasks.until_shutdown(probing));
+        Self { last, wait }
+    }
+
+    pub(crate) fn wait_timer(&self) -> WaitTimer {
+        self.wait.clone()
+    }
+
+    pub(crate) fn space(&self) -> Option<DiskSpace> {
+        self.last.borrow().space
+    }
+
+    pub(crate) fn sync_time(&self) -> Option<Duration> {
+        self.last.borrow().sync.clone()?.ok()
+    }
+
+    /// Returns the time since the disk last completed a sync, if it counts as hung.
+    pub(crate) fn hung_for(&self) -> Option<Duration> {
+        Some(self.wait.current()).filter(|wait| *wait >= HUNG_AFTER.get())
+    }
+
+    /// Describes a disk that hangs or keeps failing.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let seconds = self.hung_for()?.as_secs();
+        Some(match &self.last.borrow().sync {
+            Some(Err(error)) => format!("writes to the data disk have failed for {seconds} s: {error}"),
+            _ => format!("a write to the data disk has not finished for {seconds} s"),
+        })
+    }
+}
+
+/// A disk that returns errors is as unusable as one that hangs, so its wait continues. A full disk has its own handling.
+fn measure(dir: &Path, was_low: bool, timer: &WaitTimer) -> Measurement {
+    timer.set_waiting(true);
+    let space = check(dir, was_low);
+    let started = Instant::now();
+    let sync = write_and_sync(&dir.join(PROBE_FILE));
+    let is_full = |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    timer.set_waiting(
+        sync.as_ref()
+            .is_err_and(|error| !is_full(error) && !is_out_of_files(error)),
+    );
+    Measurement {
+        space,
+        sync: Some(sync.map(|()| started.elapsed()).map_err(|error| error.to_string())),
+    }
+}
+
+fn is_out_of_files(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error().map(Errno::from_raw),
+        Some(Errno::EMFILE | Errno::ENFILE)
+    )
+}
+
+/// Overwrites the same block each time, which needs no free space on most file systems.
+fn write_and_sync(path: &Path) -> io::Result<()> {
+    let file = std::fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all_at(b"conclave\n", 0)?;
+    file.sync_data()
 }
 
 /// Returns whether a full disk caused an error. The components wrap system errors in different ways, but all keep their
 /// text.
 pub(crate) fn is_out_of_space(error: &anyhow::Error) -> bool {
-    format!("{error:#}").contains(&io::Error::from(nix::errno::Errno::ENOSPC).to_string())
+    format!("{error:#}").contains(&io::Error::from(Errno::ENOSPC).to_string())
 }
 
 /// Waits until the disk has enough space for the node to start, or cannot be measured.

@@ -25,7 +25,7 @@ impl Elections {
 
 pub(crate) fn watch(consensus: Consensus, tasks: &Tasks) -> watch::Receiver<Elections> {
     let ((publish, elections), shutdown) = (watch::channel(Elections::default()), tasks.shutdown());
-    tasks.spawn_critical("election count", async move {
+    tasks.spawn_event_loop("election count", async move {
         let (mut leadership, mut last) = (consensus.leadership(), None);
         loop {
             let view = leadership.borrow_and_update().clone();

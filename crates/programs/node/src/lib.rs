@@ -3,6 +3,7 @@
 //! This is the only crate that depends on all components. It binds every port before it starts anything, starts the
 //! components from the control plane upwards, and stops them in reverse order.
 
+mod api_probe;
 mod archive;
 mod backlog;
 mod bootstrap;
@@ -13,12 +14,15 @@ mod disk;
 pub mod doctor;
 mod elections;
 mod file_probe;
+mod ldap_probe;
 mod lifecycle;
 mod links;
 mod listeners;
+mod load_shedding;
 mod log_bundles;
 mod loopback;
 mod messaging;
+mod monitors;
 mod operations;
 mod password_reset;
 mod plugin_source;
@@ -27,13 +31,15 @@ mod primary_changes;
 mod public_ports;
 mod report;
 mod request_metrics;
-pub mod restart;
+mod restart;
 mod secrets;
 mod servers;
+mod shared_settings;
 mod signals;
 mod standalone;
 mod startup;
 mod store_probe;
+mod stuck_executions;
 mod view;
 
 use conclave_cluster_state::NodePorts;

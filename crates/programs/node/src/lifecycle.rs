@@ -199,7 +199,7 @@ async fn wait_for_stop_cause(
     let signalled = async {
         loop {
             match next_request().await {
-                Request::LogStatus => log_status(&node.consensus).await,
+                Request::LogStatus => log_status(node).await,
                 Request::Reload => match config_file.map_or(Ok(()), check_config_file) {
                     Ok(()) => return Request::Reload,
                     Err(error) => tracing::error!("not restarting, because the configuration is invalid: {error:#}"),
@@ -234,8 +234,8 @@ fn check_config_file(file: &Path) -> Result<()> {
     crate::check_known_address(&config, &identity)
 }
 
-async fn log_status(consensus: &Consensus) {
-    let status = conclave_consul_api::collect(consensus).await;
+async fn log_status(node: &RunningNode) {
+    let status = node.status.status().await;
     tracing::info!(status = %serde_json::json!(status), "cluster status, as requested by a signal");
 }
 

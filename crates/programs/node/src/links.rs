@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use conclave_cluster_state::NodeId;
 use conclave_gossip::detector::{Liveness, PeerView};
+use conclave_status::details::{LinkDetails, LinkState, PeerFacts};
 
 /// Returns a description of this node's network problems, if there are any.
 ///
@@ -41,6 +42,26 @@ fn describe_problem(
             "one-way network partition to {peer_name}: it does not receive this node's heartbeats"
         )),
         Liveness::Alive => None,
+    }
+}
+
+pub(crate) fn details(peer: &PeerView) -> LinkDetails {
+    LinkDetails {
+        verdict: match peer.verdict {
+            Liveness::Unknown => LinkState::Unknown,
+            Liveness::Alive => LinkState::Alive,
+            Liveness::Lossy => LinkState::Lossy,
+            Liveness::Suspected => LinkState::Suspected,
+            Liveness::Gone => LinkState::Gone,
+        },
+        for_ms: u64::try_from(peer.state_duration.as_millis()).unwrap_or(u64::MAX),
+        hears_us: peer.hears_us,
+        hears: peer.hears.iter().map(|id| id.0).collect(),
+        round_trip_us: peer.round_trip.and_then(|time| u64::try_from(time.as_micros()).ok()),
+        facts: PeerFacts {
+            load: peer.facts.load,
+            faults: peer.facts.faults,
+        },
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use conclave_runtime::{Shutdown, compute};
+use conclave_runtime::{Shutdown, compute, progress};
 use conclave_store::Store;
 use nix::fcntl::OFlag;
 use zip::write::{SimpleFileOptions, ZipWriter};
@@ -24,7 +24,8 @@ const SERVER_LOGS: [&str; 3] = [
 
 pub(crate) async fn contribute(store: Store, node: String, data_dir: PathBuf, shutdown: Shutdown) {
     while shutdown.sleep(POLL_INTERVAL).await {
-        if let Some(Err(error)) = shutdown.run_until(process_open_bundles(&store, &node, &data_dir)).await {
+        let processed = shutdown.run_until(process_open_bundles(&store, &node, &data_dir)).await;
+        if let Some(Err(error)) = processed.map(progress::record) {
             tracing::debug!(%error, "failed to contribute to a log bundle; retrying");
         }
     }

@@ -3,16 +3,14 @@
 use std::net::SocketAddr;
 
 use conclave_config::NodeConfig;
-use conclave_consul_api::CauseCode;
 use conclave_events::{EventPipeline, EventSink, PipelineOptions};
 use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState};
 use conclave_net::NodeIdentity;
-use conclave_runtime::Tasks;
+use conclave_runtime::{Tasks, progress};
+use conclave_status::details::{BrokerDetails, SinkDetails};
+use conclave_status::{CauseCode, Problem};
 use conclave_store::Store;
-use serde_json::{Value, json};
 use tokio::sync::watch;
-
-use crate::report::Problem;
 
 /// The messaging handles that the reporter and the executor need. Cheap to clone.
 #[derive(Clone)]
@@ -59,8 +57,9 @@ impl Messaging {
         let log_bytes = config.operations.tenant_log.saturating_mul(1 << 20);
         let filter = conclave_executor::LogFilter::new(store.clone(), secrets.clone(), log_bytes);
         let sink = EventSink::start(store.clone(), std::sync::Arc::new(filter), services);
-        services.spawn(
+        services.spawn_periodic(
             "event retention",
+            progress::MAX_AGE * 5,
             conclave_events::run_retention(store.clone(), config.retention.events_days, services.shutdown()),
         );
         let options = PipelineOptions {
@@ -74,7 +73,7 @@ impl Messaging {
     }
 
     /// Returns the cause if messaging is unhealthy, and its details.
-    pub(crate) fn health(&self) -> (Option<Problem>, Value) {
+    pub(crate) fn health(&self) -> (Option<Problem>, BrokerDetails) {
         let broker = self.broker.status().borrow().clone();
         let sink = self.sink.status();
         let pipeline = self.pipeline.as_ref().map(EventPipeline::status).unwrap_or_default();
@@ -95,9 +94,12 @@ impl Messaging {
             CauseCode::BrokerUnavailable
         };
         let cause = cause.map(|cause| (code, cause));
-        // Dashboards depend on these field names. `published` is always 0, because this node's own logs bypass the
-        // broker.
-        let sink = json!({"connected": pipeline.consuming, "under_way": sink.pending, "published": 0, "direct": sink.recorded});
-        (cause, json!({"broker": broker, "outlet": sink, "pipeline": pipeline}))
+        let sink = SinkDetails {
+            connected: pipeline.consuming,
+            pending: sink.pending,
+            published: 0,
+            recorded: sink.recorded,
+        };
+        (cause, BrokerDetails { broker, sink, pipeline })
     }
 }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use conclave_agent_protocol::ClusterEndpoints;
@@ -14,15 +15,20 @@ use conclave_operations::{
     Directories, ExecutionEnvironmentOptions, HiddenDirectory, Limits, SandboxOptions, Sandboxes, TenantAccounts,
 };
 use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
-use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
+use conclave_runtime::{Tasks, progress};
 use conclave_store::Store;
 use conclave_workdirs::{NodeSettings, Quota, Workdirs, WorkdirsOptions, WorkerFiles};
-use conclave_worker::WorkerOptions;
 use conclave_worker::process::Setup;
+use conclave_worker::{ManagementWorker, WorkerOptions};
 
 use crate::plugin_source::ManagerPackageSource;
 
+/// The name of the periodic task that runs a trivial operation.
+pub(crate) const PROBE_TASK: &str = "operation probe";
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// The delay of the first probe, and of the next one after a failure.
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(10);
 const ENVIRONMENTS: &str = "environments";
 const OPERATIONS: &str = "operations";
 
@@ -78,7 +84,7 @@ pub(crate) fn environments(
     let environments = PluginEnvironments::start(options, package_source.clone(), tasks)
         .with_context(|| format!("prepare {}", config.data_dir.join(ENVIRONMENTS).display()))?;
     let (installer, shutdown) = (environments.clone(), tasks.shutdown());
-    tasks.spawn("requested plugin installations", async move {
+    tasks.spawn_periodic("requested plugin installations", progress::MAX_AGE, async move {
         shutdown.run_until(package_source.install_requested(&installer)).await;
     });
     Ok(environments)
@@ -123,6 +129,24 @@ pub(crate) fn worker_options(
         cluster: Box::new(cluster),
         environments: Arc::new(environments),
     })
+}
+
+/// Starts a process in a sandbox through the management worker now and then, as an operation does.
+pub(crate) fn start_probe(worker: ManagementWorker, tasks: &Tasks) {
+    let probing = async move {
+        let mut pause = PROBE_RETRY_DELAY;
+        loop {
+            tokio::time::sleep(pause).await;
+            let result = tokio::time::timeout(PROBE_INTERVAL, worker.probe()).await;
+            let result = progress::record(result.unwrap_or_else(|elapsed| Err(elapsed.into())));
+            pause = if result.is_ok() {
+                PROBE_INTERVAL
+            } else {
+                PROBE_RETRY_DELAY
+            };
+        }
+    };
+    tasks.spawn_periodic(PROBE_TASK, PROBE_INTERVAL * 3, tasks.until_shutdown(probing));
 }
 
 /// Runs the management worker for the manager that started this process.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use conclave_filesync::{Entry, FilePath, FileSync, FileSyncError};
 use conclave_operations::OperationError;
 use conclave_plugins::{PackageSource, PluginEnvironments};
+use conclave_runtime::progress;
 use conclave_store::{PluginHost, Store, retry_on_unavailable};
 use conclave_types::Wagon;
 use futures::StreamExt;
@@ -89,14 +90,11 @@ impl ManagerPackageSource {
     pub(crate) async fn install_requested(&self, environments: &PluginEnvironments) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let requested = self
-                .store
-                .plugins_pending(&self.manager_name)
-                .await
+            let requested = progress::record(self.store.plugins_pending(&self.manager_name).await)
                 .inspect_err(|error| tracing::debug!(%error, "failed to look up plugins; will retry later"));
             for plugin in requested.unwrap_or_default() {
                 let id = plugin.id;
-                match environments.install(plugin.into()).await {
+                match progress::allow(progress::LONG_ROUND, environments.install(plugin.into())).await {
                     Ok(()) => self.report_state(id, "installed", None).await,
                     Err(error) => self.report_state(id, "error", Some(&error.message)).await,
                 }

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_consensus::identity_dir;
-use conclave_consul_api::Webhook;
 use conclave_drill::DrillSchedule;
 use conclave_net::{NodeIdentity, PublicCertificate};
+use conclave_status_api::Webhook;
 
 use crate::listeners::bind_advice;
 use crate::{archive, check_name};

@@ -10,7 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::{Json, Router};
 use conclave_net::{CaBundle, PublicCertificate};
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, progress};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 
@@ -93,6 +93,7 @@ pub(crate) async fn reload_certificate(certificate: PublicCertificate, shutdown:
         let reloaded = certificate
             .reload()
             .map_err(|error| format!("{:#}", anyhow::Error::new(error)));
+        let reloaded = progress::record(reloaded);
         match &reloaded {
             Ok(true) => tracing::info!(until = %certificate.validity().until, "reloaded tls.certificate_file"),
             Err(error) if last_error.as_ref() != Some(error) => {

@@ -3,88 +3,20 @@
 
 use std::path::{Path, PathBuf};
 
-use conclave_cluster_state::{ClusterState, Command, NodeId};
-use conclave_consensus::{AdminClient, Consensus, ConsensusError};
-use conclave_model::{RestartStatus, RollingRestart};
+use conclave_cluster_state::settings::{Setting, restart_request};
+use conclave_consensus::Consensus;
 use conclave_postgres::Database;
 use conclave_runtime::{Shutdown, clock};
-use serde::{Deserialize, Serialize};
+use conclave_status::rolling_restart::RestartRequest;
 use tokio::sync::watch;
 
 /// A request expires after this time. A node that was down for that long has restarted anyway.
 const REQUEST_TTL_SECONDS: i64 = 60;
 /// Number of handled request IDs to keep. It is more than one node receives before the first of them expires.
 const MAX_HANDLED_IDS: usize = 64;
-const SETTING_PREFIX: &str = "restart.";
 
-/// A request to restart a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestartRequest {
-    /// Unique ID of the request.
-    pub id: String,
-    /// Whether only PostgreSQL is restarted.
-    pub postgres_only: bool,
-    /// Time of the request, by the requester's clock.
-    pub at: jiff::Timestamp,
-}
-
-impl RestartRequest {
-    pub fn new(postgres_only: bool) -> Self {
-        let at = clock::now();
-        Self {
-            id: format!("{}-{}", at.as_nanosecond(), std::process::id()),
-            postgres_only,
-            at,
-        }
-    }
-
-    fn is_valid_at(&self, now: jiff::Timestamp) -> bool {
-        now.duration_since(self.at).as_secs().abs() <= REQUEST_TTL_SECONDS
-    }
-}
-
-/// Returns the key of the cluster setting that holds a node's restart request.
-pub fn setting_key(node: NodeId) -> String {
-    format!("{SETTING_PREFIX}{node}")
-}
-
-/// The setting that holds the progress of the latest rolling restart.
-const PROGRESS_KEY: &str = "rolling_restart";
-/// A rolling restart that has reported nothing for this long has been interrupted. Its longest step takes 600 s.
-const PROGRESS_TIMEOUT_SECONDS: i64 = 700;
-
-/// Stores the progress of a rolling restart, so that every node can show it.
-///
-/// # Errors
-/// Fails if the cluster cannot commit.
-pub async fn record_progress(
-    admin: &AdminClient,
-    status: RestartStatus,
-    message: &str,
-) -> Result<RollingRestart, ConsensusError> {
-    let progress = RollingRestart {
-        status,
-        message: message.to_owned(),
-        updated_at: clock::now(),
-    };
-    admin
-        .propose(Command::PutSetting {
-            key: PROGRESS_KEY.into(),
-            value: serde_json::json!(progress),
-        })
-        .await?;
-    Ok(progress)
-}
-
-pub(crate) fn progress(state: &ClusterState) -> Option<RollingRestart> {
-    let mut progress = RollingRestart::deserialize(state.settings().get(PROGRESS_KEY)?).ok()?;
-    if progress.status == RestartStatus::Running
-        && clock::now().duration_since(progress.updated_at).as_secs() > PROGRESS_TIMEOUT_SECONDS
-    {
-        progress.status = RestartStatus::Failed;
-        progress.message = format!("interrupted while {}", progress.message);
-    }
-    Some(progress)
+fn is_valid_at(request: &RestartRequest, now: jiff::Timestamp) -> bool {
+    now.duration_since(request.at).as_secs().abs() <= REQUEST_TTL_SECONDS
 }
 
 /// File with the IDs of handled requests, newest last. An ID is written to disk before the restart.
@@ -124,14 +56,13 @@ pub(crate) async fn handle_requests(
 ) {
     let handled = HandledRequests(handled_requests_path(&data_dir));
     let mut state = consensus.state();
-    let key = setting_key(consensus.me());
+    let setting: Setting<RestartRequest> = restart_request().of(consensus.me());
     loop {
-        let request = {
-            let state = state.borrow_and_update();
-            let value = state.settings().get(&key).cloned();
-            value.and_then(|value| serde_json::from_value::<RestartRequest>(value).ok())
-        };
-        let request = request.filter(|request| request.is_valid_at(clock::now()) && !handled.contains(&request.id));
+        let request = state.borrow_and_update().setting(&setting).unwrap_or_else(|error| {
+            tracing::debug!(%error, "ignoring a restart request");
+            None
+        });
+        let request = request.filter(|request| is_valid_at(request, clock::now()) && !handled.contains(&request.id));
         if let Some(request) = request {
             match handled.add(&request.id) {
                 Err(error) => tracing::warn!(%error, "failed to record a restart request; ignoring it"),
@@ -164,9 +95,13 @@ mod tests {
 
     #[test]
     fn old_request_expires() {
-        let request = RestartRequest::new(true);
-        assert!(request.is_valid_at(request.at));
-        assert!(!request.is_valid_at(request.at + jiff::SignedDuration::from_mins(2)));
+        let request = RestartRequest {
+            id: "7".into(),
+            postgres_only: true,
+            at: clock::now(),
+        };
+        assert!(is_valid_at(&request, request.at));
+        assert!(!is_valid_at(&request, request.at + jiff::SignedDuration::from_mins(2)));
     }
 
     #[test]

@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use conclave_cluster_state::Command;
 use conclave_consensus::{Consensus, ConsensusError, SharedStateLog};
-use conclave_runtime::{Backoff, Shutdown};
+use conclave_runtime::{Backoff, Shutdown, progress};
 use conclave_secrets::{RenewalSchedule, SecretError, Secrets, SettingsStore};
 use imbl::OrdMap;
 use serde_json::Value;
 
+/// The name of the periodic task that rotates keys.
+pub(crate) const ROTATION_TASK: &str = "secrets";
+/// The maximum time between two successes of this module's tasks.
+pub(crate) const MAX_AGE: Duration = Duration::from_secs(900);
 /// Interval for checking again whether secrets need re-encryption. A node that has not seen the new key yet may encrypt
 /// a value with the old one after a rotation has finished.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
@@ -51,8 +55,10 @@ pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, 
         let mut pause = RECHECK_INTERVAL;
         if !is_leader {
             reconciled = None;
+            progress::record_success();
         } else if reconciled.as_ref().is_none_or(|previous| !settings.ptr_eq(previous)) {
-            match shutdown.run_until(secrets.run_key_rotation()).await {
+            let rotation = progress::allow(progress::LONG_ROUND, secrets.run_key_rotation());
+            match shutdown.run_until(rotation).await.map(progress::record) {
                 None => return,
                 Some(Ok(())) => {
                     backoff.reset();
@@ -91,7 +97,12 @@ pub(crate) async fn renew_tokens_while_leader(secrets: Secrets, consensus: Conse
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
             let is_leader = leadership.borrow().is_leader;
-            if is_leader && let Err(error) = secrets.renew_tokens(&mut schedule).await {
+            let renewed = if is_leader {
+                secrets.renew_tokens(&mut schedule).await
+            } else {
+                Ok(())
+            };
+            if let Err(error) = progress::record(renewed) {
                 tracing::debug!(%error, "failed to list the Vault providers; retrying");
             }
         }

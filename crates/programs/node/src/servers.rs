@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use conclave_consul_api::CauseCode;
 use conclave_runtime::process::{StartMonitor, StartStatus};
-
-use crate::report::Problem;
+use conclave_status::details::ServerDetails;
+use conclave_status::{CauseCode, Problem};
 
 /// The processes that the manager starts and restarts.
 pub(crate) struct Servers {
@@ -18,7 +17,7 @@ pub(crate) struct Servers {
 
 impl Servers {
     /// Returns the cause if a server is in a restart loop, and the status of each server.
-    pub(crate) fn health(&self) -> (Option<Problem>, BTreeMap<&'static str, StartStatus>) {
+    pub(crate) fn health(&self) -> (Option<Problem>, BTreeMap<String, ServerDetails>) {
         let mut details = BTreeMap::from([
             ("rabbitmq", self.rabbitmq.status()),
             ("influxdb", self.influxdb.status()),
@@ -30,7 +29,13 @@ impl Servers {
         let looping = details.iter().filter(|(_, status)| status.is_restart_loop());
         let causes: Vec<String> = looping.map(|(name, status)| describe_loop(name, status)).collect();
         let problem = (!causes.is_empty()).then(|| (CauseCode::RestartLoop, causes.join("; ")));
-        (problem, details)
+        (
+            problem,
+            details
+                .into_iter()
+                .map(|(name, status)| (name.to_owned(), to_details(status)))
+                .collect(),
+        )
     }
 }
 
@@ -40,4 +45,12 @@ fn describe_loop(name: &str, status: &StartStatus) -> String {
         "{name} is in a restart loop after {} failures: {reason}",
         status.failures
     )
+}
+
+fn to_details(status: StartStatus) -> ServerDetails {
+    ServerDetails {
+        starting: status.starting,
+        failures: status.failures,
+        last_failure: status.last_failure,
+    }
 }

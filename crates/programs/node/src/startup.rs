@@ -20,28 +20,35 @@ use conclave_messaging::{Broker, BrokerCredentials};
 use conclave_metrics::{Metrics, MetricsOptions};
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_rest::RestParts;
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{Shutdown, Tasks, clock, progress};
 use conclave_secrets::Secrets;
 use conclave_snapshots::{SnapshotOptions, Snapshots};
+use conclave_status_api::{StatusApi, StatusCollector, drive_restarts};
 use conclave_store::{Store, StoreOptions};
 use conclave_worker::ManagementWorker;
 use conclave_workflow::Settings;
+use prometheus::Registry;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::api_probe::ApiProbe;
 use crate::archive::Archive;
 use crate::condition::ConditionReporter;
 use crate::database::DatabaseBackend;
+use crate::disk::DiskProbe;
 use crate::listeners::Listeners;
+use crate::load_shedding::LoadShedder;
 use crate::messaging::Messaging;
+use crate::monitors::Monitors;
 use crate::preflight::Preflight;
-use crate::report::{HealthReporter, Monitors};
+use crate::report::{HealthReporter, Memory, RESTART_TASK};
+use crate::request_metrics::RequestMetrics;
 use crate::servers::Servers;
 use crate::store_probe::StoreProbe;
 use crate::view::{RaftView, live_managers};
 use crate::{
-    bootstrap, data_dir, disk, elections, file_probe, links, log_bundles, loopback, operations, primary_changes,
-    public_ports, restart, secrets, view,
+    bootstrap, condition, data_dir, elections, file_probe, ldap_probe, links, log_bundles, loopback, operations,
+    primary_changes, public_ports, restart, secrets, shared_settings, view,
 };
 
 const STORE_CONNECTIONS: usize = 24;
@@ -55,6 +62,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct RunningNode {
     pub(crate) consensus: Consensus,
     pub(crate) admin: Arc<AdminClient>,
+    pub(crate) status: StatusCollector,
     pub(crate) database: DatabaseBackend,
     pub(crate) broker: Broker,
     /// Becomes `true` when an operator requests a restart.
@@ -104,16 +112,18 @@ pub(crate) async fn start_node(
             Election::Lan => Profile::Lan,
             Election::Cautious => Profile::Cautious,
         },
-        report: Arc::new(move || source.get().map_or(serde_json::Value::Null, HealthReporter::report)),
+        report: Arc::new(move || serde_json::json!(source.get().map(HealthReporter::report))),
     };
     let (consensus, routes) = conclave_consensus::start(options, control_plane).await?;
     data_dir::check_address(config, &identity, &consensus.state().borrow())?;
+    let disk = DiskProbe::start(config.data_dir.clone(), consul);
     let (database, login, database_routes) = DatabaseBackend::start(
         config,
         &identity,
         listeners.proxy,
         listeners.relay,
         &consensus,
+        disk.wait_timer(),
         control_plane,
     )?;
     let facts_source = Arc::clone(&reporter);
@@ -127,7 +137,11 @@ pub(crate) async fn start_node(
         }),
     };
     let gossip = Gossip::start(gossip_options, &consensus, control_plane)?;
+    let registry = Registry::new();
+    let requests = RequestMetrics::register(&registry)?;
+    let status_api = StatusApi::start(&consensus, registry.clone(), consul)?;
     let consul_options = ConsulApiOptions {
+        registry,
         identity: identity.clone(),
         session_ttl_min: config.consul.session_ttl_min(),
     };
@@ -162,7 +176,7 @@ pub(crate) async fn start_node(
     };
     let store = Store::open_for_node(&store_options, &config.node.name)?;
     if let Some(managed) = database.managed() {
-        services.spawn_critical(
+        services.spawn_event_loop(
             "quiet store",
             notify_when_store_idle(
                 store.clone(),
@@ -175,12 +189,14 @@ pub(crate) async fn start_node(
     let schema = bootstrap::start(store.clone(), consensus.clone(), database.managed().cloned(), services);
     let settings = Arc::new(secrets::RaftSettings(Arc::new(consensus.clone())));
     let secrets = Secrets::new(store.clone(), settings, identity.cluster_key.clone());
-    services.spawn_critical(
-        "secrets",
+    services.spawn_periodic(
+        secrets::ROTATION_TASK,
+        secrets::MAX_AGE,
         secrets::rotate_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
     );
-    services.spawn_critical(
+    services.spawn_periodic(
         "vault tokens",
+        secrets::MAX_AGE,
         secrets::renew_tokens_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
     );
     let failover_state = primary_changes::track(consensus.clone(), store.clone(), schema.clone(), services);
@@ -252,61 +268,82 @@ pub(crate) async fn start_node(
     } else {
         Metrics::start(metrics, services)
     };
+    operations::start_probe(worker.clone(), services);
+    let stuck_after = Duration::from_secs(config.workflows.stuck_after);
     let monitors = Monitors {
-        store: StoreProbe::start(store.clone(), write_pause, services),
-        disk_space: disk::watch(config.data_dir.clone(), services),
+        store: StoreProbe::start(store.clone(), write_pause, stuck_after, consul),
+        api: ApiProbe::start(store.clone(), schema.clone(), services, consul),
+        disk,
         is_file_port_blocked: file_probe::watch(files.clone(), consensus.clone(), services),
+    };
+    let condition = ConditionReporter {
+        consensus: consensus.clone(),
+        never_primary: config.database.never_primary,
+        database: database.managed().cloned(),
+        monitors: monitors.clone(),
+    };
+    consul.spawn_periodic(
+        condition::TASK,
+        progress::MAX_AGE,
+        consul.until_shutdown(condition.run()),
+    );
+    let admin = Arc::new(AdminClient::new(
+        identity.clone(),
+        &config.node.address,
+        config.ports.peer,
+    )?);
+    let restarts = drive_restarts(consensus.clone(), status_api.collector(), Arc::clone(&admin));
+    consul.spawn_periodic(RESTART_TASK, progress::MAX_AGE, consul.until_shutdown(restarts));
+    let ldap = Ldap::new(store.clone(), secrets.clone());
+    let shedder = LoadShedder::new(requests.shed.clone());
+    let (user_tls, certificate) = (ServerTls::for_users(&identity)?, preflight.certificate);
+    let reporting = HealthReporter {
+        identity: identity.clone(),
+        started_at: clock::now(),
+        configuration: shared_settings::digests(config, &identity),
+        operator_certificate: certificate.clone(),
+        consensus: consensus.clone(),
+        database: database.clone(),
+        archive,
+        files: files.clone(),
+        gossip,
+        messaging: messages.clone(),
+        secrets: secrets.clone(),
+        database_only: config.testing.database_only,
+        executor: executor.clone(),
+        sandboxes: Arc::clone(&sandboxes),
+        metrics: Arc::clone(&metrics),
+        schema: schema.clone(),
+        monitors,
+        is_ldap_unavailable: ldap_probe::watch(ldap.clone(), services),
         elections: elections::watch(consensus.clone(), consul),
-        webhooks: consul_api.start_history(preflight.webhooks, services),
+        webhooks: status_api.start_history(preflight.webhooks, services),
         servers: Servers {
             postgres: database.managed().map(conclave_postgres::Database::starts),
             rabbitmq: messages.broker.starts(),
             influxdb: metrics.starts(),
             worker: worker.starts(),
         },
+        requests: requests.clone(),
+        shedder: Arc::clone(&shedder),
+        task_groups: task_groups.all().map(Tasks::clone),
+        memory: Memory::default(),
     };
-    let condition = ConditionReporter {
-        consensus: consensus.clone(),
-        never_primary: config.database.never_primary,
-        disk_space: monitors.disk_space.clone(),
-        store: monitors.store.clone(),
-        is_file_port_blocked: monitors.is_file_port_blocked.clone(),
-    };
-    let shutdown = consul.shutdown();
-    consul.spawn_critical(
-        "node condition",
-        async move { shutdown.run_until(condition.run()).await },
-    );
-    let reporting = HealthReporter::new(
-        config,
-        &identity,
-        &consensus,
-        &database,
-        archive,
-        &files,
-        &gossip,
-        &messages,
-        &secrets,
-        &executor,
-        &metrics,
-        schema.clone(),
-        &sandboxes,
-        monitors,
-    );
-    let requests = reporting.requests.clone();
     // This is the only place that sets the value, so it cannot fail.
     let _ignored = reporter.set(reporting);
-    let (user_tls, certificate) = (ServerTls::for_users(&identity)?, preflight.certificate);
     serve(
         consul,
         "status",
         listeners.status,
         ServerTls::for_users_and_peers(&identity)?.with_public_certificate(&identity, certificate.clone()),
-        consul_api.router(&config.status_api.allowed_origins),
+        status_api
+            .router(&config.status_api.allowed_origins)
+            .merge(consul_api.router()),
     );
     if let Some(certificate) = certificate.clone() {
-        services.spawn_critical(
+        services.spawn_periodic(
             "certificate reload",
+            progress::MAX_AGE,
             public_ports::reload_certificate(certificate, services.shutdown()),
         );
     }
@@ -319,11 +356,6 @@ pub(crate) async fn start_node(
     let work_dir = config.data_dir.join("uploads");
     std::fs::create_dir_all(&work_dir).with_context(|| format!("create {}", work_dir.display()))?;
     data_dir::remove_leftovers(&work_dir, services)?;
-    let admin = Arc::new(AdminClient::new(
-        identity.clone(),
-        &config.node.address,
-        config.ports.peer,
-    )?);
     let snapshots = Snapshots::start(
         SnapshotOptions {
             tree: workdirs.tree().clone(),
@@ -336,7 +368,6 @@ pub(crate) async fn start_node(
         },
         services,
     );
-    let ldap = Ldap::new(store.clone(), secrets.clone());
     let authenticator = Authenticator::new(store.clone(), services, config.trusted_proxies.clone())
         .with_ldap(ldap.clone())
         .with_bootstrap(schema);
@@ -359,7 +390,8 @@ pub(crate) async fn start_node(
         cluster: Arc::new(RaftView {
             consensus: consensus.clone(),
             admin: Arc::clone(&admin),
-            events: consul_api.events(),
+            status: status_api.collector(),
+            events: status_api.events(),
             repository: config
                 .backup
                 .as_ref()
@@ -367,8 +399,7 @@ pub(crate) async fn start_node(
                 .transpose()?,
             authorities: identity.ca_bundle.clone(),
             tasks: services.clone(),
-            program: program.to_owned(),
-            config_file: preflight.config_file.clone(),
+            is_embedded: preflight.config_file.is_none(),
         }),
         workflows: config.workflows.clone(),
         plugin_catalog: config.uploads.plugin_catalog.clone(),
@@ -409,12 +440,13 @@ pub(crate) async fn start_node(
     let console = ConsoleOptions {
         write_availability: failover_state,
         rest: rest.clone(),
-        status: consul_api.router(&[]),
+        status: status_api.router(&[]),
         store: store.clone(),
         secret: identity.cluster_key.derive("console"),
     };
     let pages = conclave_console::start(console, services)?;
     let drills = conclave_drill::DrillTarget {
+        status: status_api.collector(),
         consensus: consensus.clone(),
         identity: identity.clone(),
         store: store.clone(),
@@ -426,16 +458,16 @@ pub(crate) async fn start_node(
     };
     if let Some(schedule) = preflight.drill_schedule {
         let runner = conclave_drill::Runner::new(config, identity.clone())?;
-        let (scheduled, shutdown) = (schedule.run(runner, consensus.clone()), services.shutdown());
-        services.spawn_critical("drill schedule", async move { shutdown.run_until(scheduled).await });
+        let scheduled = services.until_shutdown(schedule.run(runner, consensus.clone()));
+        services.spawn_periodic("drill schedule", progress::MAX_AGE, scheduled);
     }
     serve(
         services,
         "rest",
         listeners.rest,
         user_tls.clone().with_public_certificate(&identity, certificate.clone()),
-        rest.clone()
-            .merge(pages)
+        shedder
+            .protect(rest.clone().merge(pages))
             .merge(public_ports::ca_download(identity.ca_bundle.clone(), certificate)),
     );
     serve(
@@ -447,8 +479,9 @@ pub(crate) async fn start_node(
             .merge(conclave_rest::worker_router(state))
             .merge(drills.router()),
     );
-    services.spawn(
+    services.spawn_periodic(
         "log bundles",
+        progress::MAX_AGE,
         log_bundles::contribute(
             store.clone(),
             config.node.name.clone(),
@@ -470,6 +503,7 @@ pub(crate) async fn start_node(
     Ok(RunningNode {
         consensus,
         admin,
+        status: status_api.collector(),
         database,
         broker: messages.broker,
         restart,

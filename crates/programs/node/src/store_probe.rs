@@ -1,71 +1,182 @@
-//! Checks continuously whether this node can query the database.
+//! Checks continuously whether this node can connect and commit to the database, and reads what else the status needs
+//! from it.
 
 use std::time::Duration;
 
-use conclave_runtime::{FailureTimeout, Tasks};
-use conclave_store::Store;
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, progress};
+use conclave_status::details::StoreDetails;
+use conclave_store::{ProbeSession, Store, StoreError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::stuck_executions::StuckExecutions;
+
+/// The name of the periodic task.
+pub(crate) const TASK: &str = "store probe";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long queries may fail before the node stops being ready. Requests wait through a normal failover.
-const READY_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_secs(2);
-/// How long queries may fail before other nodes take over this node's executions.
-const UNREACHABLE_AFTER: FailureTimeout = FailureTimeout::from_secs(10);
+/// Every fourth probe commits, and so does the first one on each connection. The others are only a round trip.
+const PROBES_PER_COMMIT: u32 = 4;
+const PROBES_PER_EXECUTION_CHECK: u32 = 20;
+const PROBES_PER_CONNECTION: u32 = 60;
+/// A probe that takes longer is abandoned together with its connection.
+const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(10);
+/// How long probes may fail or wait before the node stops being ready. Requests wait through a normal failover.
+const READY_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_secs(3);
+/// How long probes may fail before other nodes take over this node's executions.
+pub(crate) const UNREACHABLE_AFTER: FailureTimeout = FailureTimeout::from_secs(10);
 
-/// The result of the probes so far.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct StoreHealth {
-    /// Whether the last probe succeeded.
-    pub(crate) responds: bool,
-    /// How long the probes have been failing since the last success or switchover, or `None` before the first success.
-    failing_for: Option<Duration>,
+/// The results of the probes so far.
+#[derive(Debug, Clone, Default)]
+struct Results {
+    has_succeeded: bool,
+    has_last_failed: bool,
+    details: StoreDetails,
 }
 
-impl StoreHealth {
-    pub(crate) fn is_ready(self) -> bool {
-        self.failing_for.is_some_and(|time| time < READY_GRACE_PERIOD.get())
-    }
-}
-
-/// The running probe.
+/// The running probe. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct StoreProbe {
-    health: watch::Receiver<StoreHealth>,
-    started: Instant,
+    results: watch::Receiver<Results>,
+    /// It runs from the start of a probe until one succeeds.
+    wait: WaitTimer,
 }
 
 impl StoreProbe {
     /// Starts probing. `write_pause` is set during a switchover, which does not count as a failure.
-    pub(crate) fn start(store: Store, write_pause: watch::Receiver<bool>, tasks: &Tasks) -> Self {
-        let ((publish, health), shutdown) = (watch::channel(StoreHealth::default()), tasks.shutdown());
-        tasks.spawn_critical("store probe", async move {
-            let mut last_success = None;
-            while !shutdown.is_requested() {
-                let was_paused = *write_pause.borrow();
-                let responds = store.is_ready().await;
-                if responds || (last_success.is_some() && (was_paused || *write_pause.borrow())) {
-                    last_success = Some(Instant::now());
-                }
-                publish.send_replace(StoreHealth {
-                    responds,
-                    failing_for: last_success.map(|at| at.elapsed()),
-                });
-                shutdown.sleep(PROBE_INTERVAL).await;
-            }
-        });
-        Self {
-            health,
-            started: Instant::now(),
-        }
+    pub(crate) fn start(
+        store: Store,
+        write_pause: watch::Receiver<bool>,
+        stuck_after: Duration,
+        tasks: &Tasks,
+    ) -> Self {
+        let (publish, results) = watch::channel(Results::default());
+        let wait = WaitTimer::default();
+        let task = ProbeTask {
+            store,
+            write_pause,
+            results: publish,
+            wait: wait.clone(),
+            session: None,
+            probes: 0,
+            stuck: StuckExecutions::new(stuck_after),
+        };
+        tasks.spawn_periodic(TASK, progress::MAX_AGE, tasks.until_shutdown(task.run()));
+        Self { results, wait }
     }
 
-    pub(crate) fn health(&self) -> StoreHealth {
-        *self.health.borrow()
+    pub(crate) fn is_ready(&self) -> bool {
+        self.results.borrow().has_succeeded && self.wait.current() < READY_GRACE_PERIOD.get()
+    }
+
+    /// Returns whether the last probe succeeded, and the current one is not late.
+    pub(crate) fn responds(&self) -> bool {
+        self.is_ready() && !self.results.borrow().has_last_failed
     }
 
     /// Returns whether the probes have been failing for much longer than a failover takes.
     pub(crate) fn is_unreachable(&self) -> bool {
-        self.health().failing_for.unwrap_or_else(|| self.started.elapsed()) >= UNREACHABLE_AFTER.get()
+        self.wait.current() >= UNREACHABLE_AFTER.get()
+    }
+
+    pub(crate) fn details(&self) -> StoreDetails {
+        let results = self.results.borrow();
+        StoreDetails {
+            commits_failing: results.has_succeeded && self.is_unreachable(),
+            ..results.details.clone()
+        }
+    }
+}
+
+struct ProbeTask {
+    store: Store,
+    write_pause: watch::Receiver<bool>,
+    results: watch::Sender<Results>,
+    wait: WaitTimer,
+    session: Option<ProbeSession>,
+    /// The number of probes on the current connection.
+    probes: u32,
+    stuck: StuckExecutions,
+}
+
+impl ProbeTask {
+    async fn run(mut self) {
+        loop {
+            let mut pause = self.write_pause.clone();
+            let is_paused = *pause.borrow_and_update() && self.results.borrow().has_succeeded;
+            let switchover = async {
+                if !is_paused && pause.wait_for(|is_paused| *is_paused).await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            let has_succeeded = self.results.borrow().has_succeeded;
+            tokio::select! {
+                biased;
+                // A switchover closes the connection. The probes then continue on the new primary.
+                () = switchover, if has_succeeded => {
+                    self.session = None;
+                    self.wait.set_waiting(false);
+                }
+                () = self.probe_and_record() => {}
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    async fn probe_and_record(&mut self) {
+        self.wait.set_waiting(true);
+        let result = tokio::time::timeout(PROBE_TIMEOUT.get(), self.probe()).await;
+        let result = result.unwrap_or_else(|_| Err(StoreError::Unavailable("a probe timed out".into())));
+        let has_failed = progress::record(result).is_err();
+        self.wait.set_waiting(has_failed);
+        self.results.send_modify(|results| {
+            results.has_succeeded |= !has_failed;
+            results.has_last_failed = has_failed;
+        });
+    }
+
+    async fn probe(&mut self) -> Result<(), StoreError> {
+        // A connection that was closed since the last probe is no failure, if a new one works.
+        let kept = match self.session.take().filter(|_| self.probes < PROBES_PER_CONNECTION) {
+            Some(session) => session.ping().await.is_ok().then_some(session),
+            None => None,
+        };
+        let session = match kept {
+            Some(session) => session,
+            None => {
+                self.probes = 0;
+                self.store.probe_session().await?
+            }
+        };
+        if self.probes.is_multiple_of(PROBES_PER_COMMIT) {
+            session.commit().await?;
+            self.wait.set_waiting(false);
+            // A lock on a user's table must not make the node unready.
+            let reading = tokio::time::timeout(PROBE_INTERVAL * 4, self.read_details(&session)).await;
+            if !matches!(reading, Ok(Ok(()))) {
+                tracing::debug!(?reading, "failed to read the database's state for the status");
+                return Ok(());
+            }
+        }
+        self.probes += 1;
+        self.session = Some(session);
+        Ok(())
+    }
+
+    async fn read_details(&mut self, session: &ProbeSession) -> Result<(), StoreError> {
+        let facts = session.facts().await?;
+        self.results.send_modify(|Results { details, .. }| {
+            details.maintenance_since = facts.maintenance_since;
+            details.sessions = facts.sessions.unsigned_abs();
+            details.max_sessions = facts.max_sessions.unsigned_abs();
+            details.blocked_sessions = facts.blocked_sessions.unsigned_abs();
+            details.blocking_pids = facts.blocking_pids;
+        });
+        let has_stuck = !self.results.borrow().details.stuck_executions.is_empty();
+        if has_stuck || self.probes.is_multiple_of(PROBES_PER_EXECUTION_CHECK) {
+            let stuck = self.stuck.update(&session.active_executions().await?, Instant::now());
+            self.results
+                .send_modify(|results| results.details.stuck_executions = stuck);
+        }
+        Ok(())
     }
 }

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, NodeRecord, Rejection};
 use conclave_consensus::{AdminClient, Consensus, ConsensusError, NodeCondition, is_drained};
-use conclave_consul_api::{ClusterEventFeed, NodeStatus, collect};
 use conclave_messaging::BrokerAddress;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RestartStatus, RollingRestart};
 use conclave_net::CaBundle;
 use conclave_runtime::Tasks;
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
+use conclave_status::rolling_restart::{self, RestartOptions};
+use conclave_status::{Component, NodeStatus};
+use conclave_status_api::{ClusterEventFeed, StatusCollector, start_restart, stored_restart};
 
 use tokio::sync::watch;
-
-use crate::restart;
 
 /// Lifetime of a join token. It is the same as for tokens created on the command line.
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -24,14 +24,14 @@ pub(crate) struct RaftView {
     pub(crate) consensus: Consensus,
     /// Client for admin commands, the same one that the command line uses.
     pub(crate) admin: Arc<AdminClient>,
+    pub(crate) status: StatusCollector,
     pub(crate) events: ClusterEventFeed,
     pub(crate) repository: Option<conclave_backup::BackupRepository>,
     pub(crate) authorities: CaBundle,
     /// Task group for work that must continue after the requesting client has disconnected.
     pub(crate) tasks: Tasks,
-    pub(crate) program: std::path::PathBuf,
-    /// It is absent if the manager is embedded in another program.
-    pub(crate) config_file: Option<std::path::PathBuf>,
+    /// Whether the manager runs inside another program, which it cannot restart.
+    pub(crate) is_embedded: bool,
 }
 
 impl RaftView {
@@ -64,17 +64,14 @@ fn to_cluster_error(error: ConsensusError) -> ClusterError {
 
 fn node_view(node: NodeStatus, is_leader: bool) -> NodeView {
     let components = node.report.as_ref().map(|report| &report.parts);
-    let healthy = |name: &str| {
-        components.is_some_and(|components| components.get(name).is_some_and(|component| component.healthy))
-    };
-    let is_service = |name: &String| !["raft", "postgres"].contains(&name.as_str());
+    let is_service = |name: &str| !["raft", "postgres"].contains(&name);
     let checks = NodeChecks {
-        raft: healthy("raft"),
-        database: healthy("postgres"),
+        raft: Component::is_healthy(components.and_then(|components| components.raft.as_ref())),
+        database: Component::is_healthy(components.and_then(|components| components.postgres.as_ref())),
         services: components.is_some_and(|components| {
             components
-                .iter()
-                .all(|(name, component)| component.healthy || !is_service(name))
+                .health()
+                .all(|(name, health)| health.healthy || !is_service(name))
         }),
         heartbeat: node.alive && components.is_some(),
     };
@@ -93,6 +90,18 @@ fn node_view(node: NodeStatus, is_leader: bool) -> NodeView {
     }
 }
 
+fn restart_view(restart: rolling_restart::RollingRestart) -> RollingRestart {
+    RollingRestart {
+        status: match restart.status {
+            rolling_restart::RestartStatus::Running => RestartStatus::Running,
+            rolling_restart::RestartStatus::Finished => RestartStatus::Finished,
+            rolling_restart::RestartStatus::Failed => RestartStatus::Failed,
+        },
+        message: restart.message,
+        updated_at: restart.updated_at,
+    }
+}
+
 #[async_trait::async_trait]
 impl ClusterView for RaftView {
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {
@@ -104,20 +113,23 @@ impl ClusterView for RaftView {
             .contents(&database)
             .await
             .map_err(|error| ClusterError::Unavailable(error.to_string()))?;
-        let mut backups: Vec<_> = contents.inventory.backups.values().collect();
-        backups.sort_by_key(|backup| std::cmp::Reverse(backup.ended_at));
-        let backups = backups.into_iter().map(|backup| Backup {
-            id: backup.id.clone(),
-            created_at: backup.ended_at,
-            bytes: backup.bytes,
-            archived_at: contents.archived_at,
-            verified_at: contents.verified.get(&backup.id).map(|verified| verified.at),
-        });
+        let backups = contents
+            .inventory
+            .oldest_first()
+            .into_iter()
+            .rev()
+            .map(|backup| Backup {
+                id: backup.id.clone(),
+                created_at: backup.ended_at,
+                bytes: backup.bytes,
+                archived_at: contents.archived_at,
+                verified_at: contents.verified.get(&backup.id).map(|verified| verified.at),
+            });
         Ok(backups.collect())
     }
 
     async fn nodes(&self) -> Vec<NodeView> {
-        let status = collect(&self.consensus).await;
+        let status = self.status.status().await;
         let leader = status.leader.map(|leader| leader.id);
         let nodes = status.nodes.into_iter();
         nodes
@@ -185,36 +197,17 @@ impl ClusterView for RaftView {
     }
 
     fn rolling_restart(&self) -> Option<RollingRestart> {
-        restart::progress(&self.consensus.state().borrow())
+        // The status reports a state that cannot be decoded.
+        stored_restart(&self.consensus.state().borrow()).ok()?.map(restart_view)
     }
 
     async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError> {
-        if let Some(running) = self
-            .rolling_restart()
-            .filter(|latest| latest.status == RestartStatus::Running)
-        {
-            return Err(ClusterError::Rejected(format!(
-                "a rolling restart is already running: {}",
-                running.message
-            )));
+        if self.is_embedded {
+            return Err(ClusterError::Rejected("an embedded manager cannot restart".into()));
         }
-        let embedded = || ClusterError::Rejected("an embedded manager cannot restart".into());
-        let config_file = self.config_file.as_ref().ok_or_else(embedded)?;
-        let started = restart::record_progress(&self.admin, RestartStatus::Running, "starting")
-            .await
-            .map_err(to_cluster_error)?;
-        // The shell exits at once, so the command is not a child of this manager, which it restarts.
-        let mut command = tokio::process::Command::new("sh");
-        command
-            .args(["-c", r#""$0" cluster restart --rolling --config "$1" >&2 &"#])
-            .args([&self.program, config_file]);
-        let spawned = command
-            .stdin(std::process::Stdio::null())
-            .process_group(0)
-            .status()
-            .await;
-        spawned.map_err(|error| ClusterError::Unavailable(format!("failed to start the rolling restart: {error}")))?;
-        Ok(started)
+        let status = self.status.status().await;
+        let started = start_restart(&self.admin, RestartOptions::default(), &status).await;
+        started.map(restart_view).map_err(to_cluster_error)
     }
 
     async fn remove(&self, name: &str) -> Result<(), ClusterError> {
@@ -252,7 +245,7 @@ fn working_managers(state: &ClusterState) -> Vec<String> {
 pub(crate) fn live_managers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
     let (publish, live) = watch::channel(Vec::new());
     let (mut state, mut leadership, shutdown) = (consensus.state(), consensus.leadership(), tasks.shutdown());
-    tasks.spawn_critical("live managers", async move {
+    tasks.spawn_event_loop("live managers", async move {
         loop {
             let has_quorum = leadership.borrow_and_update().has_quorum;
             let names = if has_quorum {
@@ -305,7 +298,7 @@ fn derive<T: PartialEq + Send + Sync + 'static>(
 ) -> watch::Receiver<T> {
     let (mut state, shutdown) = (consensus.state(), tasks.shutdown());
     let (publish, derived) = watch::channel(value(&state.borrow_and_update()));
-    tasks.spawn_critical(name, async move {
+    tasks.spawn_event_loop(name, async move {
         while let Some(Ok(())) = shutdown.run_until(state.changed()).await {
             let now = value(&state.borrow_and_update());
             publish.send_if_modified(|old| std::mem::replace(old, now) != *old);

@@ -65,6 +65,7 @@ const PURE_PACKAGES: &[&str] = &[
     "policies",
     "promql",
     "schedules",
+    "status",
     "workflow",
     "yaml",
 ];

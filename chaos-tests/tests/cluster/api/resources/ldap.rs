@@ -21,7 +21,7 @@ access to * by users read by anonymous auth
 ";
 
 /// Starts slapd with a group `gardeners`, which has one member and is itself a member of `staff`.
-fn start_slapd(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) -> TestServer {
+pub(crate) fn start_slapd(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) -> TestServer {
     let base = "dc=example,dc=org";
     let user = |name| {
         format!(
@@ -51,6 +51,13 @@ fn start_slapd(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) -> TestServer
     TestServer::listening(&mut command, tls)
 }
 
+pub(crate) fn create_certificate(dir: &Path) {
+    run(
+        dir,
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ldap -keyout server.key -out server.pem",
+    );
+}
+
 fn run(dir: &Path, line: &str) {
     let output = Command::new("sh").args(["-c", line]).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
@@ -75,10 +82,7 @@ async fn directory_users_log_in_on_every_node() {
     let [one, two] = [1, 2].map(|node| Cfy::admin(test, &format!("user{node}"), node));
     let dir = tempfile::tempdir().unwrap();
     let (dir, ports) = (dir.path(), [free_port(), free_port()]);
-    run(
-        dir,
-        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ldap -keyout server.key -out server.pem",
-    );
+    create_certificate(dir);
     let slapd = start_slapd(dir, ports, "lin");
     let admin =
         async |method, path: &str, body| call(&test.client(1), method, &format!("/api/v3.1/{path}"), body).await;

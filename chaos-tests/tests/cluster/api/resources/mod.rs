@@ -2,6 +2,6 @@
 
 mod groups;
 mod labels_and_filters;
-mod ldap;
+pub(crate) mod ldap;
 mod maintenance;
 mod secrets;

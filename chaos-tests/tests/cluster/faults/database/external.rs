@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use conclave_chaos_tests::suspended_processes::{FrozenProcesses, while_slow};
 use conclave_chaos_tests::{AddressLock, call, install, program, upload, wait_for};
 use conclave_localcluster::{Admin, FIRST_ADDRESS, Process, RestClient, Signal};
 use conclave_testkit::TestPostgres;
@@ -150,4 +151,45 @@ async fn manager_with_external_database_survives_database_outage() {
     let path = "/api/v3.1/deployments?_include=id";
     let deployments = call(&client, "GET", path, Value::Null).await.unwrap();
     assert_eq!(deployments["items"].as_array().unwrap().len(), 2, "{deployments}");
+}
+
+/// The row of the external database in the fault matrix. The test above kills it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test --extended matrix"]
+async fn matrix_of_a_hung_and_a_slow_external_database() {
+    conclave_net::install_crypto_provider();
+    let _addresses = AddressLock::wait().await;
+    let dir = tempfile::Builder::new().prefix("conclave").tempdir().unwrap();
+    std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let postgres = TestPostgres::start().await;
+    let (_manager, client) = bootstrap(dir.path(), &postgres);
+    wait_healthy(&client).await;
+    let pid_file = std::fs::read_to_string(postgres.data_dir().join("postmaster.pid")).unwrap();
+    let server = Process::running(pid_file.lines().next().unwrap().parse().unwrap()).unwrap();
+    let freeze = || {
+        let mut frozen = FrozenProcesses::default();
+        frozen.freeze_postgres(server);
+        frozen
+    };
+
+    let frozen = freeze();
+    wait_for("the node to report the outage", TIMEOUT, || async {
+        let readiness = client.get_status("/health/ready").await.ok()?;
+        (readiness["ready"] == false && readiness["status"] == "unavailable").then_some(())
+    })
+    .await;
+    let error = call(&client, "POST", "/api/v3.1/tenants/lost", Value::Null)
+        .await
+        .unwrap_err();
+    assert!(error.contains("503"), "{error}");
+    drop(frozen);
+    wait_healthy(&client).await;
+
+    let writing = async {
+        call(&client, "POST", "/api/v3.1/tenants/slow", Value::Null)
+            .await
+            .unwrap();
+        wait_healthy(&client).await;
+    };
+    while_slow(Duration::from_millis(160), freeze, writing).await;
 }

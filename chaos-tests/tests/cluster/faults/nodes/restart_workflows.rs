@@ -98,9 +98,52 @@ async fn single_node_takes_work_while_waiting_and_timeout_keeps_an_operators_dra
     api.run("other", "install", json!({})).await;
     restart.kill().unwrap();
     restart.wait().unwrap();
+    let refused = test.conclave(1, &["cluster", "restart", "--rolling"]).unwrap_err();
+    assert!(
+        refused.contains("already running"),
+        "the restart outlives its command: {refused}"
+    );
+    test.conclave(1, &["cluster", "restart", "--cancel"]).unwrap();
 
     api.send("PUT /cluster/nodes/node1/drain", Value::Null).await;
     test.conclave(1, &["cluster", "restart", "--rolling", "--workflow-timeout", "1"])
         .unwrap();
     assert!(has_drained_node(&test));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the simulation of the rolling restart covers the loss of its driver"]
+async fn restart_continues_after_its_command_and_its_leader_are_killed() {
+    let test = TestCluster::minimal(3).await;
+    let start_times = |status: &Value| {
+        let nodes = status["nodes"].as_array().unwrap().iter();
+        nodes
+            .map(|node| node["report"]["started_at"].clone())
+            .collect::<Vec<_>>()
+    };
+    let before = start_times(&test.status(1).await.unwrap());
+    start_workflow(&test).await;
+    let mut restart = start_waiting_restart(&test).await;
+    restart.kill().unwrap();
+    restart.wait().unwrap();
+    let leader = test.leader(1).await.unwrap();
+    test.cluster.manager(leader).unwrap().kill().await.unwrap();
+    test.cluster.start(leader).await.unwrap();
+    std::fs::write(test.dir().join("go"), "").unwrap();
+
+    let api = test.api(1);
+    let ended = wait_for("the restart to end", TIMEOUT, || async {
+        let restart = api.try_send("GET /cluster/restart", Value::Null).await.ok()?;
+        (restart["status"] != "running").then_some(restart)
+    });
+    assert_eq!(ended.await["status"], "finished");
+    let after = test
+        .wait_for_status(1, "a healthy cluster", |status| status["status"] == "healthy")
+        .await;
+    assert!(
+        start_times(&after)
+            .iter()
+            .zip(&before)
+            .all(|(after, before)| after != before)
+    );
 }

@@ -162,7 +162,10 @@ async fn check_rolling_restarts(test: TestCluster) {
         // The settings that a manager reads at startup still contain earlier restart commands, which it must not
         // execute again.
         let log = std::fs::read_to_string(test.cluster.layout().node(number).log_file()).unwrap();
-        let starts = log.lines().filter(|line| line.contains("starting node")).count();
+        let starts = log
+            .lines()
+            .filter(|line| line.contains("lifecycle: starting node"))
+            .count();
         assert_eq!(starts, 2, "node{number} must restart exactly once:\n{log}");
     }
     let rows = database.run("SELECT n FROM r").await.unwrap();

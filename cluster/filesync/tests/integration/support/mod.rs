@@ -12,7 +12,7 @@ use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
     join, start,
 };
-use conclave_filesync::{FileSync, FileSyncOptions, FilesClient, FilesStatus};
+use conclave_filesync::{FileSync, FileSyncOptions, FilesClient, FilesDetails};
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
 use conclave_runtime::Tasks;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -123,7 +123,7 @@ impl Node {
         self.consensus().state().borrow().files().version()
     }
 
-    pub fn status(&self) -> FilesStatus {
+    pub fn status(&self) -> FilesDetails {
         self.files().status()
     }
 

@@ -115,6 +115,25 @@ impl Ldap {
         self.store.identity_provider_put(PROVIDER_NAME, None).await
     }
 
+    /// Checks that one of the servers responds. It succeeds if LDAP is not configured.
+    ///
+    /// # Errors
+    /// Returns the error of the last server, or of reading the settings.
+    pub async fn ping(&self) -> Result<(), LdapError> {
+        let Some(settings) = self.settings().await? else {
+            return Ok(());
+        };
+        let mut outcome = Ok(());
+        for server in settings.servers() {
+            let response = tokio::time::timeout(LOGIN_TIMEOUT, Box::pin(Session::ping(&settings, &server))).await;
+            outcome = response.unwrap_or(Err(LdapError::NoResponse));
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
     /// Returns the user's row ID if the server accepts the password and the user belongs to a mapped group.
     pub(crate) async fn log_in(&self, username: &str, password: &str) -> Result<Option<i32>, LdapError> {
         // Servers treat a bind with an empty password as an anonymous bind, which succeeds.

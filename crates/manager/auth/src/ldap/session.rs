@@ -63,6 +63,14 @@ impl<'s> Session<'s> {
         drive_connection(connection, work).await
     }
 
+    /// Checks that a server responds. It binds anonymously, because repeated logins could lock the search account.
+    pub(super) async fn ping(settings: &'s LdapSettings, server: &(String, bool)) -> Result<(), LdapError> {
+        let (connection, mut session) = Self::open(settings, server).await?;
+        // A refusal is a response too.
+        let work = async { Ok(session.ldap.simple_bind("", "").await.map(drop)?) };
+        drive_connection(connection, work).await
+    }
+
     async fn open(
         settings: &'s LdapSettings,
         (url, needs_starttls): &(String, bool),

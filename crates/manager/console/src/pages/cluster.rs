@@ -1,18 +1,16 @@
 //! The cluster page: health, failure tolerance, nodes, and the history of failovers, drills and backups.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conclave_consul_api::{ClusterStatus, ComponentHealth, Health, NodeStatus};
 use conclave_model::{Maintenance, MaintenanceStatus, RestartStatus, RollingRestart, Switch};
 use conclave_runtime::clock;
+use conclave_status::{CauseCode, ClusterStatus, ComponentHealth, Health, NodeReport, NodeStatus};
 use maud::{Markup, html};
-use serde::Deserialize;
 
 use super::{charts, cluster_actions, failover_history};
 use crate::api::ApiError;
 use crate::components::status_line;
-use crate::formatting::{capitalize, format_bytes, format_duration, format_number, pluralize, render_time};
+use crate::formatting::{capitalize, format_bytes, format_duration, pluralize, render_time};
 use crate::layout::{Page, Tab};
 use crate::status_icons::{StatusIcon, node_status};
 use crate::visitor::Visitor;
@@ -33,32 +31,9 @@ const COMPONENTS: [(&str, &str); 12] = [
     ("certificate", "Certificate"),
 ];
 
-/// The details that the page shows. Each component has some of them.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Details {
-    role: Option<String>,
-    term: Option<u64>,
-    lag: Option<BTreeMap<String, Lag>>,
-    files: Option<usize>,
-    free_bytes: Option<u64>,
-    until: Option<String>,
-    running: Option<usize>,
-    operations: Option<usize>,
-    drained: Option<bool>,
-}
-
-#[derive(Deserialize)]
-struct Lag {
-    bytes: f64,
-    seconds: f64,
-}
-
-fn details(node: &NodeStatus, component: &str) -> Details {
-    let component = node.report.as_ref().and_then(|report| report.parts.get(component));
-    component
-        .and_then(|component| Details::deserialize(&component.details).ok())
-        .unwrap_or_default()
+fn is_drained(node: &NodeStatus) -> bool {
+    let executor = node.report.as_ref().and_then(NodeReport::executor);
+    executor.is_some_and(|executor| executor.drained == Some(true))
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
@@ -85,7 +60,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .as_ref()
         .is_some_and(|restart| restart.status == RestartStatus::Running);
     let buttons = |node: &NodeStatus, is_active: bool| {
-        let (is_up, is_drained) = (node.report.is_some(), details(node, "executor").drained == Some(true));
+        let (is_up, is_drained) = (node.report.is_some(), is_drained(node));
         html! {
             @if may("cluster_config_update") && is_up && !is_active && !is_drained {
                 (cluster_actions::switchover_button(&node.name, switches.iter().flat_map(|list| &list.items).find(|switch| switch.is_planned)))
@@ -210,7 +185,7 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
                     h2 { span.state { (icon.with_aria_label(caption)) (node.name) } }
                     @if node.report.is_none() { span.ill { "Down" @if let Some(since) = down_since { " for " (format_duration(since, now)) } } }
                     @else if is_active { span.tag.on { "Active" } }
-                    @else if details(node, "executor").drained == Some(true) { span.tag { "Drained" } }
+                    @else if is_drained(node) { span.tag { "Drained" } }
                 }
                 p.dim {
                     (node.address)
@@ -221,7 +196,9 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
             }
             @if let Some(report) = &node.report {
                 dl.pairs { @for (name, caption) in COMPONENTS {
-                    @if let Some(component) = report.parts.get(name) { dt { (caption) } dd { (render_component(status, node, name, component)) } }
+                    @if let Some((_, health)) = report.parts.health().find(|(other, _)| *other == name) {
+                        dt { (caption) } dd { (render_component(status, report, name, health)) }
+                    }
                 } }
                 p.dim.small { "Version " (report.version) }
             } @else {
@@ -234,34 +211,36 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
 }
 
 /// Renders a component's status: the cause if it is unhealthy, and otherwise its most important details.
-fn render_component(status: &ClusterStatus, node: &NodeStatus, name: &str, component: &ComponentHealth) -> Markup {
-    let own = details(node, name);
-    let role = capitalize(own.role.as_deref().unwrap_or_default());
-    let lag = || {
-        status
-            .nodes
-            .iter()
-            .find_map(|primary| details(primary, "postgres").lag?.remove(&node.name))
-    };
+fn render_component(status: &ClusterStatus, report: &NodeReport, name: &str, component: &ComponentHealth) -> Markup {
     let summary = match name {
-        "executor" => own.running.map(|running| {
-            format!(
-                "{running} running, {}",
-                pluralize(own.operations.unwrap_or_default(), "operation")
-            )
-        }),
+        "executor" if component.code != Some(CauseCode::TaskStalled) => report
+            .executor()
+            .map(|work| format!("{} running, {}", work.running, pluralize(work.operations, "operation"))),
         _ if !component.healthy => None,
-        "postgres" => Some(lag().map_or(role.clone(), |lag| {
-            format!("{role}, lag {} ({:.1} s)", format_bytes(lag.bytes as u64), lag.seconds)
-        })),
-        "raft" => own.term.map(|term| format!("{role}, term {term}")),
-        "archive" => component.details.is_null().then(|| "Not configured".to_owned()),
-        "disk" => own.free_bytes.map(|bytes| format!("{} free", format_bytes(bytes))),
-        "files" => own.files.map(|files| format!("In sync ({})", format_number(files))),
-        "certificate" => own.until.map(|until| format!("Expires {until:.10}")),
+        "postgres" => report.postgres().map(|details| {
+            let role = capitalize(details.role_name());
+            match status.lag_of(&report.name) {
+                Some(lag) => format!(
+                    "{role}, lag {} ({:.1} s)",
+                    format_bytes(lag.bytes.max(0).unsigned_abs()),
+                    lag.seconds
+                ),
+                None => role,
+            }
+        }),
+        "raft" => report
+            .raft()
+            .map(|raft| format!("{}, term {}", capitalize(raft.role.as_str()), raft.term)),
+        "archive" => report.archive().is_none().then(|| "Not configured".to_owned()),
+        "disk" => report
+            .disk()
+            .map(|disk| format!("{} free", format_bytes(disk.free_bytes))),
+        "certificate" => report
+            .certificate()
+            .map(|certificate| format!("Expires {}", certificate.until.strftime("%F"))),
         _ => None,
     };
-    match summary.filter(|summary| !summary.is_empty()) {
+    match summary {
         Some(summary) => html! { (summary) },
         None if component.healthy => html! { "OK" },
         None => html! { span.retry { (component.cause.as_deref().unwrap_or_default()) } },

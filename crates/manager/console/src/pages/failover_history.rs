@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::response::Response;
-use conclave_consul_api::{DrillReport, Severity};
 use conclave_model::{Backup, List, Switch};
+use conclave_status::{DrillReport, Severity};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use conclave_consul_api::{ClusterStatus, Health};
 use conclave_model::{DeploymentHealth, Execution, ExecutionStatus, HealthReport, Time};
 use conclave_runtime::clock;
+use conclave_status::{ClusterStatus, Health};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 

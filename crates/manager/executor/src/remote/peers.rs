@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use conclave_agent_manager::AgentLifecycleStep;
 use conclave_operations::Outcome;
-use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
+use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks, progress};
 use conclave_store::{RemoteTask, StoreError, retry_on_unavailable};
 
 use super::{POLL_INTERVAL, failed};
@@ -25,7 +25,7 @@ impl Executor {
         let working = async {
             loop {
                 changes = changes.resubscribe();
-                let polled = self.poll_offers(&mut running, &tasks).await;
+                let polled = progress::record(self.poll_offers(&mut running, &tasks).await);
                 if let Err(error) = &polled {
                     tracing::debug!(%error, "failed to poll for tasks from other managers");
                 }

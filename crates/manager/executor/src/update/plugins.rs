@@ -5,7 +5,7 @@
 //! concurrently, the database accepts only one.
 
 use conclave_model::StartUpdate;
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, progress};
 use conclave_store::{
     ActivePluginsUpdate, DeploymentPluginsState, PluginsUpdateTarget, StoreError, TenantUser, Transient,
 };
@@ -74,7 +74,11 @@ impl Executor {
     /// Advances plugin updates until the manager stops.
     pub(crate) async fn update_plugins(self, shutdown: Shutdown) {
         loop {
-            if let Some(Err(error)) = shutdown.run_until(self.plugins_updates_advance()).await {
+            if let Some(Err(error)) = shutdown
+                .run_until(self.plugins_updates_advance())
+                .await
+                .map(progress::record)
+            {
                 tracing::debug!(%error, "failed to poll for plugin updates");
             }
             tokio::select! {

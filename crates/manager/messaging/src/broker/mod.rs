@@ -22,8 +22,8 @@ use std::time::Duration;
 use conclave_net::NodeIdentity;
 use conclave_runtime::account::Account;
 use conclave_runtime::process::{Process, StartMonitor};
-use conclave_runtime::{Backoff, Shutdown, Tasks};
-use serde::Serialize;
+use conclave_runtime::{Backoff, Shutdown, Tasks, progress};
+pub use conclave_status::details::{BrokerState, BrokerStatus};
 use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -82,35 +82,6 @@ pub struct BrokerOptions {
     pub start_after: Option<watch::Receiver<bool>>,
 }
 
-/// The lifecycle state of the broker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum BrokerState {
-    /// The server has been started but is not responding yet.
-    Starting,
-    /// The server is accepting messages.
-    Running,
-    /// The server is not running or not responding. The supervisor will retry.
-    Failed,
-}
-
-/// The broker's state for the status API.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct BrokerStatus {
-    pub state: BrokerState,
-    /// The reason why the server is not running or not accepting messages.
-    pub cause: Option<String>,
-    pub pid: Option<i32>,
-    /// The number of server restarts since the manager started.
-    pub restarts: u32,
-    /// Milliseconds from the server's start to its first response. It is absent for an adopted server.
-    pub start_ms: Option<u64>,
-    /// The number of queued logs and events.
-    pub backlog: Option<u32>,
-    /// A newer version that is installed alongside the one in use.
-    pub newer_version: Option<String>,
-}
-
 /// This node's broker. Cheap to clone.
 #[derive(Clone)]
 pub struct Broker {
@@ -125,7 +96,7 @@ impl Broker {
     /// Starts the supervisor task and returns immediately.
     pub fn start(options: BrokerOptions, tasks: &Tasks) -> Self {
         let (broker, task) = Self::with_task(options);
-        tasks.spawn_critical("broker", task.run(tasks.shutdown()));
+        tasks.spawn_periodic("broker", progress::MAX_AGE, task.run(tasks.shutdown()));
         broker
     }
 
@@ -140,16 +111,7 @@ impl Broker {
             host: options.host.clone(),
             port: options.port,
         };
-        let initial = BrokerStatus {
-            state: BrokerState::Starting,
-            cause: None,
-            pid: None,
-            restarts: 0,
-            start_ms: None,
-            backlog: None,
-            newer_version: None,
-        };
-        let (status_sender, status) = watch::channel(initial);
+        let (status_sender, status) = watch::channel(BrokerStatus::default());
         let keep_running = Arc::new(AtomicBool::new(false));
         let task = Supervisor {
             keep_running: Arc::clone(&keep_running),
@@ -460,6 +422,7 @@ impl Supervisor {
                 }),
                 Err(error) => break error.to_string(),
             }
+            progress::record_success();
             self.renew_certificate();
             tokio::select! {
                 why = &mut lost => break why,

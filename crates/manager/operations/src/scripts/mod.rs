@@ -104,6 +104,12 @@ impl ScriptRunner {
         .await
     }
 
+    pub(crate) async fn probe(&self) -> std::io::Result<()> {
+        let sandboxes = self.inner.execution_environment.sandboxes();
+        let sandbox = sandboxes.sandbox(sandboxes.accounts().default_account(), Vec::new(), Vec::new())?;
+        files::read(&sandbox, std::path::Path::new("/dev/null")).await.map(drop)
+    }
+
     /// Runs one attempt at an operation until it finishes, times out or is cancelled through `shutdown`.
     pub(crate) async fn run(
         &self,

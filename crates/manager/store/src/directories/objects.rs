@@ -97,8 +97,8 @@ impl Store {
                 SELECT version, lag(created_at) OVER newest_first AS replaced_at,
                     count(*) FILTER (WHERE NOT is_checkpoint) OVER newest_first AS place
                 FROM directories.versions WINDOW newest_first AS (PARTITION BY deployment ORDER BY version DESC)) x
-            WHERE x.version = v.version AND x.replaced_at < now() - interval '1 hour'
-                AND (v.is_checkpoint OR x.place > 50 OR x.replaced_at < now() - interval '30 days')";
+            WHERE x.version = v.version AND x.replaced_at < (SELECT health.trusted_now()) - interval '1 hour'
+                AND (v.is_checkpoint OR x.place > 50 OR x.replaced_at < (SELECT health.trusted_now()) - interval '30 days')";
         client.write(expire, &[]).await?;
         let roots = "SELECT tree FROM directories.versions
             UNION SELECT tree FROM directories.heads UNION SELECT mirrored FROM directories.heads";

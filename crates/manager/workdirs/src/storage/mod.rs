@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use conclave_filesync::{FilePath, FileSync, FileSyncError, parse_path, run_blocking};
-use conclave_runtime::{Backoff, Shutdown};
+use conclave_runtime::{Backoff, Shutdown, progress};
 use conclave_store::{DirectoryHead, Store, StoreError, Transient, retry_on_unavailable};
 use conclave_trees::Tree;
 use serde::{Deserialize, Serialize};
@@ -134,7 +134,7 @@ impl Storage {
                 storage.collect_garbage()?;
                 migrated
             });
-            match pass.await {
+            match progress::record(pass.await) {
                 Ok(is_done) => is_migrated = is_done,
                 Err(error) => {
                     if !crate::conclusion::is_outage(&error) {

@@ -70,7 +70,7 @@ impl ManagementWorker {
         };
         let watched = worker.clone();
         let shutdown = tasks.shutdown();
-        tasks.spawn("management worker", async move {
+        tasks.spawn_periodic("management worker", watchdog::MAX_ROUND_AGE, async move {
             shutdown.run_until(watched.watch()).await;
             watched.current.lock().await.take();
         });
@@ -164,16 +164,23 @@ impl ManagementWorker {
     /// # Errors
     /// Returns an error if the operation would not be able to read the file.
     pub async fn read_file(&self, context: &OperationContext, path: &str) -> io::Result<Vec<u8>> {
-        let request = OpenRequest::ReadFile(Box::new(context.clone()), path.to_owned());
-        match open(&*self.directory().await?, &request)
-            .await?
-            .reader
-            .receive()
-            .await?
-        {
+        self.request_file(&OpenRequest::ReadFile(Box::new(context.clone()), path.to_owned()))
+            .await
+    }
+
+    async fn request_file(&self, request: &OpenRequest) -> io::Result<Vec<u8>> {
+        match open(&*self.directory().await?, request).await?.reader.receive().await? {
             (FromWorker::File(result), content) => result.map(|()| content.into()).map_err(io::Error::other),
             _ => Err(invalid("the management worker sent an unexpected response")),
         }
+    }
+
+    /// Runs a trivial process in a sandbox.
+    ///
+    /// # Errors
+    /// Returns an error if the worker cannot start a process.
+    pub async fn probe(&self) -> io::Result<()> {
+        self.request_file(&OpenRequest::Probe).await.map(drop)
     }
 
     async fn start_task(&self, info: TaskInfo, request: OpenRequest) -> Result<WorkerTask, OperationError> {

@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use conclave_runtime::FailureTimeout;
+use conclave_runtime::{FailureTimeout, progress};
 
 use super::{ManagementWorker, open};
 use crate::TaskInfo;
@@ -17,12 +17,14 @@ const WAIT_STEP: FailureTimeout = FailureTimeout::from_secs(1);
 const MAX_IDLE_STEPS: u32 = 10;
 /// A worker that is running or waiting for a CPU gets more time.
 const MAX_STEPS: u32 = 120;
+/// A round can wait for a starting worker, and then for one that hangs.
+pub(super) const MAX_ROUND_AGE: Duration = Duration::from_secs(300);
 
 impl ManagementWorker {
     pub(super) async fn watch(&self) {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
-            if let Err(error) = probe_all(self).await {
+            if let Err(error) = progress::record(probe_all(self).await) {
                 tracing::warn!(%error, "failed to check the management workers; retrying");
             }
         }

@@ -81,6 +81,10 @@ impl Worker {
                     .collect();
                 connection.writer.send(&FromWorker::Tasks(tasks)).await?;
             }
+            OpenRequest::Probe => {
+                let result = self.dispatcher.probe().await.map_err(|error| error.to_string());
+                connection.writer.send_with(&FromWorker::File(result), &[]).await?;
+            }
             OpenRequest::ReadFile(context, path) => {
                 let (result, content) = match self.dispatcher.read_file(&context, &path).await {
                     Ok(content) => (Ok(()), content),

@@ -195,6 +195,7 @@ impl Engine {
                 OperationResult::Failed(failure) => self.handle_failure(id, &failure, now_ms, ids, &mut step),
             }
         }
+        self.correct_future_times(now_ms);
         while let Some((_, id)) = self.delayed.first().copied().filter(|(at, _)| *at <= now_ms) {
             self.delayed.pop_first();
             self.ready.push_back(id);

@@ -8,6 +8,11 @@ use crate::graph::{IdSource, Lifecycle, OnFailure, OperationTask, Task, TaskKind
 use crate::lifecycle::{incomplete_operation, plan_resume_cleanup, retry_lifecycle};
 use crate::topology::Topology;
 
+/// The longest delay before a retry.
+const MAX_RETRY_DELAY_MS: i64 = 24 * 3_600_000;
+/// The difference between the clocks of two managers that must not release a retry early.
+const CLOCK_TOLERANCE_MS: i64 = 60_000;
+
 impl Engine {
     /// Returns the next attempt as a task with a new ID, or `None` if the operation is not retried.
     pub(super) fn next_attempt(
@@ -35,7 +40,7 @@ impl Engine {
             retry_number: call.retry_number + if is_waiting { 0 } else { 1 },
             retried_task: Some(task.id),
             is_reset: false,
-            execute_after_ms: now_ms + (seconds * 1000.0) as i64,
+            execute_after_ms: now_ms + ((seconds * 1000.0) as i64).min(MAX_RETRY_DELAY_MS),
             ..call.clone()
         };
         Some(Task {
@@ -46,6 +51,16 @@ impl Engine {
             failure: None,
             ..task.clone()
         })
+    }
+
+    /// Releases the retries that are further away than any delay, because they were planned while the clock was ahead.
+    pub(super) fn correct_future_times(&mut self, now_ms: i64) {
+        let latest = now_ms.saturating_add(MAX_RETRY_DELAY_MS + CLOCK_TOLERANCE_MS);
+        while let Some((_, id)) = self.delayed.last().copied().filter(|(at, _)| *at > latest) {
+            self.delayed.pop_last();
+            self.ready.push_back(id);
+        }
+        self.first_failure_ms = self.first_failure_ms.map(|at| at.min(now_ms));
     }
 
     /// Replaces an attempt with its retry, both as a dependency and as a member of its subgraph.

@@ -137,6 +137,31 @@ fn two_node_deployment() -> (Vec<Value>, Vec<Value>) {
 }
 
 #[test]
+fn a_retry_that_was_planned_while_the_clock_was_ahead_runs_once_it_is_right() {
+    const DAY_MS: i64 = 24 * 3_600_000;
+    let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
+    let mut engine = database.engine(0);
+    let mut started_at = |engine: &mut Engine, now| {
+        let steps = std::iter::repeat_with(|| engine.advance(now, &mut database.ids));
+        steps
+            .take_while(|step| !step.is_empty())
+            .flat_map(|step| step.started)
+            .collect::<Vec<_>>()
+    };
+    let first = started_at(&mut engine, 31 * DAY_MS)[0];
+    let failure = Failure {
+        kind: FailureKind::Retry,
+        retry_after: Some(600.0),
+        text: "E: later".into(),
+        error: json!({"message": "later"}),
+        causes: json!([]),
+    };
+    engine.failed(first, failure);
+    assert_eq!(started_at(&mut engine, 31 * DAY_MS), []);
+    assert_eq!(started_at(&mut engine, DAY_MS).len(), 1);
+}
+
+#[test]
 fn failed_install_lifecycle_is_retried_by_reinstalling() {
     let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
     let once = |name: &str, before: usize| name == "bed_1:start" && before == 0;

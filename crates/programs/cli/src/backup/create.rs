@@ -7,7 +7,9 @@ use anyhow::{Result, bail};
 use conclave_backup::wal::Segment;
 use conclave_backup::{BackupRepository, Manifest, state};
 use conclave_config::NodeConfig;
-use serde_json::{Value, json};
+use conclave_status::ClusterStatus;
+use conclave_status::details::ArchiveDetails;
+use serde_json::json;
 
 use super::{describe_pruned, manifest_json, open_repository};
 use crate::cluster::{NodeArgs, fetch_status, identity};
@@ -85,19 +87,9 @@ async fn wait_for_files(config: &NodeConfig, repository: &BackupRepository, mani
     let mut last_healthy_at = Instant::now();
     loop {
         let is_archived = state::archived_until(repository, &manifest.system_id).await? >= Some(end);
-        let problem = match fetch_status(config)
-            .await
-            .map(|status| primary_archive(&status).cloned())
-        {
-            Ok(Some(archive)) if archive["files"].is_null() => return Ok(is_archived),
-            Ok(Some(archive)) => {
-                let messages = [
-                    &archive["files"]["error"],
-                    &archive["files"]["warning"],
-                    &archive["trouble"],
-                ];
-                messages.into_iter().find_map(Value::as_str).map(str::to_owned)
-            }
+        let problem = match fetch_status(config).await.map(|status| primary_archive(&status)) {
+            Ok(Some(archive)) if archive.files.is_none() => return Ok(is_archived),
+            Ok(Some(archive)) => archive.archiving_error().map(str::to_owned),
             Ok(None) => Some("the primary's node is not responding".to_owned()),
             Err(error) => Some(format!("{error:#}")),
         };
@@ -117,10 +109,7 @@ async fn wait_for_files(config: &NodeConfig, repository: &BackupRepository, mani
 }
 
 /// Returns the details of the `archive` component of the primary's node.
-fn primary_archive(status: &Value) -> Option<&Value> {
-    let primary = status["nodes"]
-        .as_array()?
-        .iter()
-        .find(|node| node["id"] == status["database"]["primary"])?;
-    Some(&primary["report"]["parts"].get("archive")?["details"])
+fn primary_archive(status: &ClusterStatus) -> Option<ArchiveDetails> {
+    let report = status.primary()?.report.as_ref()?;
+    Some(report.archive().cloned().unwrap_or_default())
 }

@@ -25,7 +25,7 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
             "the cluster's keys are {}archived",
             if has_keys { "" } else { "not " }
         ));
-        let backups = contents.inventory.backups.values().map(|manifest| {
+        let backups = contents.inventory.oldest_first().into_iter().map(|manifest| {
             let mut value = manifest_json(manifest);
             let verified = contents.verified.get(&manifest.id);
             let (timeline, until) = contents.inventory.wal_coverage(manifest);
@@ -73,7 +73,7 @@ fn describe(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<Stri
         "{:<20} {:<9} {:<14} {:<14} {:<20} {:>14} {:>14} {}",
         "BACKUP", "TIMELINE", "START", "END", "RESTORABLE UNTIL", "BYTES", "STORED", "VERIFIED"
     ));
-    for manifest in contents.inventory.backups.values() {
+    for manifest in contents.inventory.oldest_first() {
         let (timeline, until) = contents.inventory.wal_coverage(manifest);
         let verified = contents.verified.get(&manifest.id);
         lines.push(format!(

@@ -3,36 +3,17 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use conclave_status::NodeReport;
+use conclave_status::details::ExecutorDetails;
+use serde_json::json;
 
 use super::NodeArgs;
 use super::status::fetch_status;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The details of a node's `executor` component.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-struct Workload {
-    running: u64,
-    operations: u64,
-    waiting: u64,
-    /// `None` on a node whose release does not support draining.
-    drained: Option<bool>,
-}
-
-impl Workload {
-    /// Returns the work of each node that is responding, by name.
-    fn of_nodes(status: &Value) -> impl Iterator<Item = (&str, Self)> {
-        status["nodes"].as_array().into_iter().flatten().filter_map(|node| {
-            let work = Self::deserialize(&node["report"]["parts"]["executor"]["details"]).ok()?;
-            Some((node["name"].as_str()?, work))
-        })
-    }
-
-    fn is_finished(self) -> bool {
-        self.drained == Some(true) && self.running + self.operations + self.waiting == 0
-    }
+fn is_finished(work: &ExecutorDetails) -> bool {
+    work.drained == Some(true) && work.running + work.operations + work.waiting == 0
 }
 
 pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> Result<()> {
@@ -41,7 +22,8 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
     let inspection = admin.inspect().await?;
     let id = inspection.node(name)?.id;
     // Managers that disagree about the available nodes would leave some executions without an owner.
-    if let Some((old, _)) = Workload::of_nodes(&fetch_status(&config).await?).find(|(_, work)| work.drained.is_none()) {
+    let predates_draining = |report: &&NodeReport| report.executor().is_some_and(|work| work.drained.is_none());
+    if let Some(NodeReport { name: old, .. }) = fetch_status(&config).await?.reports().find(predates_draining) {
         bail!("cannot drain {name}: {old} runs an earlier release that does not support draining; upgrade it first");
     }
     let report = |text: &str| {
@@ -70,13 +52,11 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
     }
     let mut last = String::new();
     loop {
-        let work = fetch_status(&config).await.map(|status| {
-            Workload::of_nodes(&status)
-                .find(|(node_name, _)| *node_name == name)
-                .map(|(_, work)| work)
-        });
+        let work = fetch_status(&config)
+            .await
+            .map(|status| status.report(name)?.executor().cloned());
         let remaining = match work {
-            Ok(Some(work)) if work.is_finished() => break,
+            Ok(Some(work)) if is_finished(&work) => break,
             Ok(Some(work)) => format!(
                 "{} operations and {} executions on {name}",
                 work.operations + work.waiting,

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use conclave_auth::{hash_password, new_secret};
+use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, EXTRA_CERTIFICATE_NAMES};
 use conclave_cluster_state::{Command, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
 use conclave_consensus::{BootstrapOptions, JoinOptions, bootstrap_cluster, identity_dir, join};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::NodeArgs;
 
@@ -43,10 +44,7 @@ pub(super) fn init(node: &NodeArgs) -> Result<()> {
     let config = node.load()?;
     prepare_data_dir(&config)?;
     let password = new_secret(crate::admin::PASSWORD_LENGTH);
-    let settings = BTreeMap::from([(
-        "admin_password_hash".to_owned(),
-        Value::String(hash_password(&password)),
-    )]);
+    let settings = BTreeMap::from([ADMIN_PASSWORD_HASH.entry(&hash_password(&password))]);
     let created = bootstrap_cluster(&BootstrapOptions {
         data_dir: config.data_dir.clone(),
         node_name: config.node.name.clone(),
@@ -193,10 +191,7 @@ pub(super) async fn set_names(node: &NodeArgs, names: &[String]) -> Result<()> {
     for name in names {
         name.parse::<conclave_net::HostName>()?;
     }
-    let command = Command::PutSetting {
-        key: conclave_consensus::EXTRA_NAMES_SETTING.into(),
-        value: json!(names),
-    };
+    let command = EXTRA_CERTIFICATE_NAMES.put(&names.to_vec());
     node.connect()?.1.propose(command).await?;
     let additional = if names.is_empty() {
         "no additional names".to_owned()

@@ -8,7 +8,6 @@ mod drain;
 mod lifecycle;
 mod recovery;
 mod restart;
-mod restart_drain;
 mod settings;
 mod status;
 mod switchover;
@@ -84,14 +83,18 @@ pub(crate) enum ClusterCommand {
     },
     /// Restart the cluster one node at a time, with the active node last.
     ///
-    /// Before a manager restarts, the command waits for the custom workflows that run on it.
+    /// Before a manager restarts, it finishes the custom workflows that run on it. The leader drives the restart, so
+    /// that continues if this command is killed. Ctrl-C cancels it.
     #[command(after_help = "Example:\n  conclave cluster restart --rolling")]
     Restart {
         #[command(flatten)]
         node: NodeArgs,
         /// Restart one node at a time (required).
-        #[arg(long, required = true)]
+        #[arg(long, required_unless_present = "cancel")]
         rolling: bool,
+        /// End the restart that is running. No more nodes are restarted.
+        #[arg(long, conflicts_with_all = ["postgres_only", "workflow_timeout"])]
+        cancel: bool,
         /// Restart only PostgreSQL, not the managers.
         #[arg(long)]
         postgres_only: bool,
@@ -270,6 +273,7 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Remove { node, name } => lifecycle::remove(&node, &name).await?,
         ClusterCommand::SetActive { node, name } => switchover::set_active(&node, &name).await?,
         ClusterCommand::SetAddresses { node, addresses } => lifecycle::set_addresses(&node, &addresses).await?,
+        ClusterCommand::Restart { node, cancel: true, .. } => restart::cancel(&node).await?,
         ClusterCommand::Restart {
             node,
             postgres_only,

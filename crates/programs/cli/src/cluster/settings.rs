@@ -4,10 +4,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use conclave_cluster_state::Command as Proposal;
+use conclave_cluster_state::settings::POSTGRES_PARAMETER;
 use conclave_config::NodeConfig;
-use conclave_postgres::parameters::{PARAMETER_SETTING, check};
-use serde_json::{Value, json};
+use conclave_postgres::parameters::check;
+use conclave_status::NodeReport;
+use serde_json::json;
 
 use super::NodeArgs;
 use super::status::fetch_status;
@@ -43,25 +44,27 @@ pub(super) async fn run(command: SettingsCommand) -> Result<()> {
         SettingsCommand::Set { node, name, value } => {
             check(&name, &value)?;
             validate_with_postgres(&node.load()?, &name, &value)?;
-            put(&node, &name, Value::String(value)).await
+            put(&node, &name, Some(value)).await
         }
-        SettingsCommand::Unset { node, name } => put(&node, &name, Value::Null).await,
+        SettingsCommand::Unset { node, name } => put(&node, &name, None).await,
     }
 }
 
-async fn put(node: &NodeArgs, name: &str, value: Value) -> Result<()> {
-    if value.is_null() {
+async fn put(node: &NodeArgs, name: &str, value: Option<String>) -> Result<()> {
+    if value.is_none() {
         // The value is a placeholder, because only the name needs to be validated.
         check(name, "1000")?;
     }
     let (_, admin) = node.connect()?;
-    let key = format!("{PARAMETER_SETTING}{name}");
-    let proposal = Proposal::PutSetting {
-        key,
-        value: value.clone(),
-    };
-    admin.propose(proposal).await?;
-    let text = match value.as_str() {
+    let setting = POSTGRES_PARAMETER.of(name);
+    admin
+        .propose(
+            value
+                .as_ref()
+                .map_or_else(|| setting.clear(), |value| setting.put(value)),
+        )
+        .await?;
+    let text = match &value {
         Some(value) => format!("{name} is {value}"),
         None => format!("{name} has its default value"),
     };
@@ -103,32 +106,34 @@ async fn list(node: &NodeArgs) -> Result<()> {
     let status = fetch_status(&node.load()?).await?;
     let mut lines = Vec::new();
     let mut nodes = Vec::new();
-    let mut desired = Value::Null;
-    for member in status["nodes"].as_array().into_iter().flatten() {
-        let parameters = &member["report"]["parts"]["postgres"]["details"]["parameters"];
-        if !parameters["wanted"].is_null() {
-            desired = parameters["wanted"].clone();
-        }
-        let name = member["name"].as_str().unwrap_or("?");
-        for pending in parameters["pending"].as_array().into_iter().flatten() {
-            lines.push(format!(
-                "! {name}: {} is {}, {} after a restart",
-                pending["name"].as_str().unwrap_or("?"),
-                pending["running"],
-                pending["wanted"]
-            ));
-        }
-        for pending in parameters["pending_restart"].as_array().into_iter().flatten() {
-            lines.push(format!("! {name}: {} needs a restart", pending.as_str().unwrap_or("?")));
+    let mut desired = None;
+    for member in &status.nodes {
+        let name = &member.name;
+        let server = member.report.as_ref().and_then(NodeReport::managed_postgres);
+        let parameters = server.map(|server| &server.parameters);
+        if let Some(parameters) = parameters {
+            desired = Some(&parameters.wanted);
+            for pending in &parameters.pending {
+                lines.push(format!(
+                    "! {name}: {} is {}, {} after a restart",
+                    pending.name, pending.running, pending.wanted
+                ));
+            }
+            lines.extend(
+                parameters
+                    .pending_restart
+                    .iter()
+                    .map(|pending| format!("! {name}: {pending} needs a restart")),
+            );
         }
         nodes.push(json!({
-            "name": member["name"], "pending": parameters["pending"], "pending_restart": parameters["pending_restart"],
+            "name": name,
+            "pending": parameters.map(|parameters| &parameters.pending),
+            "pending_restart": parameters.map(|parameters| &parameters.pending_restart),
         }));
     }
-    let set = desired.as_object().into_iter().flatten();
-    let mut text: Vec<String> = set
-        .map(|(name, value)| format!("{name:<28} {}", value.as_str().unwrap_or("?")))
-        .collect();
+    let set = desired.into_iter().flatten();
+    let mut text: Vec<String> = set.map(|(name, value)| format!("{name:<28} {value}")).collect();
     if text.is_empty() {
         text.push("no parameters are set: all have their default values".to_owned());
     }

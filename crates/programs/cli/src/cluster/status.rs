@@ -7,8 +7,10 @@ use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use conclave_config::NodeConfig;
 use conclave_net::HttpsClient;
+use conclave_status::details::{BackupDetails, FilesDetails};
+use conclave_status::{ClusterStatus, Health, NodeReport, NodeStatus};
 use http_body_util::Full;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{NodeArgs, identity};
 
@@ -54,7 +56,7 @@ pub(super) async fn nodes(node: &NodeArgs) -> Result<()> {
 }
 
 /// Fetches the cluster's health as this node sees it.
-pub(crate) async fn fetch_status(config: &NodeConfig) -> Result<Value> {
+pub(crate) async fn fetch_status(config: &NodeConfig) -> Result<ClusterStatus> {
     let client = HttpsClient::trusting(&identity(config)?.ca_bundle)?;
     let url = format!(
         "https://{}/v1/cluster/status",
@@ -73,8 +75,8 @@ pub(crate) async fn fetch_status(config: &NodeConfig) -> Result<Value> {
 
 pub(super) async fn status(node: &NodeArgs) -> Result<ExitCode> {
     let status = fetch_status(&node.load()?).await?;
-    node.print_result(&status, &format_status(&status));
-    Ok(if status["status"] == "unavailable" {
+    node.print_result(&json!(status), &format_status(&status));
+    Ok(if status.status == Health::Unavailable {
         ExitCode::FAILURE
     } else {
         ExitCode::SUCCESS
@@ -82,36 +84,27 @@ pub(super) async fn status(node: &NodeArgs) -> Result<ExitCode> {
 }
 
 /// Summarizes how many resource files a node is still missing.
-fn backlog(files: &Value) -> String {
-    match (files["missing"].as_u64(), files["missing_chunks"].as_u64()) {
-        (Some(0), Some(0)) => "in sync".to_owned(),
-        (Some(0), Some(chunks)) => format!("needs {chunks} chunks"),
-        (Some(paths), Some(_)) => format!("needs {paths} files"),
-        _ => "?".to_owned(),
+fn backlog(files: &FilesDetails) -> String {
+    match (files.missing, files.missing_chunks) {
+        (0, 0) => "in sync".to_owned(),
+        (0, chunks) => format!("needs {chunks} chunks"),
+        (paths, _) => format!("needs {paths} files"),
     }
 }
 
-/// Formats the replication lag of a standby, which the primary reports.
-fn format_lag(status: &Value, standby: &Value) -> String {
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    let mut lags =
-        nodes.map(|node| &node["report"]["parts"]["postgres"]["details"]["lag"][standby.as_str().unwrap_or_default()]);
-    lags.find_map(|lag| lag["bytes"].as_f64())
-        .map_or_else(|| "-".to_owned(), |bytes| format!("{:.0} kB", bytes / 1024.0))
-}
-
 /// Formats a byte count in MB or GB.
-fn format_size(bytes: &Value) -> String {
-    match bytes.as_u64() {
-        Some(bytes) if bytes >= 10 << 30 => format!("{} GB", bytes >> 30),
-        Some(bytes) => format!("{} MB", bytes >> 20),
-        None => "?".to_owned(),
+fn format_size(bytes: u64) -> String {
+    if bytes >= 10 << 30 {
+        format!("{} GB", bytes >> 30)
+    } else {
+        format!("{} MB", bytes >> 20)
     }
 }
 
 /// Describes the newest backup. Only the primary's node reports it.
-fn newest_backup(backup: &Value) -> Option<String> {
-    let (id, minutes) = (backup["id"].as_str()?, backup["age_seconds"].as_u64()? / 60);
+fn newest_backup(backup: &BackupDetails) -> Option<String> {
+    let id = backup.id.as_ref()?;
+    let minutes = backup.age_seconds? / 60;
     Some(format!(
         "the newest backup is {id}, created {} h {} min ago",
         minutes / 60,
@@ -119,69 +112,78 @@ fn newest_backup(backup: &Value) -> Option<String> {
     ))
 }
 
+fn format_node(status: &ClusterStatus, node: &NodeStatus) -> String {
+    let cell = |read: fn(&NodeReport) -> Option<String>| node.report.as_ref().and_then(read).unwrap_or("?".into());
+    let lag = status
+        .lag_of(&node.name)
+        .map(|lag| format!("{:.0} kB", lag.bytes as f64 / 1024.0));
+    format!(
+        "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {}",
+        node.name,
+        node.address,
+        node.status.as_str(),
+        cell(|report| Some(report.raft()?.role.as_str().into())),
+        cell(|report| Some(report.postgres()?.role_name().into())),
+        cell(|report| report.files().map(backlog)),
+        lag.as_deref().unwrap_or("-"),
+        cell(|report| Some(format_size(report.disk()?.free_bytes))),
+        cell(|report| Some(report.certificate()?.until.to_string())),
+    )
+}
+
+/// Describes the newer versions of servers that a node has installed but does not use.
+fn newer_versions(report: &NodeReport) -> impl Iterator<Item = String> {
+    let describe = |server: &str, version: String, remedy: &str| {
+        format!(
+            "{} has the newer {server} {version} installed: use {remedy} to switch to it",
+            report.name
+        )
+    };
+    let postgres = report.managed_postgres().and_then(|server| server.newer_version);
+    let rabbitmq = report
+        .broker()
+        .and_then(|details| details.enabled()?.broker.newer_version.clone());
+    let postgres = postgres.map(|version| describe("PostgreSQL", version.to_string(), "`conclave database upgrade`"));
+    postgres
+        .into_iter()
+        .chain(rabbitmq.map(|version| describe("RabbitMQ", version, "rabbitmq_dir")))
+}
+
 /// Formats the status with one line per node, followed by the problems.
-fn format_status(status: &Value) -> String {
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+fn format_status(status: &ClusterStatus) -> String {
     let mut lines = vec![format!(
         "cluster {}: {} (leader {}, as seen by {})",
-        text(&status["cluster_id"]),
-        text(&status["status"]),
-        status["leader"]["name"].as_str().unwrap_or("unknown"),
-        text(&status["answered_by"])
+        status.cluster_id,
+        status.status.as_str(),
+        status.leader.as_ref().map_or("unknown", |leader| &leader.name),
+        status.answered_by
     )];
     lines.push(format!(
         "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {}",
         "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LAG", "FREE DISK", "CERTIFICATE UNTIL"
     ));
-    for node in status["nodes"].as_array().into_iter().flatten() {
-        let components = &node["report"]["parts"];
-        lines.push(format!(
-            "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {}",
-            text(&node["name"]),
-            text(&node["address"]),
-            text(&node["status"]),
-            components["raft"]["details"]["role"].as_str().unwrap_or("?"),
-            components["postgres"]["details"]["role"].as_str().unwrap_or("?"),
-            backlog(&components["files"]["details"]),
-            format_lag(status, &node["name"]),
-            format_size(&components["disk"]["details"]["free_bytes"]),
-            components["certificate"]["details"]["until"].as_str().unwrap_or("?"),
-        ));
-    }
-    for node in status["nodes"].as_array().into_iter().flatten() {
-        let components = &node["report"]["parts"];
-        let servers = [
-            (
-                "PostgreSQL",
-                &components["postgres"]["details"],
-                "`conclave database upgrade`",
-            ),
-            ("RabbitMQ", &components["broker"]["details"]["broker"], "rabbitmq_dir"),
-        ];
-        for (server, details, remedy) in servers
+    lines.extend(status.nodes.iter().map(|node| format_node(status, node)));
+    lines.extend(status.reports().flat_map(newer_versions));
+    lines.push(format!(
+        "nodes that can fail without stopping writes: {}",
+        status.failure_tolerance
+    ));
+    lines.extend(
+        status
+            .reports()
+            .filter_map(|report| newest_backup(&report.archive()?.backup)),
+    );
+    for report in status.reports() {
+        let reasons = report
+            .executor()
             .into_iter()
-            .filter(|(_, details, _)| !details["newer_version"].is_null())
-        {
-            let (name, version) = (text(&node["name"]), text(&details["newer_version"]));
-            lines.push(format!(
-                "{name} has the newer {server} {version} installed: use {remedy} to switch to it"
-            ));
-        }
+            .flat_map(|work| work.missing_protections.values());
+        lines.extend(reasons.map(|reason| format!("note: on {}, {reason}", report.name)));
     }
-    if let Some(count) = status["failure_tolerance"].as_u64() {
-        lines.push(format!("nodes that can fail without stopping writes: {count}"));
-    }
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    lines.extend(nodes.filter_map(|node| newest_backup(&node["report"]["parts"]["archive"]["details"]["backup"])));
-    for node in status["nodes"].as_array().into_iter().flatten() {
-        let missing = node["report"]["parts"]["executor"]["details"]["missing_protections"].as_object();
-        let reasons = missing.into_iter().flat_map(|missing| missing.values());
-        lines.extend(reasons.map(|reason| format!("note: on {}, {}", text(&node["name"]), text(reason))));
-    }
-    for cause in status["causes"].as_array().into_iter().flatten() {
-        lines.push(format!("! {}: {}", text(&cause["what"]), text(&cause["why"])));
-        if let Some((code, remedy)) = cause["code"].as_str().zip(cause["remedy"].as_str()) {
-            lines.push(format!("  [{code}] {remedy}"));
+    for cause in &status.causes {
+        lines.push(format!("! {}: {}", cause.what, cause.why));
+        if !cause.remedy.is_empty() {
+            lines.push(format!("  [{}] {}", cause.code.as_str(), cause.remedy));
         }
     }
     lines.join("\n")

@@ -9,7 +9,8 @@ use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Inspection, StoppedNode};
 use conclave_postgres::{StoppedDatabase, superuser_password};
 use conclave_runtime::account::Account;
-use serde_json::{Value, json};
+use conclave_status::{ClusterStatus, Component, NodeReport};
+use serde_json::json;
 
 use crate::cluster::{NodeArgs, fetch_status, identity, lock_stopped_data_dir};
 
@@ -39,25 +40,21 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns each node's name and the status of its `postgres` component.
-fn postgres_reports(status: &Value) -> impl Iterator<Item = (&str, &Value)> {
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    nodes.map(|node| {
-        (
-            node["name"].as_str().unwrap_or("?"),
-            &node["report"]["parts"]["postgres"],
-        )
-    })
-}
-
 /// Returns the version to upgrade to. All nodes must be healthy and have the same newer version installed.
-fn common_version(status: &Value) -> Result<u32> {
+fn common_version(status: &ClusterStatus) -> Result<u32> {
     let mut common = None;
-    for (name, report) in postgres_reports(status) {
-        if report["healthy"] != true {
+    for node in &status.nodes {
+        let name = &node.name;
+        let is_healthy = |report: &&NodeReport| Component::is_healthy(report.parts.postgres.as_ref());
+        let Some(server) = node
+            .report
+            .as_ref()
+            .filter(is_healthy)
+            .and_then(NodeReport::managed_postgres)
+        else {
             bail!("PostgreSQL on {name} is not healthy: `conclave cluster status` shows the cause");
-        }
-        let Ok(version) = serde_json::from_value::<u32>(report["details"]["newer_version"].clone()) else {
+        };
+        let Some(version) = server.newer_version else {
             bail!(
                 "{name} has no newer PostgreSQL: install one on all nodes, or add it to postgres_bin_dir, and run \
                  `conclave cluster restart --rolling`"
@@ -76,7 +73,11 @@ fn common_version(status: &Value) -> Result<u32> {
 
 /// Upgrades a running cluster: a standby takes over and upgrades its copy. The other nodes keep the old database until
 /// a quorum has the upgraded one.
-async fn upgrade_through_standby(config: &NodeConfig, admin: &AdminClient, status: &Value) -> Result<(u32, String)> {
+async fn upgrade_through_standby(
+    config: &NodeConfig,
+    admin: &AdminClient,
+    status: &ClusterStatus,
+) -> Result<(u32, String)> {
     let version = common_version(status)?;
     let before = admin.inspect().await?;
     let successor = before
@@ -127,9 +128,11 @@ async fn wait_for_change_to_finish(admin: &AdminClient) -> Result<Inspection> {
 }
 
 async fn upgrade_failure(config: &NodeConfig, name: &str) -> String {
-    let status = fetch_status(config).await.unwrap_or_default();
-    let report = postgres_reports(&status).find(|(node_name, _)| *node_name == name);
-    let reason = report.and_then(|(_, report)| report["details"]["upgrade_failure"].as_str());
+    let status = fetch_status(config).await.ok();
+    let server = status
+        .as_ref()
+        .and_then(|status| status.report(name)?.managed_postgres());
+    let reason = server.and_then(|server| server.upgrade_failure.as_deref());
     reason.unwrap_or("see its log").to_owned()
 }
 
@@ -156,18 +159,31 @@ async fn upgrade_single_node(config: &NodeConfig) -> Result<(u32, String)> {
 
 #[cfg(test)]
 mod tests {
+    use conclave_status::details::{ManagedPostgres, PostgresDetails};
+    use conclave_status::example;
+
     use super::*;
 
     #[test]
     fn all_nodes_need_the_same_newer_version() {
-        let check = |second: Value, healthy: bool| {
-            let node = |name, version, healthy| json!({"name": name, "report": {"parts": {"postgres": {"healthy": healthy, "details": {"newer_version": version}}}}});
-            let status = json!({"nodes": [node("one", json!(17), true), node("two", second, healthy)]});
+        let check = |second: Option<u32>, is_running: bool| {
+            let mut status = example::assessed(2, |_, _| ());
+            for (node, newer_version) in status.nodes.iter_mut().zip([Some(17), second]) {
+                let server = ManagedPostgres {
+                    newer_version,
+                    ..ManagedPostgres::default()
+                };
+                node.report.as_mut().unwrap().parts.postgres =
+                    example::component(PostgresDetails::Managed(server.into()));
+            }
+            if !is_running {
+                example::stop(&mut status, 2);
+            }
             common_version(&status).map_err(|error| error.to_string())
         };
-        assert_eq!(check(json!(17), true), Ok(17));
-        assert!(check(json!(17), false).unwrap_err().contains("two is not healthy"));
-        assert!(check(json!(16), true).unwrap_err().contains("on two it is 16"));
-        assert!(check(Value::Null, true).unwrap_err().contains("two has no newer"));
+        assert_eq!(check(Some(17), true), Ok(17));
+        assert!(check(Some(17), false).unwrap_err().contains("node2 is not healthy"));
+        assert!(check(Some(16), true).unwrap_err().contains("on node2 it is 16"));
+        assert!(check(None, true).unwrap_err().contains("node2 has no newer"));
     }
 }

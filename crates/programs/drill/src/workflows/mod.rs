@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use conclave_cluster_state::NodeRecord;
-use conclave_consul_api::Objective;
 use conclave_runtime::{Shutdown, ShutdownTrigger};
+use conclave_status::Objective;
 use futures::future::try_join_all;
 use http::Method;
 use serde_json::{Value, json};

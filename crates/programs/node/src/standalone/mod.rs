@@ -12,6 +12,7 @@ use anyhow::{Context, Result};
 use conclave_agent_manager::{AgentManager, AgentManagerOptions};
 use conclave_auth::{Authenticator, Ldap};
 use conclave_cluster_state::NodeId;
+use conclave_cluster_state::settings::ADMIN_PASSWORD_HASH;
 use conclave_config::NodeConfig;
 use conclave_consensus::{InMemoryStateLog, StateLog, identity_dir};
 use conclave_executor::{Executor, ExecutorOptions};
@@ -31,7 +32,6 @@ use conclave_workdirs::Workdirs;
 use conclave_worker::ManagementWorker;
 use tokio::sync::watch;
 
-use crate::bootstrap::ADMIN_SETTING;
 use crate::listeners::Listeners;
 use crate::messaging::Messaging;
 use crate::operations;
@@ -50,9 +50,9 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
     let identity = NodeIdentity::load(&identity_dir(&config.data_dir))?;
     let state_log = InMemoryStateLog::bootstrap(&config.data_dir, NodeId(identity.node_id))?;
     let state = state_log.linearizable().await?;
-    let admin_hash = state.settings().get(ADMIN_SETTING).and_then(|hash| hash.as_str());
+    let admin_hash = state.setting(&ADMIN_PASSWORD_HASH)?;
     store
-        .admin_bootstrap(admin_hash.context("the cluster has no administrator")?)
+        .admin_bootstrap(&admin_hash.context("the cluster has no administrator")?)
         .await?;
 
     let file_options = FileSyncOptions {

@@ -1,0 +1,269 @@
+//! The typed keys of all cluster settings.
+//!
+//! Settings are stored as JSON, which every release applies in the same way. A key names the type of its value, so a
+//! value that cannot be decoded is an error and is never mistaken for an absent one. Where another crate owns that
+//! type, a function declares the key and the owner binds it to the type.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::marker::PhantomData;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::{ClientFacingCa, ClusterState, Command, MemberGeneration, NodeCondition, NodeId, NodeMove};
+
+/// The password hash of the first administrator.
+pub const ADMIN_PASSWORD_HASH: Setting<String> = Setting::new("admin_password_hash");
+/// Whether the Consul API needs a token: `enabled` or `disabled`.
+pub const CONSUL_ACL: Setting<String> = Setting::new("consul_acl");
+/// The ID of the restore from which this cluster descends.
+pub const CLUSTER_INCARNATION: Setting<String> = Setting::new("cluster.life");
+/// The node and the time of the last automatic repair of a Raft log.
+pub const LAST_REPAIR: Setting<String> = Setting::new("cluster.last_healed");
+/// Additional subject alternative names for the client-facing certificates of all nodes.
+pub const EXTRA_CERTIFICATE_NAMES: Setting<Vec<String>> = Setting::new("certificates.further_names");
+/// The latest generation of member keys.
+pub const MEMBER_GENERATION: Setting<MemberGeneration> = Setting::new("members.generation");
+/// The ID of the generation that each node has.
+pub const NODE_GENERATION: SettingFamily<String> = SettingFamily::new("members.has.");
+/// The CA that signs client-facing certificates, once the original one has been replaced.
+pub const CLIENT_FACING_CA: Setting<ClientFacingCa> = Setting::new("users.authority");
+/// The ID of the generation whose CA should become the client-facing CA.
+pub const CLIENT_FACING_CA_REQUEST: Setting<String> = Setting::new("users.order");
+/// Whether an operator has paused automatic failover.
+pub const FAILOVER_PAUSED: Setting<bool> = Setting::new("failover.paused");
+/// The last change of each node's address.
+pub const NODE_MOVE: SettingFamily<NodeMove> = SettingFamily::new("moved.");
+/// The condition that each node has last reported.
+pub const NODE_CONDITION: SettingFamily<NodeCondition> = SettingFamily::new("condition.");
+/// Whether an operator has drained each node.
+pub const NODE_DRAINED: SettingFamily<bool> = SettingFamily::new("drained.");
+/// The ID of the latest request to rebuild each node's database.
+pub const DATABASE_REBUILD: SettingFamily<String> = SettingFamily::new("database.rebuild.");
+/// The PostgreSQL parameters that an operator has set, by name.
+pub const POSTGRES_PARAMETER: SettingFamily<String> = SettingFamily::new("postgres.parameter.");
+/// The ID of the latest request to rotate the secrets encryption key.
+pub const SECRETS_ROTATION: Setting<uuid::Uuid> = Setting::new("secrets.rotation");
+/// The ID of the rolling restart that an operator has cancelled.
+pub const ROLLING_RESTART_CANCELLED: Setting<String> = Setting::new("rolling_restart.cancelled");
+/// The last history event that each webhook has received, by a digest of its URL.
+pub const WEBHOOK_POSITION: SettingFamily<u64> = SettingFamily::new("history.webhook.");
+/// The ID of the latest drill, and whether it passed.
+pub const LATEST_DRILL: Setting<(u64, bool)> = Setting::new("drill.latest");
+
+/// The encryption keys of secrets, by ID.
+pub const fn secrets_key<T>() -> SettingFamily<T> {
+    SettingFamily::new("secrets.key.")
+}
+
+/// The latest restart request for each node.
+pub const fn restart_request<T>() -> SettingFamily<T> {
+    SettingFamily::new("restart.")
+}
+
+/// The state of the latest rolling restart.
+pub const fn rolling_restart<T>() -> Setting<T> {
+    Setting::new("rolling_restart")
+}
+
+/// The end of the event history.
+pub const fn history_head<T>() -> Setting<T> {
+    Setting::new("history.head")
+}
+
+/// The slots of the event history.
+pub const fn history_event<T>() -> SettingFamily<T> {
+    SettingFamily::new("history.event.")
+}
+
+/// The slots of the drill reports.
+pub const fn drill_report<T>() -> SettingFamily<T> {
+    SettingFamily::new("drill.report.")
+}
+
+/// The drill that may inject faults.
+pub const fn drill_lock<T>() -> Setting<T> {
+    Setting::new("drill.lock")
+}
+
+/// Returns whether a setting is a record that the cluster keeps, and not something that configures it.
+pub fn is_record(key: &str) -> bool {
+    key.starts_with("history.") || key.starts_with("drill.")
+}
+
+/// The key of a setting whose value is a `T`.
+#[derive(Debug)]
+pub struct Setting<T> {
+    key: Cow<'static, str>,
+    value: PhantomData<fn() -> T>,
+}
+
+/// Settings of one type whose keys differ in a suffix, such as a node ID.
+#[derive(Debug)]
+pub struct SettingFamily<T> {
+    prefix: &'static str,
+    value: PhantomData<fn() -> T>,
+}
+
+/// A stored value that does not have its setting's type.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the cluster setting {key:?} cannot be decoded: {reason}")]
+pub struct SettingError {
+    pub key: String,
+    reason: String,
+}
+
+impl<T> Setting<T> {
+    const fn new(key: &'static str) -> Self {
+        Self {
+            key: Cow::Borrowed(key),
+            value: PhantomData,
+        }
+    }
+
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns the command that resets the setting to absent.
+    pub fn clear(&self) -> Command {
+        Command::PutSetting {
+            key: self.key.to_string(),
+            value: Value::Null,
+        }
+    }
+}
+
+impl<T: Serialize> Setting<T> {
+    /// Returns the key and the value as they are stored.
+    pub fn entry(&self, value: &T) -> (String, Value) {
+        (self.key.to_string(), serde_json::json!(value))
+    }
+
+    /// Returns the command that stores a value.
+    pub fn put(&self, value: &T) -> Command {
+        let (key, value) = self.entry(value);
+        Command::PutSetting { key, value }
+    }
+}
+
+impl<T: DeserializeOwned> Setting<T> {
+    /// Decodes a stored value. Null counts as absent, because settings cannot be deleted.
+    ///
+    /// # Errors
+    /// Fails if the value has another type. The error omits the value, which can be secret.
+    pub fn decode(&self, stored: Option<&Value>) -> Result<Option<T>, SettingError> {
+        let Some(stored) = stored else { return Ok(None) };
+        serde::Deserialize::deserialize(stored).map_err(|_: serde_json::Error| SettingError {
+            key: self.key.to_string(),
+            reason: "it has an unknown format; upgrade this node if a newer release wrote it".into(),
+        })
+    }
+}
+
+impl<T> SettingFamily<T> {
+    const fn new(prefix: &'static str) -> Self {
+        Self {
+            prefix,
+            value: PhantomData,
+        }
+    }
+
+    pub fn prefix(&self) -> &'static str {
+        self.prefix
+    }
+
+    /// Returns the key of one member of the family.
+    pub fn of(&self, suffix: impl Display) -> Setting<T> {
+        Setting {
+            key: format!("{}{suffix}", self.prefix).into(),
+            value: PhantomData,
+        }
+    }
+}
+
+impl ClusterState {
+    /// Returns the value of a setting, or `None` if it is absent.
+    ///
+    /// # Errors
+    /// Fails if the stored value has another type.
+    pub fn setting<T: DeserializeOwned>(&self, setting: &Setting<T>) -> Result<Option<T>, SettingError> {
+        setting.decode(self.settings().get(setting.key()))
+    }
+
+    /// Returns the value of a setting for a caller that must go on without it. The setting must be one that
+    /// [`Self::setting_errors`] checks, so that the status reports a value that cannot be decoded.
+    pub fn setting_or_default<T: DeserializeOwned + Default>(&self, setting: &Setting<T>) -> T {
+        self.setting(setting).ok().flatten().unwrap_or_default()
+    }
+
+    /// Returns the errors of the settings that steer the cluster.
+    pub fn setting_errors(&self) -> Vec<SettingError> {
+        let mut errors = vec![
+            self.setting(&CONSUL_ACL).err(),
+            self.setting(&CLUSTER_INCARNATION).err(),
+            self.setting(&EXTRA_CERTIFICATE_NAMES).err(),
+            self.setting(&MEMBER_GENERATION).err(),
+            self.setting(&CLIENT_FACING_CA).err(),
+            self.setting(&CLIENT_FACING_CA_REQUEST).err(),
+            self.setting(&FAILOVER_PAUSED).err(),
+            self.setting(&SECRETS_ROTATION).err(),
+            self.setting(&ROLLING_RESTART_CANCELLED).err(),
+            self.setting(&LATEST_DRILL).err(),
+        ];
+        errors.extend(self.nodes().keys().flat_map(|node| self.node_setting_errors(*node)));
+        let parameters = self
+            .settings()
+            .keys()
+            .filter_map(|key| key.strip_prefix(POSTGRES_PARAMETER.prefix));
+        errors.extend(parameters.map(|name| self.setting(&POSTGRES_PARAMETER.of(name)).err()));
+        errors.into_iter().flatten().collect()
+    }
+
+    fn node_setting_errors(&self, node: NodeId) -> [Option<SettingError>; 5] {
+        [
+            self.setting(&NODE_GENERATION.of(node)).err(),
+            self.setting(&NODE_MOVE.of(node)).err(),
+            self.setting(&NODE_CONDITION.of(node)).err(),
+            self.setting(&NODE_DRAINED.of(node)).err(),
+            self.setting(&DATABASE_REBUILD.of(node)).err(),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Proposal, RequestId};
+
+    fn apply(state: &mut ClusterState, index: u64, command: Command) {
+        let request = RequestId(uuid::Uuid::from_u128(index.into()));
+        state.apply(index, Proposal::new(request, jiff::Timestamp::UNIX_EPOCH, command));
+    }
+
+    #[test]
+    fn a_value_of_another_type_is_an_error_and_not_absent() {
+        let mut state = ClusterState::default();
+        assert_eq!(state.setting(&FAILOVER_PAUSED), Ok(None));
+        apply(&mut state, 1, FAILOVER_PAUSED.put(&true));
+        assert_eq!(state.setting(&FAILOVER_PAUSED), Ok(Some(true)));
+        apply(&mut state, 2, FAILOVER_PAUSED.clear());
+        assert_eq!(state.setting(&FAILOVER_PAUSED), Ok(None));
+        assert_eq!(state.setting_errors(), []);
+
+        let damaged = Command::PutSetting {
+            key: MEMBER_GENERATION.key().into(),
+            value: "a secret".into(),
+        };
+        apply(&mut state, 3, damaged);
+        let error = state.generation().unwrap_err();
+        assert!(!error.to_string().contains("a secret"), "{error}");
+        assert_eq!(state.setting_errors(), [error]);
+        assert!(
+            state.is_generation_due().is_err(),
+            "new keys must not replace the unreadable ones"
+        );
+    }
+}

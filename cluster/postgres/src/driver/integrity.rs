@@ -1,0 +1,201 @@
+//! Tracks whether this node's copy of the database is intact, and whether it is this node's turn to be rebuilt.
+//!
+//! A scheduled scan finds damage in pages that nobody reads, and the server's own counter reveals it in all others.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use conclave_cluster_state::settings::DATABASE_REBUILD;
+use conclave_cluster_state::{ClusterState, NodeId};
+use conclave_runtime::{Shutdown, allow_blocking, clock, progress};
+use conclave_status::details::{ChecksumDetails, Role};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::Shared;
+use super::page_checksums::{DamagedPage, relation_files, verify_file};
+use crate::DatabaseError;
+
+/// The maximum delay of the first scan, and of the next one while a page is damaged. A node that restarts every day is
+/// therefore verified too, and a repair by hand is noticed.
+const SHORT_INTERVAL: Duration = Duration::from_secs(600);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that the scan of one file of 1 GiB may take.
+const FILE_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// The contents of `checksums.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    #[serde(flatten)]
+    details: ChecksumDetails,
+    /// The server's count of checksum failures, as far as it has been acted on.
+    failure_count: i64,
+    /// The number of times that the data directory was replaced. A scan of a replaced directory has no result.
+    copies: u64,
+}
+
+pub(super) struct Integrity {
+    file: PathBuf,
+    record: watch::Sender<Record>,
+    /// What the file contains. The lock orders the writes.
+    stored: Mutex<Record>,
+}
+
+impl Integrity {
+    pub(super) fn open(file: PathBuf) -> Result<Self, DatabaseError> {
+        let record: Record = match std::fs::read(&file) {
+            Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
+                tracing::warn!(%error, file = %file.display(), "the file is damaged; the next scan replaces it");
+                Record::default()
+            }),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Record::default(),
+            Err(error) => return Err(DatabaseError::file("read", &file)(error)),
+        };
+        Ok(Self {
+            file,
+            record: watch::Sender::new(record.clone()),
+            stored: Mutex::new(record),
+        })
+    }
+
+    pub(super) fn details(&self) -> ChecksumDetails {
+        self.record.borrow().details.clone()
+    }
+
+    /// Records the server's count of checksum failures. A crash resets that count.
+    pub(super) fn record_failure_count(&self, count: i64) {
+        self.record.send_modify(|record| {
+            if count > record.failure_count && !record.details.damaged {
+                tracing::error!("postgres has read a page that fails its checksum");
+                record.details.damaged = true;
+            }
+            record.failure_count = count;
+        });
+    }
+
+    /// Records that a copy of the primary has replaced the data directory, which also fulfils `request`.
+    pub(super) fn record_replaced(&self, request: Option<String>) -> Result<(), DatabaseError> {
+        self.record.send_modify(|record| {
+            let details = ChecksumDetails {
+                rebuilt: request.or(record.details.rebuilt.take()),
+                ..ChecksumDetails::default()
+            };
+            *record = Record {
+                details,
+                failure_count: 0,
+                copies: record.copies + 1,
+            };
+        });
+        self.store()
+    }
+
+    pub(super) fn record_rebuild_failure(&self, error: &DatabaseError) {
+        let failure = Some(error.to_string());
+        self.record
+            .send_modify(|record| record.details.rebuild_failure = failure);
+    }
+
+    /// Returns the ID of an operator's request to rebuild this node that has not been fulfilled.
+    pub(super) fn pending_request(&self, state: &ClusterState, me: NodeId) -> Option<String> {
+        let request = Some(state.setting_or_default(&DATABASE_REBUILD.of(me))).filter(|id| !id.is_empty());
+        request.filter(|id| self.record.borrow().details.rebuilt.as_ref() != Some(id))
+    }
+
+    pub(super) fn needs_rebuild(&self, state: &ClusterState, me: NodeId) -> bool {
+        let is_damaged = self.record.borrow().details.damaged;
+        is_damaged || self.pending_request(state, me).is_some()
+    }
+
+    fn is_stored(&self) -> bool {
+        self.stored
+            .try_lock()
+            .is_ok_and(|stored| *stored == *self.record.borrow())
+    }
+
+    fn store(&self) -> Result<(), DatabaseError> {
+        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let record = self.record.borrow().clone();
+        let write = || {
+            let temporary = self.file.with_extension("new");
+            let mut file = std::fs::File::create(&temporary)?;
+            file.write_all(&serde_json::to_vec(&record)?)?;
+            file.sync_all()?;
+            std::fs::rename(&temporary, &self.file)
+        };
+        write().map_err(DatabaseError::file("write", &self.file))?;
+        *stored = record;
+        Ok(())
+    }
+}
+
+/// Stores changes of the record, and scans the data directory every `interval`.
+pub(super) async fn maintain(shared: Arc<Shared>, interval: Option<Duration>, shutdown: Shutdown) {
+    let integrity = &shared.integrity;
+    let short_interval = interval.unwrap_or(SHORT_INTERVAL).min(SHORT_INTERVAL);
+    // A restore or a repair by hand may have happened while the manager was stopped.
+    let mut is_recheck_due = integrity.details().damaged;
+    let mut last_scan = Instant::now();
+    let mut scanned_copy = None;
+    while shutdown.sleep(CHECK_INTERVAL).await {
+        let before = integrity.record.borrow().clone();
+        let delay = match interval {
+            _ if before.details.damaged => Some(short_interval),
+            Some(_) if scanned_copy != Some(before.copies) => Some(short_interval),
+            interval => interval,
+        };
+        let is_due = is_recheck_due || delay.is_some_and(|delay| last_scan.elapsed() >= delay);
+        // Until the server has recovered, its files may contain pages that a crash has torn.
+        let is_running = matches!(shared.observation.borrow().role, Role::Primary | Role::Standby);
+        let mut result = Ok(());
+        if is_due && is_running {
+            result = scan(&shared, &before, &shutdown).await;
+            (is_recheck_due, last_scan) = (false, Instant::now());
+            scanned_copy = result.is_ok().then_some(before.copies);
+        }
+        if !integrity.is_stored() {
+            result = result.and(allow_blocking(async { integrity.store() }).await);
+        }
+        match result {
+            Ok(()) => progress::record_success(),
+            Err(error) if shutdown.is_requested() => tracing::debug!(%error, "the verification was interrupted"),
+            Err(error) => tracing::warn!(%error, "the verification of the database's pages failed; retrying"),
+        }
+    }
+}
+
+async fn scan(shared: &Shared, before: &Record, shutdown: &Shutdown) -> Result<(), DatabaseError> {
+    let damage = find_damage(&shared.layout.data, shutdown).await?;
+    shared.integrity.record.send_modify(|record| match &damage {
+        _ if record.copies != before.copies => {}
+        Some(DamagedPage { file, page }) => {
+            tracing::error!(file = %file.display(), page, "a page of the database fails its checksum");
+            record.details.damaged = true;
+        }
+        None if record.failure_count > before.failure_count => {}
+        None => {
+            record.details.damaged = false;
+            record.details.verified_at = Some(clock::now());
+        }
+    });
+    Ok(())
+}
+
+async fn find_damage(data: &Path, shutdown: &Shutdown) -> Result<Option<DamagedPage>, DatabaseError> {
+    let files = allow_blocking(async { relation_files(data) }).await;
+    for file in files.map_err(DatabaseError::file("list", data))? {
+        let (path, cancelled) = (file.clone(), shutdown.clone());
+        let verifying = tokio::task::spawn_blocking(move || verify_file(&path, || cancelled.is_requested()));
+        let joined = shutdown.run_until(progress::allow(FILE_TIMEOUT, verifying)).await;
+        let joined = joined.ok_or(DatabaseError::Unexpected("the manager is stopping".into()))?;
+        let result = joined.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+        if let Some(damage) = result.map_err(DatabaseError::file("verify", &file))? {
+            return Ok(Some(damage));
+        }
+        progress::record_success();
+    }
+    Ok(None)
+}

@@ -1,0 +1,101 @@
+//! The status of this node's own server.
+
+use conclave_cluster_state::database::DatabaseState;
+use conclave_status::details::{ManagedPostgres, Observation, Role};
+use conclave_status::{CauseCode, Problem};
+
+use crate::Database;
+
+impl Database {
+    /// Returns the status of this node's database.
+    pub fn status(&self) -> ManagedPostgres {
+        let details = self.driver.details();
+        let state = self.consensus.state().borrow().clone();
+        let database = state.database();
+        let wanted = database
+            .replication_config
+            .as_ref()
+            .map(|config| match config.primary == self.consensus.me() {
+                true => Role::Primary,
+                false => Role::Standby,
+            });
+        let problem = self
+            .hang()
+            .or_else(|| damage(&details, wanted))
+            .or_else(|| self.wrong_role(database, &details.observation, wanted))
+            .or_else(|| self.pending_change(database))
+            .or_else(|| self.driver.warning().map(|cause| (CauseCode::ReplicationLag, cause)));
+        let (code, cause) = problem.unzip();
+        ManagedPostgres {
+            healthy: cause.is_none(),
+            cause,
+            code,
+            wanted,
+            connections: self.clients.count(),
+            ..details
+        }
+    }
+
+    fn hang(&self) -> Option<Problem> {
+        let (probe, wait) = self.driver.hung_probe()?;
+        let cause = format!("{probe} has not finished for {} s", wait.as_secs());
+        Some((CauseCode::PostgresHung, cause))
+    }
+
+    fn wrong_role(&self, database: &DatabaseState, observation: &Observation, wanted: Option<Role>) -> Option<Problem> {
+        let mut code = CauseCode::PostgresUnhealthy;
+        let mismatch = match &database.replication_config {
+            None => "the cluster has no database yet".to_owned(),
+            Some(config) if wanted == Some(Role::Primary) => {
+                let is_opening = observation.serving < Some(config.epoch);
+                is_opening.then(|| "it is becoming primary and does not accept clients yet".to_owned())?
+            }
+            Some(_) if observation.role != Role::Standby => {
+                format!("it should be a standby, but its state is {:?}", observation.role)
+            }
+            Some(_) if !observation.streaming => {
+                code = CauseCode::StandbyNotStreaming;
+                "it is not receiving WAL from the primary".to_owned()
+            }
+            Some(config) if observation.timeline < config.timeline => format!(
+                "it is on timeline {}, but the primary is on timeline {}",
+                observation.timeline, config.timeline
+            ),
+            Some(_) => return None,
+        };
+        if database.change.is_some() {
+            code = CauseCode::ReplicationChange;
+        }
+        match self.driver.last_error().borrow().as_ref() {
+            Some(error) => Some((code, format!("{mismatch}: {error}"))),
+            None => Some((code, mismatch)),
+        }
+    }
+
+    fn pending_change(&self, database: &DatabaseState) -> Option<Problem> {
+        let config = database.replication_config.as_ref()?;
+        let cause = if database.change.is_some() {
+            "a replication change is in progress"
+        } else if self.driver.needs_rebuild() {
+            "its rebuild is waiting for an intact primary and for enough other standbys"
+        } else if !config.quorum_members.contains(&self.consensus.me()) {
+            "it has not joined the synchronous quorum yet"
+        } else {
+            return None;
+        };
+        Some((CauseCode::ReplicationChange, cause.to_owned()))
+    }
+}
+
+fn damage(details: &ManagedPostgres, wanted: Option<Role>) -> Option<Problem> {
+    let checksums = details.checksums.as_ref().filter(|checksums| checksums.damaged)?;
+    let next_step = match &checksums.rebuild_failure {
+        Some(error) => format!("the last rebuild failed: {error}"),
+        None if wanted == Some(Role::Primary) => "an intact standby must take over before it is rebuilt".to_owned(),
+        None => "it is rebuilt when the primary is intact and has enough other standbys".to_owned(),
+    };
+    Some((
+        CauseCode::DatabaseDamaged,
+        format!("a page is damaged and fails its checksum; {next_step}"),
+    ))
+}

@@ -1,0 +1,175 @@
+//! The durable history of cluster events.
+//!
+//! The leader records the events as cluster settings, so every node serves the same history, also while the database
+//! is down. The events are kept in a ring. An event becomes visible when the [`Head`] includes it.
+
+mod changes;
+mod recorder;
+mod webhooks;
+
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::settings::{Setting, SettingError, history_event, history_head};
+use conclave_runtime::FailureTimeout;
+use conclave_status::{CauseCode, Severity};
+use serde::{Deserialize, Serialize};
+
+use changes::Summary;
+pub(crate) use recorder::record_while_leader;
+pub use webhooks::{Webhook, WebhookError, WebhookStatus};
+
+const HEAD: Setting<Head> = history_head();
+/// A longer time without a quorum is an outage, not an election.
+pub(crate) const MIN_OUTAGE: FailureTimeout = FailureTimeout::from_secs(3);
+/// Number of events that are kept.
+const CAPACITY: u64 = 1000;
+
+/// The kind of a recorded event. Later releases may add kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum EventKind {
+    LeaderElected,
+    PrimaryChanged,
+    QuorumRestored,
+    NodeJoined,
+    NodeRemoved,
+    NodeDown,
+    NodeUp,
+    CauseStarted,
+    CauseEnded,
+    DrillFinished,
+    /// An event that a later release recorded.
+    #[serde(other)]
+    Other,
+}
+
+/// A recorded event.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct HistoryEvent {
+    /// Increases by one with each event, and is the same on all nodes.
+    pub id: u64,
+    /// The time at which the event happened or the leader noticed it.
+    pub at: jiff::Timestamp,
+    pub kind: EventKind,
+    /// The node or component that the event concerns.
+    pub subject: String,
+    /// A description for people.
+    pub text: String,
+    /// The code of a cause that started or ended.
+    pub code: Option<CauseCode>,
+    /// The severity of that code.
+    pub severity: Option<Severity>,
+}
+
+/// A page of the history.
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct HistoryPage {
+    /// The events, oldest first.
+    pub(crate) items: Vec<HistoryEvent>,
+    /// The ID of the newest event in the history, or 0 if it is empty.
+    pub(crate) last_id: u64,
+}
+
+/// The end of the history, and the state of the cluster that its events lead to. A new leader continues from here.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Head {
+    pub(crate) last_id: u64,
+    pub(crate) recorded: Summary,
+}
+
+impl Head {
+    pub(crate) fn read(state: &ClusterState) -> Result<Self, SettingError> {
+        Ok(state.setting(&HEAD)?.unwrap_or_default())
+    }
+}
+
+/// Returns the retained events whose ID is greater than `after`, oldest first.
+pub(crate) fn events_after(
+    state: &ClusterState,
+    after: u64,
+) -> impl Iterator<Item = Result<HistoryEvent, SettingError>> + '_ {
+    let head = Head::read(state);
+    let last_id = head.as_ref().map_or(0, |head| head.last_id);
+    let first_id = after.max(last_id.saturating_sub(CAPACITY)).saturating_add(1);
+    // The leader overwrites the oldest slots before it moves the head.
+    let read = |id| {
+        state
+            .setting(&slot(id))
+            .map(|event| event.filter(|event| event.id == id))
+    };
+    let events = (first_id..=last_id).map(read).filter_map(Result::transpose);
+    head.err().map(Err).into_iter().chain(events)
+}
+
+fn slot(id: u64) -> Setting<HistoryEvent> {
+    history_event().of(id % CAPACITY)
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_cluster_state::{Command, Proposal, RequestId};
+    use jiff::Timestamp;
+
+    use super::*;
+
+    /// Applies the commands of a leader that records events.
+    #[derive(Default)]
+    struct Log {
+        state: ClusterState,
+        index: u64,
+    }
+
+    impl Log {
+        fn apply(&mut self, command: Command) {
+            self.index += 1;
+            let request = RequestId(uuid::Uuid::from_u128(self.index.into()));
+            let proposal = Proposal::new(request, Timestamp::UNIX_EPOCH, command);
+            self.state.apply(self.index, proposal);
+        }
+
+        fn write_event(&mut self, id: u64, text: &str) {
+            let event = HistoryEvent::new(EventKind::NodeUp, Timestamp::UNIX_EPOCH, "node1", text.into());
+            self.apply(slot(id).put(&HistoryEvent { id, ..event }));
+        }
+
+        fn write_head(&mut self, last_id: u64) {
+            let recorded = Summary::default();
+            self.apply(HEAD.put(&Head { last_id, recorded }));
+        }
+
+        fn ids_after(&self, after: u64) -> Vec<u64> {
+            events_after(&self.state, after)
+                .map(|event| event.unwrap().id)
+                .collect()
+        }
+    }
+
+    #[test]
+    fn event_of_a_leader_that_died_before_moving_the_head_is_never_visible() {
+        let mut log = Log::default();
+        log.write_event(1, "by the old leader");
+        assert!(log.ids_after(0).is_empty());
+        log.write_event(1, "by the new leader");
+        log.write_head(1);
+        let texts: Vec<_> = events_after(&log.state, 0).map(|event| event.unwrap().text).collect();
+        assert_eq!(texts, ["by the new leader"]);
+    }
+
+    #[test]
+    fn full_ring_drops_the_oldest_events_and_keeps_the_order() {
+        let mut log = Log::default();
+        let last = CAPACITY + 5;
+        (1..=last).for_each(|id| log.write_event(id, ""));
+        log.write_head(last);
+        assert_eq!(log.ids_after(0), (6..=last).collect::<Vec<_>>());
+        assert_eq!(log.ids_after(last - 1), [last]);
+        assert!(log.ids_after(u64::MAX).is_empty());
+
+        // This overwrites the slot of event 6.
+        log.write_event(last + 1, "");
+        assert_eq!(log.ids_after(0), (7..=last).collect::<Vec<_>>());
+    }
+}

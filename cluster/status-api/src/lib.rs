@@ -1,0 +1,85 @@
+//! The cluster status API for operators, dashboards and load balancers. It requires no credentials and exposes no
+//! secrets.
+//!
+//! The [`StatusCollector`] requests a report from every node and combines the reports with the replicated state. A node
+//! that does not respond is shown as unreachable and is never omitted. A node that is cut off from the majority reports
+//! that about itself. The leader also records the history and drives rolling restarts from the same status.
+
+mod collect;
+mod events;
+mod feed;
+mod history;
+mod metrics;
+mod peer_reports;
+mod records;
+#[cfg(test)]
+mod reference;
+mod restart;
+mod router;
+
+use axum::Router;
+use conclave_consensus::Consensus;
+use conclave_runtime::{Shutdown, Tasks, progress};
+use prometheus::Registry;
+
+pub use collect::StatusCollector;
+pub use events::ClusterEvent;
+pub use feed::ClusterEventFeed;
+pub use history::{Webhook, WebhookError, WebhookStatus};
+pub use restart::{RestartDriver, drive_restarts, start_restart, stored_restart};
+
+/// The running status API of this node. Cheap to clone.
+#[derive(Clone)]
+pub struct StatusApi {
+    consensus: Consensus,
+    collector: StatusCollector,
+    feed: ClusterEventFeed,
+    registry: Registry,
+    shutdown: Shutdown,
+}
+
+impl StatusApi {
+    /// Starts the background tasks. `/metrics` serves `registry`, to which this adds the metrics of Raft and of the
+    /// process.
+    ///
+    /// # Errors
+    /// Fails if the registry already has those metrics.
+    pub fn start(consensus: &Consensus, registry: Registry, tasks: &Tasks) -> prometheus::Result<Self> {
+        metrics::register(&registry, consensus)?;
+        let feed = ClusterEventFeed::new(tasks.shutdown());
+        tasks.spawn_periodic("cluster events", progress::MAX_AGE, feed.clone().run(consensus.clone()));
+        Ok(Self {
+            consensus: consensus.clone(),
+            collector: StatusCollector::start(consensus, tasks),
+            feed,
+            registry,
+            shutdown: tasks.shutdown(),
+        })
+    }
+
+    /// Starts the tasks that record the history and send it to the webhooks while this node is the leader.
+    pub fn start_history(&self, webhooks: Vec<Webhook>, tasks: &Tasks) -> WebhookStatus {
+        let recording = history::record_while_leader(self.consensus.clone(), self.collector.clone());
+        tasks.spawn_periodic("history", progress::MAX_AGE, tasks.until_shutdown(recording));
+        let status = WebhookStatus::default();
+        for (index, webhook) in webhooks.into_iter().enumerate() {
+            let delivery = webhook.deliver_while_leader(index, self.consensus.clone(), status.clone());
+            tasks.spawn_event_loop("webhook", tasks.until_shutdown(delivery));
+        }
+        status
+    }
+
+    pub fn collector(&self) -> StatusCollector {
+        self.collector.clone()
+    }
+
+    /// Returns the feed of cluster events that this node has observed.
+    pub fn events(&self) -> ClusterEventFeed {
+        self.feed.clone()
+    }
+
+    /// Returns the routes that `openapi.json` describes. Browser pages from `allowed_origins` may call them.
+    pub fn router(&self, allowed_origins: &[String]) -> Router {
+        router::router(self.clone(), allowed_origins)
+    }
+}

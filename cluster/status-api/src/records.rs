@@ -1,0 +1,133 @@
+//! The routes that serve the history and the drill reports.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, Query, State};
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{Html, IntoResponse, Json, Response};
+use axum::routing::get;
+use conclave_cluster_state::settings::SettingError;
+use conclave_status::DrillReport;
+use futures::{StreamExt, stream};
+use http::{HeaderMap, StatusCode, header};
+use serde::Deserialize;
+
+use crate::StatusApi;
+use crate::history::{Head, HistoryEvent, HistoryPage, MIN_OUTAGE, events_after};
+
+/// Minimum delay between two checks for new events.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) fn router() -> Router<StatusApi> {
+    Router::new()
+        .route("/v1/cluster/history", get(history))
+        .route("/v1/cluster/history/stream", get(history_stream))
+        .route("/v1/cluster/drills", get(drills))
+        .route("/v1/cluster/drills/{id}", get(drill))
+        .route("/v1/cluster/drills/{id}/report.html", get(drill_page))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HistoryQuery {
+    #[serde(default)]
+    after: u64,
+}
+
+async fn history(
+    State(api): State<StatusApi>,
+    Query(query): Query<HistoryQuery>,
+) -> Result<Json<HistoryPage>, Failure> {
+    let state = api.consensus.state().borrow().clone();
+    let items: Result<_, _> = events_after(&state, query.after).collect();
+    Ok(Json(HistoryPage {
+        items: items.map_err(undecodable)?,
+        last_id: Head::read(&state).map_err(undecodable)?.last_id,
+    }))
+}
+
+async fn history_stream(
+    State(api): State<StatusApi>,
+    Query(query): Query<HistoryQuery>,
+    headers: HeaderMap,
+) -> Response {
+    let after = match headers.get("last-event-id") {
+        None => Some(query.after),
+        Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),
+    };
+    let Some(after) = after else {
+        return (
+            StatusCode::BAD_REQUEST,
+            "Last-Event-ID must be the ID of a history event",
+        )
+            .into_response();
+    };
+    let batches = stream::unfold((api.consensus.state(), after), |(mut states, after)| async move {
+        loop {
+            let state = states.borrow_and_update().clone();
+            let events: Result<Vec<HistoryEvent>, _> = events_after(&state, after).collect();
+            let events = events
+                .inspect_err(|error| tracing::warn!(%error, "failed to stream the history"))
+                .ok()?;
+            if let Some(last_id) = events.last().map(|event| event.id) {
+                return Some((stream::iter(events), (states, last_id)));
+            }
+            tokio::time::sleep(MIN_POLL_INTERVAL).await;
+            states.changed().await.ok()?;
+        }
+    });
+    // An event is plain data, so JSON serialization cannot fail.
+    let to_sse = |event: HistoryEvent| {
+        Event::default()
+            .id(event.id.to_string())
+            .json_data(event)
+            .unwrap_or_default()
+    };
+    let (shutdown, mut leadership) = (api.shutdown.clone(), api.consensus.leadership());
+    // A node without a quorum learns of no events. Ending the stream lets the client resume on another node.
+    let ended = async move {
+        let cut_off = async {
+            while leadership.wait_for(|view| !view.has_quorum).await.is_ok() {
+                let restored = leadership.wait_for(|view| view.has_quorum);
+                if tokio::time::timeout(MIN_OUTAGE.get(), restored).await.is_err() {
+                    return;
+                }
+            }
+        };
+        shutdown.run_until(cut_off).await
+    };
+    let events = batches.flatten().map(to_sse).map(Ok::<_, Infallible>).take_until(ended);
+    (
+        crate::feed::UNBUFFERED,
+        Sse::new(events).keep_alive(KeepAlive::default()),
+    )
+        .into_response()
+}
+
+type Failure = (StatusCode, String);
+
+fn undecodable(error: SettingError) -> Failure {
+    (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+}
+
+async fn drills(State(api): State<StatusApi>) -> Result<Json<Vec<DrillReport>>, Failure> {
+    let state = api.consensus.state().borrow().clone();
+    DrillReport::all(&state).map(Json).map_err(undecodable)
+}
+
+async fn drill(State(api): State<StatusApi>, Path(id): Path<u64>) -> Result<Json<DrillReport>, Failure> {
+    let state = api.consensus.state().borrow().clone();
+    let report = DrillReport::find(&state, id).map_err(undecodable)?.map(Json);
+    report.ok_or_else(|| (StatusCode::NOT_FOUND, format!("there is no report of drill {id}")))
+}
+
+async fn drill_page(api: State<StatusApi>, id: Path<u64>) -> Result<impl IntoResponse, Failure> {
+    let Json(report) = drill(api, id).await?;
+    let policy = (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; style-src 'unsafe-inline'",
+    );
+    Ok(([policy], Html(report.to_html())))
+}

@@ -1,0 +1,167 @@
+//! Performs the actions of a rolling restart. [`conclave_status::rolling_restart`] decides them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::settings::{
+    ROLLING_RESTART_CANCELLED, Setting, SettingError, restart_request, rolling_restart,
+};
+use conclave_consensus::{AdminClient, Consensus, ConsensusError};
+use conclave_runtime::{clock, progress};
+use conclave_status::ClusterStatus;
+use conclave_status::rolling_restart::{Action, RestartOptions, RollingRestart, View, driver};
+use tokio::time::Instant;
+
+use crate::StatusCollector;
+
+const STATE: Setting<RollingRestart> = rolling_restart();
+/// Interval at which a node checks whether a restart has begun.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a node that has not restarted yet is sent its request again.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns the latest rolling restart in the replicated state.
+///
+/// # Errors
+/// Fails if it cannot be decoded.
+pub fn stored_restart(state: &ClusterState) -> Result<Option<RollingRestart>, SettingError> {
+    Ok(state
+        .setting(&STATE)?
+        .map(|stored| stored.unless_interrupted(clock::now())))
+}
+
+/// Plans and stores a rolling restart.
+///
+/// # Errors
+/// [`ConsensusError::Setup`] if the cluster cannot be restarted now, and otherwise the errors of a proposal.
+pub async fn start_restart(
+    admin: &AdminClient,
+    options: RestartOptions,
+    status: &ClusterStatus,
+) -> Result<RollingRestart, ConsensusError> {
+    let id = format!("{:016x}", rand::random::<u64>());
+    let planned = RollingRestart::plan(id, options, status, clock::now()).map_err(ConsensusError::Setup)?;
+    admin.propose(STATE.put(&planned)).await?;
+    Ok(planned)
+}
+
+/// The timers of whoever drives a restart: a manager, or the command while all managers run an earlier release.
+#[derive(Default)]
+pub struct RestartDriver {
+    /// The restart's ID and number of remaining steps, and the time at which these were first seen.
+    step: Option<((Option<String>, usize), Instant)>,
+    unhealthy_since: Option<Instant>,
+    /// The ID of the last restart request, and the time at which it was sent.
+    request: Option<(String, Instant)>,
+}
+
+impl RestartDriver {
+    /// Interval between the calls of [`Self::advance`].
+    pub const INTERVAL: Duration = Duration::from_millis(150);
+
+    /// Takes the next action. Returns the new state if that was stored.
+    ///
+    /// # Errors
+    /// Fails if the action fails. The next call decides again.
+    pub async fn advance(
+        &mut self,
+        admin: &AdminClient,
+        restart: &RollingRestart,
+        status: &ClusterStatus,
+        is_cancelled: bool,
+    ) -> Result<Option<RollingRestart>, ConsensusError> {
+        let inspection = admin.inspect().await?;
+        let action = restart.decide(&View {
+            status,
+            drained: &inspection.drained,
+            successor: &|node| inspection.successor(node).map(|successor| successor.id),
+            step_age: self.step_age(restart),
+            unhealthy_for: self.unhealthy_for(restart, status),
+            is_cancelled,
+        });
+        match action {
+            Action::Wait => {}
+            Action::Store(mut next) => {
+                next.updated_at = clock::now();
+                // A new leader may be the new driver, whose progress must not be overwritten.
+                admin.propose_in_term(status.term, STATE.put(&next)).await?;
+                return Ok(Some(*next));
+            }
+            Action::SetDrained(node, is_drained) => admin.set_drained(node, is_drained).await?,
+            Action::MakeActive(node) => {
+                if let Some(successor) = inspection.nodes.iter().find(|record| record.id == node) {
+                    admin.make_active(successor).await?;
+                }
+            }
+            Action::RequestRestart(node, request) => {
+                let is_sent = |(id, at): &(String, Instant)| *id == request.id && at.elapsed() < REQUEST_INTERVAL;
+                if !self.request.as_ref().is_some_and(is_sent) {
+                    admin
+                        .propose_in_term(status.term, restart_request().of(node).put(&request))
+                        .await?;
+                    self.request = Some((request.id, Instant::now()));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn step_age(&mut self, restart: &RollingRestart) -> Duration {
+        let current = (restart.id.clone(), restart.steps.len());
+        self.step.take_if(|(known, _)| *known != current);
+        self.step.get_or_insert((current, Instant::now())).1.elapsed()
+    }
+
+    fn unhealthy_for(&mut self, restart: &RollingRestart, status: &ClusterStatus) -> Duration {
+        if restart.new_problems(status).is_empty() {
+            self.unhealthy_since = None;
+            return Duration::ZERO;
+        }
+        self.unhealthy_since.get_or_insert_with(Instant::now).elapsed()
+    }
+}
+
+/// Drives each rolling restart while that is this node's turn. It never returns.
+pub async fn drive_restarts(consensus: Consensus, collector: StatusCollector, admin: Arc<AdminClient>) {
+    let mut timers = RestartDriver::default();
+    loop {
+        let stored = stored_restart(&consensus.state().borrow());
+        let pause = match progress::record(stored) {
+            Ok(Some(restart)) if restart.needs_driver() => {
+                if let Err(error) = take_turn(&consensus, &collector, &admin, &mut timers).await {
+                    tracing::info!(%error, "a step of the rolling restart failed; retrying");
+                }
+                RestartDriver::INTERVAL
+            }
+            _ => IDLE_INTERVAL,
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn take_turn(
+    consensus: &Consensus,
+    collector: &StatusCollector,
+    admin: &AdminClient,
+    timers: &mut RestartDriver,
+) -> Result<(), ConsensusError> {
+    let status = collector.status().await;
+    if driver(&status) != Some(consensus.me()) {
+        *timers = RestartDriver::default();
+        tokio::time::sleep(RestartDriver::INTERVAL).await;
+        return Ok(());
+    }
+    // A manager that has just started replays old states of the restart.
+    let state = consensus.linearizable().await?;
+    let Some(restart) = stored_restart(&state)?.filter(RollingRestart::needs_driver) else {
+        return Ok(());
+    };
+    let is_cancelled = Some(state.setting_or_default(&ROLLING_RESTART_CANCELLED)) == restart.id;
+    if let Some(next) = timers.advance(admin, &restart, &status, is_cancelled).await?
+        && next.message != restart.message
+    {
+        tracing::info!(step = next.message, "rolling restart");
+    }
+    Ok(())
+}

@@ -1,0 +1,241 @@
+//! The stable codes of status causes, with their severities and remedies. Codes are never renamed or reused.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// How urgent a cause is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Everything works, but the cluster is at risk until an operator acts.
+    Warning,
+    /// A node or a component does not work, but the cluster accepts writes.
+    #[default]
+    Error,
+    /// Writes fail.
+    Critical,
+}
+
+impl Severity {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Warning => "warning",
+            Self::Error => "error",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+macro_rules! cause_codes {
+    ($($(#[$attribute:meta])* $variant:ident = $name:literal, $severity:ident,
+        $summary:literal, $remedy:literal;)*) => {
+        /// The kind of a problem. Later releases may add codes.
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+        pub enum CauseCode {
+            $(#[doc = $summary] #[serde(rename = $name)] $(#[$attribute])* $variant,)*
+        }
+
+        impl CauseCode {
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            pub fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            pub fn severity(self) -> Severity {
+                match self { $(Self::$variant => Severity::$severity,)* }
+            }
+
+            /// Returns what the code means.
+            pub fn summary(self) -> &'static str {
+                match self { $(Self::$variant => $summary,)* }
+            }
+
+            /// Returns what an operator should do.
+            pub fn remedy(self) -> &'static str {
+                match self { $(Self::$variant => $remedy,)* }
+            }
+        }
+    };
+}
+
+cause_codes! {
+    NoQuorum = "no_quorum", Critical,
+        "This node cannot reach a majority of the nodes.",
+        "Start the nodes that are down, and check TCP port 8300 between the nodes. If a majority is permanently \
+         lost, run `conclave cluster recover`.";
+    NoLeader = "no_leader", Critical,
+        "The cluster has no Raft leader.",
+        "An election takes about a second. If this persists, check the quorum, and the round-trip time against \
+         `timeout_scale`.";
+    NoPrimary = "no_primary", Critical,
+        "No PostgreSQL primary accepts clients.",
+        "A failover takes a few seconds. If this persists, check whether failover is paused, and read \
+         `postgres/postgres.log` in each `data_dir`.";
+    CommitsBlocked = "commits_blocked", Critical,
+        "The primary has too few standbys to acknowledge a commit.",
+        "Start the standbys, and allow TCP port 15432 from them to the primary.";
+    PrimaryHung = "primary_hung", Critical,
+        "The primary's disk or server has stopped making progress.",
+        "A standby takes over within seconds. If this persists, check whether failover is paused, and repair the \
+         storage that the cause names.";
+    CommitsFailing = "commits_failing", Critical,
+        "No node can commit to the database, although the primary is running.",
+        "Read the primary's `postgres/postgres.log`, or check the external database. The other causes name a disk or \
+         a server that hangs.";
+    NodeUnreachable = "node_unreachable", Error,
+        "A node does not respond.",
+        "Start its manager, and check TCP port 8300. If the node is permanently lost, run `conclave cluster remove`.";
+    NodeMarkedDown = "node_marked_down", Error,
+        "A node responds, but the leader gets no Raft responses from it.",
+        "Check TCP port 8300 from the leader to the node.";
+    NodeStarting = "node_starting", Error,
+        "A node is waiting for the database schema.",
+        "Wait. If this persists, look for a failed migration in the manager's log.";
+    NodeWithoutQuorum = "node_without_quorum", Error,
+        "Another node cannot reach a majority.",
+        "Check TCP port 8300 between that node and the others.";
+    LeaderUnreachable = "leader_unreachable", Error,
+        "A node receives the leader's heartbeats, but cannot send it requests.",
+        "Allow TCP port 8300 from the node to the leader.";
+    MembershipChange = "membership_change", Error,
+        "A node is being added or removed.",
+        "Wait. If this persists, start the nodes that are down.";
+    ReplicationChange = "replication_change", Error,
+        "A failover, a switchover or a change of the synchronous quorum is in progress.",
+        "Wait. `conclave cluster watch` shows each step.";
+    StandbyNotStreaming = "standby_not_streaming", Error,
+        "A standby receives no WAL.",
+        "Allow TCP port 15432 from the node to the primary. A standby that has fallen too far behind is cloned \
+         again automatically.";
+    ReplicationLag = "replication_lag", Error,
+        "A standby is more than 64 MB of WAL behind the primary.",
+        "Check the standby's disk and network, or reduce the write load.";
+    PostgresUnhealthy = "postgres_unhealthy", Error,
+        "A node's PostgreSQL is not in its assigned role, or the external database does not respond.",
+        "The node repairs its own PostgreSQL automatically. If this persists, read `postgres/postgres.log` in its \
+         `data_dir`, or check the external database.";
+    DatabaseUnreachable = "database_unreachable", Error,
+        "A node cannot query the primary.",
+        "If other nodes can, allow TCP port 15432 from this node to the primary. They take over its executions in \
+         the meantime.";
+    DiskLow = "disk_low", Error,
+        "A node's data disk is nearly full.",
+        "Free some space on the disk of `data_dir`. The node recovers automatically.";
+    DiskHung = "disk_hung", Error,
+        "A node cannot write and sync a small file on its data disk.",
+        "Check the kernel log and the storage of `data_dir`. The other nodes take over, and the node recovers \
+         automatically when its disk does.";
+    PostgresHung = "postgres_hung", Error,
+        "A node's PostgreSQL is running, but accepts no connections or makes no progress with its WAL.",
+        "The manager restarts it automatically. If this repeats, read `postgres/postgres.log` and the kernel log.";
+    DatabaseDamaged = "database_damaged", Error,
+        "A page in a node's copy of the database has failed its checksum.",
+        "The node is rebuilt automatically from an intact one; check its disk. Without an intact node, stop the \
+         cluster and run `conclave backup restore`.";
+    ConnectionsExhausted = "connections_exhausted", Error,
+        "More than 90 % of the database's connections are in use.",
+        "Close the sessions that `pg_stat_activity` shows, or raise `max_connections`.";
+    Overloaded = "overloaded", Error,
+        "A node rejects REST requests with 503, or cannot serve them in time.",
+        "Reduce the request rate, spread the clients over all nodes, or add CPU cores. Clients should honour \
+         `Retry-After`.";
+    TaskStalled = "task_stalled", Error,
+        "A component or a background task has not succeeded for too long.",
+        "Repair the other causes first. If this one remains, look for the task's name in the manager's log, and \
+         restart the manager.";
+    SettingUndecodable = "setting_undecodable", Error,
+        "A node cannot decode a cluster setting.",
+        "Upgrade the node to the release that the others run. Otherwise, repeat the command that sets the value.";
+    OperatorCertificateExpired = "operator_certificate_expired", Error,
+        "The certificate in a node's `tls.certificate_file` has expired.",
+        "Replace the certificate and its key. The manager reloads them within seconds.";
+    FilesMissing = "files_missing", Error,
+        "A node has lacked replicated files for more than 10 s.",
+        "Check TCP port 22000 between the nodes. `conclave files status` shows the progress.";
+    FilePortBlocked = "file_port_blocked", Error,
+        "A node cannot send files to a majority.",
+        "Allow TCP port 22000 from the node to the others. They take over its executions in the meantime.";
+    FilesFailing = "files_failing", Error,
+        "File replication has stopped on a node, or it cannot watch its files.",
+        "Follow the advice in the cause. `conclave files status` shows the details.";
+    NetworkLink = "network_link", Error,
+        "Heartbeats between two nodes are lost in one direction, or over UDP only.",
+        "Allow UDP and TCP port 8301, and check the routes in the direction that the cause names.";
+    BrokerUnavailable = "broker_unavailable", Error,
+        "A node's RabbitMQ accepts no messages.",
+        "The manager restarts it automatically. If this persists, check the node's memory and disk, and RabbitMQ's \
+         log.";
+    ConsumerDisconnected = "consumer_disconnected", Error,
+        "No consumer reads the logs and events in a node's RabbitMQ.",
+        "The consumer reconnects automatically. If this persists, read the manager's log.";
+    MetricsUnavailable = "metrics_unavailable", Error,
+        "A node cannot store metrics.",
+        "Install InfluxDB, and keep more than 512 MiB free on the disk of `data_dir`.";
+    LdapUnavailable = "ldap_unavailable", Error,
+        "A node cannot reach any of the LDAP servers.",
+        "Check the servers, and the route and the firewall from the node to them. The manager's log has the error. \
+         Local users can still log in.";
+    ArchiveFailing = "archive_failing", Error,
+        "The archive or the scheduled backup is failing.",
+        "Check that the primary's node can write to `backup.target`, and follow the advice in the cause.";
+    CertificateExpiring = "certificate_expiring", Error,
+        "A node has failed to renew its certificate.",
+        "Read the manager's log, then run `conclave cluster certificates rotate`.";
+    ClockSkew = "clock_skew", Error,
+        "A node's clock differs from the others' by more than a second.",
+        "Synchronize all nodes with NTP.";
+    NoRedundancy = "no_redundancy", Warning,
+        "The loss of one more node could stop the cluster.",
+        "Repair the nodes that are down, or add nodes until there are three.";
+    NoBaseBackup = "no_base_backup", Warning,
+        "A backup target is configured, but it has no backup to restore.",
+        "Run `conclave backup create`, and set `backup.schedule`.";
+    FrequentElections = "frequent_elections", Warning,
+        "Running leaders were replaced at least five times in five minutes.",
+        "Check `conclave_threads_starved_total` and the round-trip time. Add CPU cores, or raise `timeout_scale`.";
+    RestartLoop = "restart_loop", Warning,
+        "A node's PostgreSQL, RabbitMQ, InfluxDB or management worker has failed at least three times in a row.",
+        "Correct the failure that the cause names, and check the node's memory and disk. The manager keeps retrying, \
+         and the warning ends when the server has run for a minute.";
+    MaintenanceMode = "maintenance_mode", Warning,
+        "Maintenance mode is on, so users' requests are rejected.",
+        "Run `cfy maintenance-mode deactivate`.";
+    ExecutionsStuck = "executions_stuck", Warning,
+        "An execution has made no progress for longer than `workflows.stuck_after`, or no manager has started it.",
+        "Run `cfy executions get` with its ID to see what it waits for, and `cfy executions cancel --kill` to end it.";
+    LocksBlocking = "locks_blocking", Warning,
+        "Statements of the managers have waited for a database lock for more than 5 s.",
+        "End the transaction that holds the lock. The cause names its session for `pg_terminate_backend`.";
+    OperatorCertificateExpiring = "operator_certificate_expiring", Warning,
+        "The certificate in a node's `tls.certificate_file` expires soon.",
+        "Replace the certificate and its key. The manager reloads them within seconds.";
+    SettingsDiffer = "settings_differ", Warning,
+        "A configuration key that must be the same on all nodes has different values.",
+        "Correct the configuration files, and run `conclave cluster restart --rolling`.";
+    BackupFromFuture = "backup_from_future", Warning,
+        "A backup is dated in the future, because a clock was ahead.",
+        "Check the clocks, and run `conclave backup create`. The warning ends when `conclave backup prune` or the \
+         schedule removes the misdated backup.";
+    FailoverPaused = "failover_paused", Warning,
+        "An operator has paused automatic failover.",
+        "Run `conclave cluster failover resume`.";
+    NodeDrained = "node_drained", Warning,
+        "An operator has drained a node.",
+        "Run `conclave cluster undrain` with the node's name.";
+    WebhookFailing = "webhook_failing", Warning,
+        "The leader cannot deliver events to a webhook.",
+        "Check the receiver and the manager's log. Delivery is retried, in order.";
+    #[default]
+    #[serde(other)]
+    ComponentUnhealthy = "component_unhealthy", Error,
+        "A node of another release reports a problem without a known code.",
+        "Follow the advice in the cause.";
+}
+
+impl CauseCode {
+    /// Returns the location of the code's runbook entry in the manual.
+    pub fn runbook(self) -> String {
+        format!("operations/runbook.md#{}", self.as_str())
+    }
+}

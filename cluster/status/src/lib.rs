@@ -1,0 +1,23 @@
+//! The cluster status: what each node reports about itself, and the health that follows from all reports.
+//!
+//! Each component has one [`details`] type. Its producer, the status API, the OpenAPI document, the console and the
+//! command line all use that type. The [`rolling_restart`] makes its decisions from the status.
+//!
+//! This crate does no I/O. `conclave-status-api` collects and serves the status.
+
+mod assess;
+mod cause_code;
+pub mod clock_skew;
+pub mod details;
+mod drills;
+pub mod example;
+mod report;
+mod risks;
+pub mod rolling_restart;
+mod status;
+
+pub use assess::Assessment;
+pub use cause_code::{CauseCode, Severity};
+pub use drills::{DrillReport, LatencySample, Objective, Phase, StepReport};
+pub use report::{Component, ComponentHealth, Components, NodeReport, Problem};
+pub use status::{Cause, ClusterStatus, Health, LeaderStatus, NodeStatus};

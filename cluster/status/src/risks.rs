@@ -1,0 +1,109 @@
+//! The problems of the cluster as a whole, which do not depend on which nodes are running.
+
+use std::collections::BTreeMap;
+
+use crate::details::StoreDetails;
+use crate::{Cause, CauseCode, ClusterStatus, NodeReport};
+
+/// Number of unintended leadership losses in five minutes from which elections count as frequent.
+const FREQUENT_ELECTIONS: usize = 5;
+/// The share of the database's connections, in percent, from which they count as exhausted.
+const EXHAUSTED_PERCENT: u32 = 90;
+
+pub(crate) fn cluster_problems(status: &ClusterStatus) -> Vec<Cause> {
+    let mut problems = backup_problems(status);
+    let rafts = status.reports().filter_map(NodeReport::raft);
+    let losses: usize = rafts.map(|raft| raft.recent_leadership_losses).sum();
+    if losses >= FREQUENT_ELECTIONS {
+        let why = format!("a running leader was replaced {losses} times in the last five minutes");
+        problems.push(Cause::new(CauseCode::FrequentElections, "cluster/elections", why, None));
+    }
+    if status.failover_paused {
+        let why = "automatic failover is paused, so a failed primary is not replaced";
+        problems.push(Cause::new(CauseCode::FailoverPaused, "cluster/failover", why, None));
+    }
+    // All nodes see the same database, so the first node that reports a problem speaks for the others.
+    for check in [
+        maintenance_mode,
+        stuck_executions,
+        exhausted_connections,
+        blocking_locks,
+    ] {
+        problems.extend(status.reports().filter_map(NodeReport::store).find_map(check));
+    }
+    problems.extend(differing_settings(status));
+    problems
+}
+
+fn backup_problems(status: &ClusterStatus) -> Vec<Cause> {
+    let backups = || {
+        status
+            .reports()
+            .filter_map(NodeReport::archive)
+            .map(|archive| &archive.backup)
+    };
+    let mut problems = Vec::new();
+    if backups().any(|backup| backup.count == Some(0)) {
+        let why = "there is no base backup, so the archive cannot be restored";
+        problems.push(Cause::new(CauseCode::NoBaseBackup, "cluster/backup", why, None));
+    }
+    if let Some(backup) = backups().find(|backup| !backup.from_future.is_empty()) {
+        let why = format!("backups are dated in the future: {}", backup.from_future.join(", "));
+        problems.push(Cause::new(CauseCode::BackupFromFuture, "cluster/backup", why, None));
+    }
+    problems
+}
+
+fn maintenance_mode(store: &StoreDetails) -> Option<Cause> {
+    let since = store.maintenance_since?;
+    let why = "maintenance mode is on, so users' requests are rejected";
+    Some(Cause::new(
+        CauseCode::MaintenanceMode,
+        "cluster/maintenance",
+        why,
+        Some(since),
+    ))
+}
+
+fn stuck_executions(store: &StoreDetails) -> Option<Cause> {
+    let ids: Vec<String> = store.stuck_executions.iter().map(ToString::to_string).collect();
+    let why = format!("these executions make no progress: {}", ids.join(", "));
+    (!ids.is_empty()).then(|| Cause::new(CauseCode::ExecutionsStuck, "cluster/executions", why, None))
+}
+
+fn exhausted_connections(store: &StoreDetails) -> Option<Cause> {
+    let is_exhausted = store.sessions * 100 > store.max_sessions * EXHAUSTED_PERCENT;
+    let why = format!(
+        "{} of {} database connections are in use",
+        store.sessions, store.max_sessions
+    );
+    is_exhausted.then(|| Cause::new(CauseCode::ConnectionsExhausted, "cluster/connections", why, None))
+}
+
+fn blocking_locks(store: &StoreDetails) -> Option<Cause> {
+    let pids: Vec<String> = store.blocking_pids.iter().map(ToString::to_string).collect();
+    let why = format!(
+        "{} statements are waiting for locks that these sessions hold: {}",
+        store.blocked_sessions,
+        pids.join(", ")
+    );
+    (store.blocked_sessions > 0).then(|| Cause::new(CauseCode::LocksBlocking, "cluster/locks", why, None))
+}
+
+fn differing_settings(status: &ClusterStatus) -> Option<Cause> {
+    let mut nodes_by_value: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
+    for report in status.reports() {
+        for (key, digest) in report.configuration().into_iter().flat_map(|details| &details.digests) {
+            let values = nodes_by_value.entry(key).or_default();
+            values.entry(digest).or_default().push(&report.name);
+        }
+    }
+    let describe = |(key, values): (&str, BTreeMap<&str, Vec<&str>>)| {
+        let mut groups: Vec<String> = values.into_values().map(|names| names.join(" and ")).collect();
+        groups.sort();
+        (groups.len() > 1).then(|| format!("{key} has one value on {}", groups.join(", and another on ")))
+    };
+    let differences: Vec<String> = nodes_by_value.into_iter().filter_map(describe).collect();
+    let why = differences.join("; ");
+    (!differences.is_empty()).then(|| Cause::new(CauseCode::SettingsDiffer, "cluster/configuration", why, None))
+}

@@ -1,0 +1,255 @@
+//! Runs rolling restarts against a model of a cluster, with lost actions, replaced drivers and failing nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::details::{ExecutorDetails, PostgresDetails};
+use crate::example::{assessed, component, stop};
+use crate::{LeaderStatus, NodeStatus};
+
+const SEEDS: u64 = 300;
+const TICK: Duration = Duration::from_secs(1);
+const MAX_TICKS: u64 = 20_000;
+
+#[derive(Default)]
+struct Node {
+    /// The number of starts, which stands for both kinds of incarnation.
+    starts: i32,
+    requested_restarts: u32,
+    /// The tick until which the node is down.
+    down_until: u64,
+    /// The tick until which a custom workflow runs on it.
+    busy_until: u64,
+    handled: BTreeSet<String>,
+}
+
+struct World {
+    rng: StdRng,
+    now: u64,
+    nodes: Vec<Node>,
+    active: NodeId,
+    drained: Vec<NodeId>,
+    step_since: u64,
+    healthy_at: u64,
+}
+
+impl World {
+    fn ids(&self) -> impl Iterator<Item = NodeId> + use<> {
+        (1..=self.nodes.len() as u64).map(NodeId)
+    }
+
+    fn node(&self, id: NodeId) -> &Node {
+        &self.nodes[id.0 as usize - 1]
+    }
+
+    fn is_up(&self, id: NodeId) -> bool {
+        self.node(id).down_until <= self.now
+    }
+
+    fn fill_report(&self, node: &mut NodeStatus) {
+        let model = self.node(node.id);
+        let running = usize::from(model.busy_until > self.now);
+        let report = node.report.as_mut().unwrap();
+        report.started_at = Timestamp::from_second(model.starts.into()).ok();
+        report.parts.executor = component(ExecutorDetails {
+            running,
+            custom_workflows: Some(running),
+            drained: Some(self.drained.contains(&node.id)),
+            ..ExecutorDetails::default()
+        });
+        if let Some(PostgresDetails::Managed(server)) = &mut report.parts.postgres.as_mut().unwrap().details {
+            server.process = Some(model.starts);
+        }
+    }
+
+    fn status(&self) -> ClusterStatus {
+        let mut status = assessed(self.nodes.len() as u64, |status, _| {
+            status.nodes.iter_mut().for_each(|node| self.fill_report(node));
+            self.ids()
+                .filter(|id| !self.is_up(*id))
+                .for_each(|id| stop(status, id.0));
+        });
+        status.database.as_mut().unwrap().primary = self.active;
+        status.leader = Some(LeaderStatus {
+            id: self.active,
+            name: format!("node{}", self.active.0),
+        });
+        status
+    }
+
+    fn successor(&self, from: NodeId) -> Option<NodeId> {
+        self.ids().find(|id| *id != from && self.is_up(*id))
+    }
+
+    fn take_down(&mut self, id: NodeId, ticks: u64) {
+        let node = &mut self.nodes[id.0 as usize - 1];
+        node.starts += 1;
+        node.down_until = self.now + ticks;
+        if self.active == id {
+            self.active = self.successor(id).unwrap_or(id);
+        }
+    }
+
+    fn restart(&mut self, id: NodeId, request: RestartRequest, options: RestartOptions) {
+        if !self.nodes[id.0 as usize - 1].handled.insert(request.id) {
+            return;
+        }
+        assert!(self.ids().all(|other| self.is_up(other)), "another node is down");
+        assert!(self.active != id || self.nodes.len() == 1, "the node is active");
+        let may_interrupt = options.postgres_only || options.workflow_timeout_seconds.is_some();
+        assert!(
+            may_interrupt || self.node(id).busy_until <= self.now,
+            "a workflow is running"
+        );
+        self.nodes[id.0 as usize - 1].requested_restarts += 1;
+        let ticks = if self.rng.random_ratio(1, 40) {
+            900
+        } else {
+            self.rng.random_range(1..20)
+        };
+        self.take_down(id, ticks);
+    }
+
+    fn inject_faults(&mut self) {
+        if self.rng.random_ratio(1, 300) {
+            let id = NodeId(self.rng.random_range(1..=self.nodes.len() as u64));
+            let ticks = self.rng.random_range(1..30);
+            self.take_down(id, ticks);
+        }
+        // A new driver has only the stored state.
+        if self.rng.random_ratio(1, 1000) {
+            self.step_since = self.now;
+            self.healthy_at = self.now;
+        }
+    }
+
+    fn drive(&mut self, state: &mut RollingRestart, is_cancelled: bool) {
+        let status = self.status();
+        if state.new_problems(&status).is_empty() {
+            self.healthy_at = self.now;
+        }
+        let action = state.decide(&View {
+            status: &status,
+            drained: &self.drained,
+            successor: &|from| self.successor(from),
+            step_age: TICK * (self.now - self.step_since) as u32,
+            unhealthy_for: TICK * (self.now - self.healthy_at) as u32,
+            is_cancelled,
+        });
+        let is_lost = self.rng.random_ratio(1, 5);
+        match action {
+            _ if is_lost => {}
+            Action::Wait => {}
+            Action::Store(next) => {
+                if next.steps.len() != state.steps.len() {
+                    self.step_since = self.now;
+                }
+                *state = serde_json::from_value(serde_json::json!(next)).unwrap();
+            }
+            Action::SetDrained(id, true) => self.drained.push(id),
+            Action::SetDrained(id, false) => self.drained.retain(|other| *other != id),
+            Action::MakeActive(id) => self.active = id,
+            Action::RequestRestart(id, request) => self.restart(id, request, state.options),
+        }
+    }
+}
+
+fn run(seed: u64) -> RollingRestart {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let size = [1, 3, 3, 5][rng.random_range(0..4)];
+    let node = |_| Node {
+        busy_until: rng.random_range(0..150),
+        ..Node::default()
+    };
+    let nodes = (0..size).map(node).collect();
+    let options = RestartOptions {
+        postgres_only: rng.random_ratio(1, 4),
+        workflow_timeout_seconds: rng.random_ratio(1, 4).then_some(10),
+    };
+    let drained_by_operator = Vec::from_iter(rng.random_ratio(1, 4).then_some(NodeId(1)));
+    let cancelled_at = if rng.random_ratio(1, 5) {
+        rng.random_range(0..100)
+    } else {
+        u64::MAX
+    };
+    let mut world = World {
+        rng,
+        now: 0,
+        nodes,
+        active: NodeId(1),
+        drained: drained_by_operator.clone(),
+        step_since: 0,
+        healthy_at: 0,
+    };
+    let mut state = RollingRestart::plan("run".into(), options, &world.status(), Timestamp::UNIX_EPOCH).unwrap();
+    while state.needs_driver() {
+        world.now += 1;
+        assert!(world.now < MAX_TICKS, "the restart does not end: {state:?}");
+        world.inject_faults();
+        world.drive(&mut state, world.now >= cancelled_at);
+    }
+    assert_eq!(world.drained, drained_by_operator, "{state:?}");
+    assert!(world.nodes.iter().all(|node| node.requested_restarts <= 1));
+    if state.status == RestartStatus::Finished {
+        assert!(world.nodes.iter().all(|node| node.starts > 0), "{state:?}");
+        assert_eq!(state.restarted.len(), size);
+    }
+    state
+}
+
+#[test]
+fn restarts_end_one_node_at_a_time_and_leave_no_drain() {
+    let seeds = std::env::var("CONCLAVE_SIM_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
+    let mut messages = Vec::new();
+    for seed in 0..seeds {
+        let state = std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| panic!("seed {seed} fails"));
+        messages.push(state.message);
+    }
+    for outcome in ["one at a time", "interrupted", "timed out"] {
+        assert!(
+            messages.iter().any(|message| message.contains(outcome)),
+            "no run ends with {outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn only_problems_that_a_restart_worsens_block_it() {
+    let plan_with = |subject: &str| {
+        let mut status = assessed(3, |_, _| {});
+        status.causes.push(Cause::new(
+            crate::CauseCode::ComponentUnhealthy,
+            subject,
+            "it is so",
+            None,
+        ));
+        RollingRestart::plan("run".into(), RestartOptions::default(), &status, Timestamp::UNIX_EPOCH)
+    };
+    for subject in ["node1/archive", "node2/clock"] {
+        assert!(plan_with(subject).unwrap().known_problems.contains(subject));
+    }
+    for subject in ["node3/postgres", "node3"] {
+        assert!(
+            plan_with(subject)
+                .unwrap_err()
+                .ends_with(&format!("{subject}: it is so"))
+        );
+    }
+}
+
+#[test]
+fn the_leader_drives_unless_its_release_cannot() {
+    let mut status = assessed(3, |_, _| {});
+    assert_eq!(driver(&status), None);
+    let state = RollingRestart::plan("run".into(), RestartOptions::default(), &status, Timestamp::UNIX_EPOCH).unwrap();
+    for index in [2, 0] {
+        status.nodes[index].report.as_mut().unwrap().parts.restart = component(state.clone());
+        assert_eq!(driver(&status), Some(status.nodes[index].id));
+    }
+    let second = RollingRestart::plan("next".into(), RestartOptions::default(), &status, Timestamp::UNIX_EPOCH);
+    assert!(second.unwrap_err().contains("already running"));
+}

@@ -1,0 +1,102 @@
+//! The statements of a manager's health probe. They use a connection of their own, so a busy pool does not delay them.
+
+use conclave_runtime::Tasks;
+use jiff::Timestamp;
+use tokio_postgres::{Client, NoTls};
+use uuid::Uuid;
+
+use crate::{Store, StoreError};
+
+/// Commits, and advances the horizon of `health.trusted_now()`. A jump of the clock is accepted after 43,200 probes,
+/// which take a day on one node and eight hours on three.
+const COMMIT_SQL: &str = "UPDATE health.probes SET commits = commits + 1, latest = greatest(latest, now()),
+    horizon = CASE WHEN lagging_probes < 43200 THEN least(now(), horizon + interval '4 seconds') ELSE now() END,
+    lagging_probes = CASE WHEN horizon + interval '1 minute' < now() THEN lagging_probes + 1 ELSE 0 END";
+
+const FACTS_SQL: &str = "
+    WITH blocked AS (
+        SELECT pid FROM pg_stat_get_activity(NULL)
+        WHERE wait_event_type = 'Lock' AND pg_get_userbyid(usesysid) = current_user
+            AND state_change < now() - interval '5 seconds')
+    SELECT (SELECT requested_at FROM maintenance) AS maintenance_since,
+        (SELECT sum(pg_stat_get_db_numbackends(oid)) FROM pg_database)::int AS sessions,
+        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int AS max_sessions,
+        (SELECT count(*) FROM blocked)::int AS blocked_sessions,
+        ARRAY(SELECT unnest(pg_blocking_pids(pid)) FROM blocked EXCEPT SELECT pid FROM blocked ORDER BY 1 LIMIT 10)
+            AS blocking_pids";
+
+const EXECUTIONS_SQL: &str = "
+    SELECT id, status = 'pending' AS is_pending,
+        coalesce((SELECT storage_id FROM events WHERE execution_id = e.id AND reported_timestamp <= now()
+            ORDER BY reported_timestamp DESC, storage_id DESC LIMIT 1), 0) AS progress
+    FROM executions e WHERE status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
+
+/// The state of the database server that affects the cluster's health.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServerFacts {
+    pub maintenance_since: Option<Timestamp>,
+    pub sessions: i32,
+    pub max_sessions: i32,
+    /// The number of the managers' statements that have waited for a lock for more than 5 s.
+    pub blocked_sessions: i32,
+    pub blocking_pids: Vec<i32>,
+}
+
+/// An execution that should be making progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ActiveExecution {
+    pub id: Uuid,
+    /// Whether no manager has started it yet.
+    pub is_pending: bool,
+    /// A number that changes with each new event or log line.
+    pub progress: i64,
+}
+
+/// A connection for probes. Its methods have no timeout, and fail if the connection is lost.
+pub struct ProbeSession(Client);
+
+impl Store {
+    /// Opens a connection for probes.
+    ///
+    /// # Errors
+    /// Fails if the database accepts no new connection.
+    pub async fn probe_session(&self) -> Result<ProbeSession, StoreError> {
+        let (client, connection) = self.config().connect(NoTls).await.map_err(StoreError::from_read)?;
+        Tasks::new("store probe").spawn("connection", async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "the probe's connection was lost");
+            }
+        });
+        // An abandoned statement must not keep waiting on the server.
+        client
+            .batch_execute("SET lock_timeout = '5s'")
+            .await
+            .map_err(StoreError::from_read)?;
+        Ok(ProbeSession(client))
+    }
+}
+
+impl ProbeSession {
+    /// Makes one round trip to the server.
+    pub async fn ping(&self) -> Result<(), StoreError> {
+        self.0.batch_execute("").await.map_err(StoreError::from_read)
+    }
+
+    /// Commits a change as durably as a user's change, without changing [`Store::revision`].
+    pub async fn commit(&self) -> Result<(), StoreError> {
+        self.0.batch_execute(COMMIT_SQL).await.map_err(StoreError::from_read)
+    }
+
+    pub async fn facts(&self) -> Result<ServerFacts, StoreError> {
+        let row = self.0.query_one(FACTS_SQL, &[]).await.map_err(StoreError::from_read)?;
+        Ok(from_row! { row => ServerFacts, maintenance_since, sessions, max_sessions, blocked_sessions, blocking_pids })
+    }
+
+    pub async fn active_executions(&self) -> Result<Vec<ActiveExecution>, StoreError> {
+        let rows = self.0.query(EXECUTIONS_SQL, &[]).await.map_err(StoreError::from_read)?;
+        Ok(rows
+            .iter()
+            .map(|row| from_row! { row => ActiveExecution, id, is_pending, progress })
+            .collect())
+    }
+}

@@ -1,0 +1,113 @@
+//! Tests the probe commits, and the handling of a clock that jumps.
+
+use conclave_runtime::Tasks;
+use tokio_postgres::Client;
+
+use super::*;
+
+/// The times that steer something, and that `clock_repair` or the schedules' own repair moves back.
+const REPAIRED: &str = "agents.last_seen change_feed.until changes.at directories.versions.created_at
+    execution_schedules.next_occurrence execution_takeovers.at executions.created_at executions.ended_at
+    executions.occurrence executions.started_at log_bundles.created_at login_attempts.forgotten_at
+    policy_firings.fired_at requests.file_cleanups.due_at requests.idempotency_keys.expires_at tokens.created_at
+    tokens.expires_at health.probes.latest";
+/// The times that a user has chosen, or whose readers allow for the future.
+const TOLERATED: &str = "execution_schedules.since execution_schedules.until executions.scheduled_for
+    directories.state.collected_at health.probes.horizon users.locked_until";
+/// The names of the columns that only record history.
+const HISTORY: &str = "created_at updated_at uploaded_at started_at ended_at timestamp reported_timestamp at
+    last_used_at first_login_at last_login_at requested_at activated_at";
+
+async fn connect(server: &TestDatabase) -> Client {
+    let (client, connection) = tokio_postgres::connect(&server.connection_string(), tokio_postgres::NoTls)
+        .await
+        .unwrap();
+    Tasks::new("test").spawn("connection", connection);
+    client
+}
+
+async fn is_true(client: &Client, sql: &str) -> bool {
+    client.query_one(&format!("SELECT {sql}"), &[]).await.unwrap().get(0)
+}
+
+#[tokio::test]
+async fn every_stored_time_has_a_rule_for_a_clock_that_was_ahead() {
+    let server = TestDatabase::create().await;
+    store(&server).await;
+    let sql = "SELECT attrelid::regclass::text, attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+        WHERE atttypid = 'timestamptz'::regtype AND relkind = 'r' AND relnamespace <> 'pg_catalog'::regnamespace";
+    let columns = connect(&server).await.query(sql, &[]).await.unwrap();
+    let has = |list: &str, name: &str| list.split_whitespace().any(|listed| listed == name);
+    let unclassified = columns.iter().filter_map(|row| {
+        let (table, column): (&str, &str) = (row.get(0), row.get(1));
+        let name = format!("{table}.{column}");
+        (!has(REPAIRED, &name) && !has(TOLERATED, &name) && !has(HISTORY, column)).then_some(name)
+    });
+    assert_eq!(
+        unclassified.collect::<Vec<_>>(),
+        [""; 0],
+        "decide what a time in the future does to these columns"
+    );
+}
+
+#[tokio::test]
+async fn times_from_the_future_are_moved_back_in_their_order() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let client = connect(&server).await;
+    let order = "SELECT array_agg(id ORDER BY created_at) FROM executions";
+    let before: Vec<Uuid> = client.query_one(order, &[]).await.unwrap().get(0);
+    assert!(!store.clock_has_gone_back().await.unwrap());
+    let jump = "UPDATE health.probes SET latest = now() + interval '30 days';
+        UPDATE executions SET created_at = created_at + interval '30 days', ended_at = now() + interval '30 days';
+        UPDATE change_feed SET until = now() + interval '30 days';
+        INSERT INTO login_attempts VALUES (0, '192.0.2.1', 0, now() + interval '30 days')";
+    client.batch_execute(jump).await.unwrap();
+    assert!(store.clock_has_gone_back().await.unwrap());
+
+    store.clock_repair().await.unwrap();
+    assert!(!store.clock_has_gone_back().await.unwrap());
+    assert!(
+        is_true(
+            &client,
+            "bool_and(greatest(created_at, ended_at) <= now()) FROM executions"
+        )
+        .await
+    );
+    assert!(
+        is_true(
+            &client,
+            "forgotten_at <= now() + interval '30 minutes' FROM login_attempts"
+        )
+        .await
+    );
+    assert!(is_true(&client, "until < now() + interval '1 hour' FROM change_feed").await);
+    assert_eq!(
+        client.query_one(order, &[]).await.unwrap().get::<_, Vec<Uuid>>(0),
+        before
+    );
+}
+
+#[tokio::test]
+async fn nothing_expires_by_a_jump_of_the_clock_until_it_has_lasted() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let client = connect(&server).await;
+    // To the database, a clock that is 30 days ahead makes everything 30 days old.
+    let jump = "UPDATE health.probes SET horizon = now() - interval '30 days';
+        UPDATE executions SET ended_at = now() - interval '30 days';
+        UPDATE events SET reported_timestamp = now() - interval '30 days'";
+    client.batch_execute(jump).await.unwrap();
+    let probe = store.probe_session().await.unwrap();
+    probe.commit().await.unwrap();
+    assert_eq!(store.events_expire(7).await.unwrap(), 0);
+
+    client
+        .batch_execute("UPDATE health.probes SET lagging_probes = 43200")
+        .await
+        .unwrap();
+    probe.commit().await.unwrap();
+    assert_ne!(store.events_expire(7).await.unwrap(), 0);
+}

@@ -1,0 +1,30 @@
+//! The probes that measure whether this node works, and what follows from them for its readiness.
+
+use tokio::sync::watch;
+
+use crate::api_probe::ApiProbe;
+use crate::disk::DiskProbe;
+use crate::store_probe::{StoreProbe, UNREACHABLE_AFTER};
+
+/// The running probes. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Monitors {
+    pub(crate) store: StoreProbe,
+    pub(crate) api: ApiProbe,
+    pub(crate) disk: DiskProbe,
+    pub(crate) is_file_port_blocked: watch::Receiver<bool>,
+}
+
+impl Monitors {
+    /// Returns whether a request to this node would succeed.
+    pub(crate) fn is_ready(&self) -> bool {
+        let can_store_files = self.disk.hung_for().is_none() && !*self.is_file_port_blocked.borrow();
+        self.store.is_ready() && self.api.failing_for().is_none() && can_store_files
+    }
+
+    /// Returns whether other nodes should take over this node's executions.
+    pub(crate) fn cannot_commit(&self) -> bool {
+        let is_disk_lost = self.disk.hung_for().is_some_and(|time| time >= UNREACHABLE_AFTER.get());
+        self.store.is_unreachable() || *self.is_file_port_blocked.borrow() || is_disk_lost
+    }
+}

@@ -1,0 +1,335 @@
+//! The problem and the details of each component, and the task whose success is its evidence.
+
+use std::collections::BTreeMap;
+use std::sync::PoisonError;
+use std::time::Instant;
+
+use conclave_net::Validity;
+use conclave_runtime::clock;
+use conclave_status::details::{
+    ArchiveDetails, BrokerDetails, CertificateDetails, ConfigurationDetails, DiskDetails, ExecutorDetails,
+    FilesDetails, LinkDetails, MetricsDetails, Optional, PostgresDetails, RaftDetails, RaftRole, RequestsDetails,
+    SecretsDetails, ServerDetails, StoreDetails,
+};
+use conclave_status::rolling_restart::RollingRestart;
+use conclave_status::{CauseCode, Problem};
+use conclave_status_api::stored_restart;
+use jiff::{SignedDuration, Timestamp};
+
+use super::evidence::{Evidence, Finding};
+use super::{HealthReporter, RESTART_TASK};
+use crate::{api_probe, condition, disk, file_probe, ldap_probe, links, operations, secrets, store_probe};
+
+/// The operator's certificate is reported for this long before it expires, or for the last sixth of its lifetime if
+/// that is shorter. Tools that renew certificates do so earlier.
+const EXPIRY_NOTICE: SignedDuration = SignedDuration::from_hours(30 * 24);
+
+impl HealthReporter {
+    pub(super) fn archive(&self) -> Finding<ArchiveDetails> {
+        let Some((cause, details)) = self.archive.health() else {
+            return Finding::disabled(None);
+        };
+        Finding::new("WAL archiver", cause.map(with_code(CauseCode::ArchiveFailing)), details)
+    }
+
+    pub(super) fn broker(&self) -> Finding<Optional<BrokerDetails>> {
+        if self.database_only {
+            return Finding::disabled(Some(Optional::DISABLED));
+        }
+        let (problem, details) = self.messaging.health();
+        Finding::new("broker", problem, Optional::Enabled(details))
+    }
+
+    /// Reports the certificates' validity. The renewal of the node's own is due long before expiry, so it is considered
+    /// to have failed once half of the time between the two has passed.
+    pub(super) fn certificate(&self) -> Finding<CertificateDetails> {
+        let now = clock::now();
+        let validity = self.identity.credentials.validity();
+        let overdue = validity.renewal_time() + (validity.until.duration_since(validity.renewal_time())) / 2;
+        let own_problem = (now > overdue).then(|| {
+            let cause = format!(
+                "it expires at {} and has not been renewed; the manager's log has the cause",
+                validity.until
+            );
+            (CauseCode::CertificateExpiring, cause)
+        });
+        let operators = self
+            .operator_certificate
+            .as_ref()
+            .map(|certificate| certificate.validity());
+        let details = CertificateDetails {
+            from: validity.from,
+            until: validity.until,
+            expires_in_seconds: Some(validity.until.duration_since(now).as_secs()),
+            operator_until: operators.map(|validity| validity.until),
+        };
+        let problem = own_problem.or_else(|| operator_certificate_problem(operators?, now));
+        Finding::new("certificate renewal", problem, details)
+    }
+
+    pub(super) fn configuration(&self) -> Finding<ConfigurationDetails> {
+        let error = self.consensus.state().borrow().setting_errors().pop();
+        let problem = error.map(|error| (CauseCode::SettingUndecodable, error.to_string()));
+        Finding::new(condition::TASK, problem, self.configuration.clone())
+    }
+
+    pub(super) fn disk(&self) -> Finding<DiskDetails> {
+        let probe = &self.monitors.disk;
+        let space = probe.space();
+        let low = space.filter(|space| space.is_low);
+        let low = low.map(|space| {
+            (
+                CauseCode::DiskLow,
+                format!("only {} MB are free on the data disk", space.free >> 20),
+            )
+        });
+        Finding {
+            evidence: Evidence::Task(disk::TASK),
+            problem: probe.failure().map(with_code(CauseCode::DiskHung)).or(low),
+            details: space.map(|space| DiskDetails {
+                free_bytes: space.free,
+                total_bytes: space.total,
+                sync_ms: probe.sync_time().and_then(|time| time.as_millis().try_into().ok()),
+            }),
+        }
+    }
+
+    pub(super) fn executor(&self) -> Finding<ExecutorDetails> {
+        let cause = self.executor.is_drained().then(|| {
+            let name = &self.identity.name;
+            format!("the node is drained and takes no new work: run `conclave cluster undrain {name}` to end this")
+        });
+        let missing = self.sandboxes.missing().iter();
+        let details = ExecutorDetails {
+            missing_protections: missing
+                .map(|(name, reason)| ((*name).to_owned(), reason.clone()))
+                .collect(),
+            ..self.executor.stats()
+        };
+        Finding::new(
+            operations::PROBE_TASK,
+            cause.map(with_code(CauseCode::NodeDrained)),
+            details,
+        )
+    }
+
+    pub(super) fn file_tree(&self) -> Finding<FilesDetails> {
+        let status = self.files.status();
+        if *self.monitors.is_file_port_blocked.borrow() {
+            let cause = "it cannot store files, because too few nodes respond on their file port".to_owned();
+            return Finding::new(file_probe::TASK, Some((CauseCode::FilePortBlocked, cause)), status);
+        }
+        let version = self.consensus.state().borrow().files().version();
+        let latest = (status.missing > 0 || status.applied < version).then_some(version);
+        let mut backlog = self.memory.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        // Until the database is ready, a starting node may not know about all the files that it is missing.
+        let is_late = if !*self.schema.borrow() {
+            latest.is_some()
+        } else {
+            backlog.is_late(Instant::now(), status.applied, latest)
+        };
+        let cause = match &status.error {
+            Some(error) => Some(error.clone()),
+            None if is_late && status.missing_chunks > 0 && self.consensus.state().borrow().nodes().len() == 1 => {
+                Some(format!(
+                    "the contents of {} files are lost, because no other node can provide them: stop this node \
+                     and run `conclave backup restore`",
+                    status.missing
+                ))
+            }
+            None if is_late && status.missing > 0 => {
+                Some(format!("{} files are still being replicated", status.missing))
+            }
+            None if status.watch_failure.is_some() => status.watch_failure.clone(),
+            None if is_late => Some("the resource directory has not caught up with recent changes".to_owned()),
+            None => None,
+        };
+        let is_failing = status.error.is_some() || cause == status.watch_failure;
+        let code = if is_failing {
+            CauseCode::FilesFailing
+        } else {
+            CauseCode::FilesMissing
+        };
+        Finding::new(file_probe::TASK, cause.map(with_code(code)), status)
+    }
+
+    pub(super) fn ldap(&self) -> Finding<()> {
+        let is_unavailable = *self.is_ldap_unavailable.borrow();
+        let cause = is_unavailable.then(|| "no LDAP server responds, so its users cannot log in".to_owned());
+        Finding::new(ldap_probe::TASK, cause.map(with_code(CauseCode::LdapUnavailable)), ())
+    }
+
+    pub(super) fn links(&self) -> Finding<BTreeMap<String, LinkDetails>> {
+        let view = self.gossip.view();
+        let state = self.consensus.state().borrow().clone();
+        let name = |id| {
+            let node = state.nodes().get(&id);
+            node.map_or_else(|| format!("node {id}"), |node| node.name.clone())
+        };
+        let problem = links::cause(&view, name).map(with_code(CauseCode::NetworkLink));
+        let details = view.iter().map(|(id, peer)| (name(*id), links::details(peer)));
+        Finding::new("gossip heartbeats", problem, details.collect())
+    }
+
+    pub(super) fn metrics(&self) -> Finding<Optional<MetricsDetails>> {
+        if self.database_only {
+            return Finding::disabled(Some(Optional::DISABLED));
+        }
+        let (cause, details) = self.metrics.health();
+        Finding::new(
+            "InfluxDB",
+            cause.map(with_code(CauseCode::MetricsUnavailable)),
+            Optional::Enabled(details),
+        )
+    }
+
+    pub(super) fn postgres(&self) -> Finding<PostgresDetails> {
+        let voters = self.consensus.voters();
+        let is_non_voter = voters.is_some_and(|voters| !voters.contains(&self.consensus.me()));
+        let (problem, details) = self.database.health(is_non_voter);
+        Finding::new(conclave_postgres::PROBE_TASK, problem, details)
+    }
+
+    pub(super) fn raft(&self) -> Finding<RaftDetails> {
+        let leadership = self.consensus.leadership().borrow().clone();
+        let voters = self.consensus.voters();
+        let role = match &voters {
+            _ if leadership.is_leader => RaftRole::Leader,
+            Some(voters) if voters.contains(&self.consensus.me()) => RaftRole::Follower,
+            Some(_) => RaftRole::Learner,
+            None => RaftRole::Changing,
+        };
+        let problem = if !leadership.has_quorum {
+            Some((
+                CauseCode::NodeWithoutQuorum,
+                "no quorum: a majority of the nodes is unreachable",
+            ))
+        } else if self.consensus.is_leader_unreachable() {
+            Some((
+                CauseCode::LeaderUnreachable,
+                "its requests to the leader fail, although the leader's heartbeats arrive",
+            ))
+        } else if voters.is_none() {
+            Some((CauseCode::MembershipChange, "a membership change is in progress"))
+        } else {
+            None
+        };
+        let elections = self.elections.borrow();
+        let details = RaftDetails {
+            role,
+            term: leadership.term,
+            leader: leadership.leader.map(|id| id.0),
+            voters: voters.map(|voters| voters.iter().map(|id| id.0).collect()),
+            leader_changes: elections.leader_changes,
+            recent_leadership_losses: elections.recent_losses(),
+        };
+        Finding::new(
+            "leadership",
+            problem.map(|(code, cause)| (code, cause.to_owned())),
+            details,
+        )
+    }
+
+    /// While the database is unreachable, requests also wait and fail, but the `store` component names that cause.
+    pub(super) fn requests(&self) -> Finding<RequestsDetails> {
+        let cause = match self.monitors.api.failing_for() {
+            _ if !self.monitors.store.responds() => None,
+            Some(time) => Some(format!("it has not served a probe request for {} s", time.as_secs())),
+            None => self
+                .shedder
+                .is_shedding()
+                .then(|| "it is rejecting excess requests with 503".to_owned()),
+        };
+        Finding::new(
+            api_probe::TASK,
+            cause.map(with_code(CauseCode::Overloaded)),
+            self.requests.details(),
+        )
+    }
+
+    pub(super) fn restart(&self) -> Finding<RollingRestart> {
+        let stored = stored_restart(&self.consensus.state().borrow());
+        Finding {
+            evidence: Evidence::Task(RESTART_TASK),
+            problem: stored
+                .as_ref()
+                .err()
+                .map(|error| (CauseCode::SettingUndecodable, error.to_string())),
+            details: stored.unwrap_or_default(),
+        }
+    }
+
+    /// Only the leader's details are authoritative, because only the leader rotates keys.
+    pub(super) fn secrets(&self) -> Finding<SecretsDetails> {
+        Finding::new(secrets::ROTATION_TASK, None, self.secrets.rotation())
+    }
+
+    pub(super) fn servers(&self) -> Finding<BTreeMap<String, ServerDetails>> {
+        let (problem, details) = self.servers.health();
+        Finding::new("management worker", problem, details)
+    }
+
+    pub(super) fn store(&self) -> Finding<StoreDetails> {
+        let problem = if !*self.schema.borrow() {
+            Some((CauseCode::NodeStarting, "the database schema is being prepared"))
+        } else if !self.monitors.store.responds() {
+            Some((
+                CauseCode::DatabaseUnreachable,
+                "the database is not responding through this node",
+            ))
+        } else {
+            None
+        };
+        let problem = problem.map(|(code, cause)| (code, cause.to_owned()));
+        Finding::new(store_probe::TASK, problem, self.monitors.store.details())
+    }
+
+    pub(super) fn webhooks(&self) -> Finding<()> {
+        Finding::new(
+            "history",
+            self.webhooks.cause().map(with_code(CauseCode::WebhookFailing)),
+            (),
+        )
+    }
+}
+
+fn operator_certificate_problem(validity: Validity, now: Timestamp) -> Option<Problem> {
+    let Validity { from, until } = validity;
+    if now > until {
+        return Some((
+            CauseCode::OperatorCertificateExpired,
+            format!("tls.certificate_file expired at {until}"),
+        ));
+    }
+    let notice = EXPIRY_NOTICE.min(until.duration_since(from) / 6);
+    let is_expiring = until.duration_since(now) < notice;
+    is_expiring.then(|| {
+        (
+            CauseCode::OperatorCertificateExpiring,
+            format!("tls.certificate_file expires at {until}"),
+        )
+    })
+}
+
+fn with_code(code: CauseCode) -> impl Fn(String) -> Problem {
+    move |cause| (code, cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_operators_certificate_is_reported_after_tools_would_have_renewed_it() {
+        let day = |number: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * number);
+        let code = |lifetime, today| {
+            let (from, until) = (day(0), day(lifetime));
+            operator_certificate_problem(Validity { from, until }, day(today)).map(|(code, _)| code)
+        };
+        assert_eq!(code(365, 334), None);
+        assert_eq!(code(365, 336), Some(CauseCode::OperatorCertificateExpiring));
+        assert_eq!(code(90, 65), None);
+        assert_eq!(code(90, 76), Some(CauseCode::OperatorCertificateExpiring));
+        assert_eq!(code(90, 91), Some(CauseCode::OperatorCertificateExpired));
+    }
+}
