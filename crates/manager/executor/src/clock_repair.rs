@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_runtime::progress;
 use conclave_schedules::Timetable;
-use conclave_store::{StoreError, StoredSchedule};
+use conclave_store::{ClockState, StoreError, StoredSchedule};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::handle::Executor;
@@ -19,21 +19,38 @@ const TOLERANCE: SignedDuration = SignedDuration::from_secs(60);
 impl Executor {
     pub(crate) async fn repair_after_clock_changes(self) {
         let mut rounds = 0_u64;
+        let mut handled = ClockState::Steady;
         loop {
-            match progress::record(self.repair_times(rounds.is_multiple_of(SCHEDULE_CHECK_ROUNDS)).await) {
-                Ok(()) => rounds += 1,
+            let is_check_due = rounds.is_multiple_of(SCHEDULE_CHECK_ROUNDS);
+            match progress::record(self.repair_times(handled, is_check_due).await) {
+                Ok(state) => (rounds, handled) = (rounds + 1, state),
                 Err(error) => tracing::debug!(%error, "failed to check the stored times; retrying"),
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn repair_times(&self, are_schedules_due: bool) -> Result<(), StoreError> {
-        let store = self.store();
-        let has_gone_back = store.clock_has_gone_back().await?;
-        if !has_gone_back && !are_schedules_due {
-            return Ok(());
+    /// Returns the state of the clock. `handled` is the state that the previous call returned.
+    async fn repair_times(&self, handled: ClockState, is_check_due: bool) -> Result<ClockState, StoreError> {
+        let state = self.store().clock_state().await?;
+        let is_due = match state {
+            ClockState::Steady => is_check_due,
+            ClockState::Corrected => true,
+            ClockState::SlightlyBehind => false,
+            ClockState::FarBehind => is_check_due || handled != state,
+        };
+        if state != handled && state != ClockState::Steady {
+            tracing::warn!(?state, "the database's clock has gone back");
         }
+        if is_due {
+            self.rewind_schedules().await?;
+            self.store().clock_repair(state).await?;
+        }
+        Ok(state)
+    }
+
+    async fn rewind_schedules(&self) -> Result<(), StoreError> {
+        let store = self.store();
         for (schedule, now) in store.schedules_waiting().await? {
             if let Some(next) = skipped_occurrence(&schedule, now)
                 && store.schedule_rewind(&schedule, next).await?
@@ -41,10 +58,6 @@ impl Executor {
                 let StoredSchedule { id, deployment, .. } = &schedule;
                 tracing::warn!(schedule = id, deployment, %next, "a clock was ahead; the schedule continues earlier");
             }
-        }
-        if has_gone_back {
-            tracing::warn!("the database's clock was ahead; correcting the times that lie in the future");
-            store.clock_repair().await?;
         }
         Ok(())
     }

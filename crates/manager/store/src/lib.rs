@@ -79,6 +79,7 @@ pub use agents::{AgentChange, AgentRow};
 pub use audit::{AuditCursor, AuditRecord};
 pub use blueprints::{BlueprintChange, NewBlueprint, StoredBlueprint};
 pub use children::NodeInstances;
+pub use clock::ClockState;
 pub use coalescer::Coalescer;
 pub use dependencies::{ComputedDependency, NewDependency};
 pub use deployment_groups::{GroupChange, GroupMember, GroupMembers};

@@ -26,7 +26,8 @@ mod embedded {
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
 /// See [`Store::revision`]. It is the number of transactions that have ended, without the probe commits.
 pub(crate) const REVISION: &str = "(pg_snapshot_xmax(pg_current_snapshot())::text::bigint
-    - (SELECT count(*) FROM pg_snapshot_xip(pg_current_snapshot())) - (SELECT commits FROM health.probes))";
+    - (SELECT count(*) FROM pg_snapshot_xip(pg_current_snapshot()))
+    - (SELECT sum(commits)::bigint FROM health.probes))";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Database connection settings.

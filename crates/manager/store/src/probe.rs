@@ -7,19 +7,28 @@ use uuid::Uuid;
 
 use crate::{Store, StoreError};
 
-/// Commits, and advances the horizon of `health.trusted_now()`. A jump of the clock is accepted after 43,200 probes,
-/// which take a day on one node and eight hours on three.
-const COMMIT_SQL: &str = "UPDATE health.probes SET commits = commits + 1, latest = greatest(latest, now()),
-    horizon = CASE WHEN lagging_probes < 43200 THEN least(now(), horizon + interval '4 seconds') ELSE now() END,
-    lagging_probes = CASE WHEN horizon + interval '1 minute' < now() THEN lagging_probes + 1 ELSE 0 END";
+/// Commits, and advances the horizon of `health.trusted_now()`. After a jump of the clock, the horizon advances only by
+/// the time between the probes. A jump that has lasted for eight hours is accepted.
+const COMMIT_SQL: &str = "
+    WITH reading AS (
+        SELECT least(greatest(now() - probed_at, '0'), '4 seconds') AS elapsed,
+            abs(extract(epoch FROM now() - horizon)) > 60 AND distrusted_for < '8 hours' AS is_distrusted
+        FROM health.clock FOR UPDATE SKIP LOCKED),
+    tracked AS (
+        UPDATE health.clock SET probed_at = now(), latest = greatest(latest, now()),
+            horizon = CASE WHEN is_distrusted THEN horizon + elapsed ELSE now() END,
+            distrusted_for = CASE WHEN is_distrusted THEN distrusted_for + elapsed ELSE '0' END
+        FROM reading)
+    UPDATE health.probes SET commits = commits + 1
+    WHERE slot = coalesce((SELECT slot FROM health.probes LIMIT 1 FOR UPDATE SKIP LOCKED), 1)";
 
+/// It reads no table, so it also works while a session has locked them all.
 const FACTS_SQL: &str = "
     WITH blocked AS (
         SELECT pid FROM pg_stat_get_activity(NULL)
         WHERE wait_event_type = 'Lock' AND pg_get_userbyid(usesysid) = current_user
             AND state_change < now() - interval '5 seconds')
-    SELECT (SELECT requested_at FROM maintenance) AS maintenance_since,
-        (SELECT sum(pg_stat_get_db_numbackends(oid)) FROM pg_database)::int AS sessions,
+    SELECT (SELECT sum(pg_stat_get_db_numbackends(oid)) FROM pg_database)::int AS sessions,
         current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int AS max_sessions,
         (SELECT count(*) FROM blocked)::int AS blocked_sessions,
         ARRAY(SELECT unnest(pg_blocking_pids(pid)) FROM blocked EXCEPT SELECT pid FROM blocked ORDER BY 1 LIMIT 10)
@@ -34,7 +43,6 @@ const EXECUTIONS_SQL: &str = "
 /// The state of the database server that affects the cluster's health.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServerFacts {
-    pub maintenance_since: Option<Timestamp>,
     pub sessions: i32,
     pub max_sessions: i32,
     /// The number of the managers' statements that have waited for a lock for more than 5 s.
@@ -89,7 +97,13 @@ impl ProbeSession {
 
     pub async fn facts(&self) -> Result<ServerFacts, StoreError> {
         let row = self.0.query_one(FACTS_SQL, &[]).await.map_err(StoreError::from_read)?;
-        Ok(from_row! { row => ServerFacts, maintenance_since, sessions, max_sessions, blocked_sessions, blocking_pids })
+        Ok(from_row! { row => ServerFacts, sessions, max_sessions, blocked_sessions, blocking_pids })
+    }
+
+    /// Returns the time at which maintenance mode was requested, if it is on.
+    pub async fn maintenance_since(&self) -> Result<Option<Timestamp>, StoreError> {
+        let sql = "SELECT (SELECT requested_at FROM maintenance)";
+        Ok(self.0.query_one(sql, &[]).await.map_err(StoreError::from_read)?.get(0))
     }
 
     pub async fn active_executions(&self) -> Result<Vec<ActiveExecution>, StoreError> {

@@ -20,6 +20,7 @@ const PROBES_PER_EXECUTION_CHECK: u32 = 20;
 const PROBES_PER_CONNECTION: u32 = 60;
 /// A probe that takes longer is abandoned together with its connection.
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(10);
+const DETAILS_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 /// How long probes may fail or wait before the node stops being ready. Requests wait through a normal failover.
 const READY_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_secs(3);
 /// How long probes may fail before other nodes take over this node's executions.
@@ -58,6 +59,7 @@ impl StoreProbe {
             wait: wait.clone(),
             session: None,
             probes: 0,
+            details_error: None,
             stuck: StuckExecutions::new(stuck_after),
         };
         tasks.spawn_periodic(TASK, progress::MAX_AGE, tasks.until_shutdown(task.run()));
@@ -96,6 +98,8 @@ struct ProbeTask {
     /// The number of probes on the current connection.
     probes: u32,
     stuck: StuckExecutions,
+    /// Why the current probe could not read the details. That stalls the task, but leaves the node ready.
+    details_error: Option<StoreError>,
 }
 
 impl ProbeTask {
@@ -126,7 +130,11 @@ impl ProbeTask {
         self.wait.set_waiting(true);
         let result = tokio::time::timeout(PROBE_TIMEOUT.get(), self.probe()).await;
         let result = result.unwrap_or_else(|_| Err(StoreError::Unavailable("a probe timed out".into())));
-        let has_failed = progress::record(result).is_err();
+        let has_failed = result.is_err();
+        match result.err().or(self.details_error.take()) {
+            Some(error) => progress::record_failure(&error),
+            None => progress::record_success(),
+        }
         self.wait.set_waiting(has_failed);
         self.results.send_modify(|results| {
             results.has_succeeded |= !has_failed;
@@ -151,9 +159,10 @@ impl ProbeTask {
             session.commit().await?;
             self.wait.set_waiting(false);
             // A lock on a user's table must not make the node unready.
-            let reading = tokio::time::timeout(PROBE_INTERVAL * 4, self.read_details(&session)).await;
-            if !matches!(reading, Ok(Ok(()))) {
-                tracing::debug!(?reading, "failed to read the database's state for the status");
+            let reading = tokio::time::timeout(DETAILS_TIMEOUT.get(), self.read_details(&session)).await;
+            let timed_out = || StoreError::Unavailable("reading the database's state timed out".into());
+            self.details_error = reading.unwrap_or_else(|_| Err(timed_out())).err();
+            if self.details_error.is_some() {
                 return Ok(());
             }
         }
@@ -165,12 +174,14 @@ impl ProbeTask {
     async fn read_details(&mut self, session: &ProbeSession) -> Result<(), StoreError> {
         let facts = session.facts().await?;
         self.results.send_modify(|Results { details, .. }| {
-            details.maintenance_since = facts.maintenance_since;
             details.sessions = facts.sessions.unsigned_abs();
             details.max_sessions = facts.max_sessions.unsigned_abs();
             details.blocked_sessions = facts.blocked_sessions.unsigned_abs();
             details.blocking_pids = facts.blocking_pids;
         });
+        let maintenance_since = session.maintenance_since().await?;
+        self.results
+            .send_modify(|results| results.details.maintenance_since = maintenance_since);
         let has_stuck = !self.results.borrow().details.stuck_executions.is_empty();
         if has_stuck || self.probes.is_multiple_of(PROBES_PER_EXECUTION_CHECK) {
             let stuck = self.stuck.update(&session.active_executions().await?, Instant::now());
