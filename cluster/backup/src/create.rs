@@ -117,6 +117,8 @@ async fn copy(options: &CreateOptions, dir: &Path, data: &Path) -> Result<(), Ba
             "--wal-method=stream",
             "--checkpoint=fast",
             "--manifest-checksums=SHA256",
+            // The copy is only uploaded. Syncing it would stall the commits on the same disk.
+            "--no-sync",
         ]);
     run("pg_basebackup", command, COPY_TIMEOUT).await.map(drop)
 }

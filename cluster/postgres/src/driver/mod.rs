@@ -6,6 +6,7 @@
 //! finds. [`Driver::command`] writes each command to disk before the task sees it.
 
 mod admission;
+mod cloning;
 pub(crate) mod decide;
 pub(crate) mod epoch_promise;
 mod health_warnings;

@@ -26,11 +26,18 @@ pub(crate) struct RebuildView {
     pub(crate) is_spare: bool,
 }
 
-/// Returns whether `me` is the next of the `damaged` nodes to be rebuilt. A damaged primary must hand over first.
-pub(crate) fn is_turn(me: NodeId, damaged: &BTreeSet<NodeId>, database: &DatabaseState) -> bool {
+/// Returns whether `me` is the next of the `damaged` nodes to be rebuilt. A damaged primary must hand over first. A node
+/// that is down loses its turn.
+pub(crate) fn is_turn(
+    me: NodeId,
+    damaged: &BTreeSet<NodeId>,
+    database: &DatabaseState,
+    is_alive: impl Fn(NodeId) -> bool,
+) -> bool {
     let config = database.replication_config.as_ref();
     let has_intact_primary = config.is_some_and(|config| !damaged.contains(&config.primary));
-    has_intact_primary && database.change.is_none() && damaged.first() == Some(&me)
+    let next = damaged.iter().find(|id| is_alive(**id));
+    has_intact_primary && database.change.is_none() && next == Some(&me)
 }
 
 /// Returns whether commits are acknowledged without `me`, given the standbys that stream from the primary.

@@ -16,7 +16,7 @@ use super::epoch_promise::Goal;
 use super::programs::{Programs, ShutdownMode};
 use super::rebuild::{self, RebuildView};
 use super::server_settings::SyncQuorum;
-use super::session::{CopySource, ServerState, Session};
+use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
 use super::{Shared, is_switchover_in_progress, version_of};
 use crate::DatabaseError;
@@ -32,12 +32,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that clients get to finish before a switchover disconnects them. Each client is disconnected after its current
 /// transaction, so few need this long.
 const DRAIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Timeout for preparing the upstream as a copy source, which may include a checkpoint.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which a step that copies no data shows as stalled in the status.
 pub(super) const MAX_STEP_TIME: Duration = Duration::from_secs(300);
-/// The name under which a rebuild keeps the old data directory, until the next rebuild.
-const KEPT_BY_REBUILD: &str = "data.before-rebuild";
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 
 pub(super) struct DriverTask {
@@ -130,6 +126,7 @@ impl DriverTask {
                 self.shared.me,
                 &state.nodes_with(|condition| condition.needs_rebuild),
                 database,
+                |id| state.nodes().get(&id).is_some_and(|node| node.alive),
             );
         DriverView {
             goal,
@@ -238,14 +235,7 @@ impl DriverTask {
             view.source = Some(source.timeline);
             let local_version = version_of(&self.programs.layout.data);
             view.source_version_differs = local_version.is_some_and(|version| version != source.version);
-            let state = Arc::clone(&self.shared.state.borrow());
-            let is_streaming = |id| {
-                state
-                    .nodes()
-                    .get(&id)
-                    .is_some_and(|node| source.standbys.contains(&node.name))
-            };
-            view.rebuild.is_spare = rebuild::is_spare(self.shared.me, view.database, is_streaming);
+            view.rebuild.is_spare = self.is_spare(source);
         }
         let (epoch, quorum) = match view.goal {
             Goal::Promote {
@@ -280,7 +270,7 @@ impl DriverTask {
                 Step::StartStandby => self.start_standby().await,
                 Step::Demote => self.demote().await,
                 Step::StopDiverged => self.stop_standby("its WAL has diverged from the primary's").await,
-                Step::StopForRebuild => self.stop_standby("it must be rebuilt").await,
+                Step::StopForRebuild => self.stop_for_rebuild().await,
                 Step::Rewind => self.rewind().await,
                 Step::Clone => self.clone_primary(source).await,
                 Step::Rebuild => self.rebuild(source).await,
@@ -514,7 +504,7 @@ impl DriverTask {
     }
 
     /// Stops a standby, so that it can be rewound or rebuilt.
-    async fn stop_standby(&mut self, reason: &'static str) -> Result<(), DatabaseError> {
+    pub(super) async fn stop_standby(&mut self, reason: &'static str) -> Result<(), DatabaseError> {
         tracing::info!(reason, "stopping the standby");
         self.session = None;
         self.stop(ShutdownMode::Fast, Duration::from_secs(5)).await?;
@@ -578,57 +568,5 @@ impl DriverTask {
         }
         self.driver_state.reset_recovery();
         self.start_standby().await
-    }
-
-    /// Returns the upstream if it is a primary that can be copied from. It also makes sure that the upstream's control
-    /// file records its timeline, because `pg_rewind` uses only that to decide whether there is anything to do.
-    async fn prepare_source(&self) -> Option<CopySource> {
-        let probe = async {
-            let (source, connection_closed) = {
-                let programs = &self.programs;
-                Session::connect_upstream(&programs.layout, &programs.password, "postgres").await?
-            };
-            tokio::select! {
-                prepared = source.prepare_as_source() => prepared,
-                () = connection_closed => Err(DatabaseError::Timeout("querying the upstream server")),
-            }
-        };
-        match tokio::time::timeout(SOURCE_TIMEOUT, probe).await {
-            Ok(Ok(ready)) => ready,
-            Ok(Err(error)) => {
-                tracing::debug!(%error, "the upstream server cannot be cloned now");
-                None
-            }
-            Err(_) => None,
-        }
-    }
-
-    /// Re-clones the data directory from the primary. The existing directory stays in use until the copy is complete,
-    /// because it may be needed in the meantime.
-    async fn clone_primary(&mut self, source: Option<CopySource>) -> Result<(), DatabaseError> {
-        let source = source.ok_or(DatabaseError::Timeout("querying the upstream server"))?;
-        tracing::info!("cloning the primary");
-        let copy = self.programs.base_backup(source.version).await?;
-        self.session = None;
-        self.stop(ShutdownMode::Immediate, Duration::from_secs(5)).await?;
-        let state = Arc::clone(&self.shared.state.borrow());
-        let integrity = &self.shared.integrity;
-        if integrity.needs_rebuild(&state, self.shared.me) {
-            self.programs.replace_data_dir_keeping(&copy, KEPT_BY_REBUILD)?;
-        } else {
-            self.programs.replace_data_dir(&copy)?;
-        }
-        integrity.record_replaced(integrity.pending_request(&state, self.shared.me))?;
-        self.driver_state.reset_recovery();
-        self.start(&SyncQuorum::unsatisfiable()).await
-    }
-
-    /// Clones the primary while the server is stopped. After a failure, the server starts again with its old data.
-    async fn rebuild(&mut self, source: Option<CopySource>) -> Result<(), DatabaseError> {
-        let result = self.clone_primary(source).await;
-        self.driver_state
-            .rebuild
-            .record_attempt(self.started.elapsed(), result.is_err());
-        result.inspect_err(|error| self.shared.integrity.record_rebuild_failure(error))
     }
 }

@@ -96,7 +96,8 @@ impl World {
             source: None,
             source_version_differs: false,
             rebuild: RebuildView {
-                is_due: node.damaged && rebuild::is_turn(id, &self.damaged_nodes(), &state),
+                is_due: node.damaged
+                    && rebuild::is_turn(id, &self.damaged_nodes(), &state, |id| self.peek(id).is_running()),
                 is_spare: false,
             },
             database: &state,

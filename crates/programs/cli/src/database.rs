@@ -32,6 +32,9 @@ pub(crate) enum DatabaseCommand {
         node: NodeArgs,
         /// Name of the node.
         name: String,
+        /// Withdraw a request whose copy has not been completed.
+        #[arg(long)]
+        cancel: bool,
     },
     /// Upgrade to the newest PostgreSQL major version that all nodes have installed.
     ///
@@ -79,7 +82,12 @@ async fn open_logins(node: &NodeArgs) -> Result<(Logins, String, u16)> {
 pub(crate) async fn run(command: DatabaseCommand) -> Result<ExitCode> {
     match command {
         DatabaseCommand::Login(command) => login(command).await?,
-        DatabaseCommand::Rebuild { node, name } => rebuild::run(&node, &name).await?,
+        DatabaseCommand::Rebuild {
+            node,
+            name,
+            cancel: true,
+        } => rebuild::cancel(&node, &name).await?,
+        DatabaseCommand::Rebuild { node, name, .. } => rebuild::run(&node, &name).await?,
         DatabaseCommand::Upgrade(node) => upgrade::run(&node).await?,
     }
     Ok(ExitCode::SUCCESS)

@@ -3,10 +3,12 @@
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use conclave_chaos_tests::{TestCluster, database_only};
+use conclave_chaos_tests::suspended_processes::FrozenProcesses;
+use conclave_chaos_tests::{TestCluster, database_only, wait_for};
+use conclave_runtime::process::Process;
 use serde_json::{Value, json};
 
-use super::{make_active, wait_for_healthy};
+use super::{TIMEOUT, make_active, wait_for_healthy};
 
 const GARBAGE: [u8; 8192] = [0xA5; 8192];
 
@@ -109,4 +111,42 @@ async fn a_node_is_replaced_while_the_primary_is_damaged() {
         .unwrap();
     test.cluster.start(3).await.unwrap();
     assert_rebuilt(&test, &path).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_gives_way_when_commits_need_the_node() {
+    let test = cluster(0).await;
+    // A copy begins with a checkpoint, so it hangs while the primary's checkpointer does.
+    let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
+    let checkpointer = test.database(1).run(sql).await.unwrap()[0].parse().unwrap();
+    let mut frozen = FrozenProcesses::default();
+    frozen.freeze(Process::running(checkpointer).unwrap());
+    let is_copying = || async {
+        let sql = "SELECT pid FROM pg_stat_progress_basebackup";
+        test.database(1).run(sql).await.ok()?.pop()
+    };
+    let second_fault = async {
+        wait_for("the copy", TIMEOUT, is_copying).await;
+        test.cluster.kill(3);
+        let write = || async { test.database(1).run("INSERT INTO treasure VALUES (0)").await.ok() };
+        wait_for("a commit", TIMEOUT, write).await;
+    };
+    let error = std::thread::scope(|scope| {
+        let command = scope.spawn(|| test.conclave(1, &["database", "rebuild", "node2"]));
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(second_fault));
+        drop(frozen);
+        command.join().unwrap().unwrap_err()
+    });
+    assert!(error.contains("the copy was interrupted"), "{error}");
+    test.conclave(1, &["database", "rebuild", "node2", "--cancel"]).unwrap();
+    test.cluster.start(3).await.unwrap();
+    wait_for_healthy(&test, 1).await;
+    assert!(
+        !test
+            .cluster
+            .node(2)
+            .data_dir
+            .join("postgres/data.before-rebuild")
+            .exists()
+    );
 }

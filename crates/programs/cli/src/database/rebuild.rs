@@ -25,6 +25,11 @@ pub(super) async fn run(node: &NodeArgs, name: &str) -> Result<()> {
     let id = check(&status, name)
         .with_context(|| format!("cannot rebuild {name}"))?
         .id;
+    let is_primary = status.primary().is_some_and(|primary| primary.id == id);
+    ensure!(
+        !is_primary || admin.inspect().await?.successor(id).is_some(),
+        "cannot rebuild {name}: it is the primary, and no other node may take over"
+    );
     let earlier_failure = checksums(&status, name).and_then(|checksums| checksums.rebuild_failure.clone());
     let request = Uuid::new_v4().to_string();
     admin.propose(DATABASE_REBUILD.of(id).put(&request)).await?;
@@ -37,7 +42,9 @@ pub(super) async fn run(node: &NodeArgs, name: &str) -> Result<()> {
         let progress = fetch_status(&config).await.and_then(|status| {
             let is_copied = checksums(&status, name).is_some_and(|now| now.rebuilt.as_ref() == Some(&request));
             let failure = checksums(&status, name).and_then(|now| now.rebuild_failure.clone());
-            check(&status, name)?;
+            if failure.is_none() {
+                check(&status, name)?;
+            }
             let is_healthy = Component::is_healthy(status.report(name).and_then(|node| node.parts.postgres.as_ref()));
             Ok((is_copied && is_healthy, failure))
         });
@@ -50,7 +57,7 @@ pub(super) async fn run(node: &NodeArgs, name: &str) -> Result<()> {
             }
             Ok(_) => last_possible = Instant::now(),
             Err(error) if last_possible.elapsed() >= BLOCKED_TIMEOUT => {
-                return Err(error).context("the rebuild is waiting, and starts by itself when it can");
+                return Err(error).context("the rebuild starts by itself when it can, unless `--cancel` withdraws it");
             }
             Err(_passing) => {}
         }
@@ -62,6 +69,18 @@ pub(super) async fn run(node: &NodeArgs, name: &str) -> Result<()> {
             "rebuilt the database of {name} in {:.1} s; its old data is in postgres/data.before-rebuild",
             elapsed.as_secs_f64()
         ),
+    );
+    Ok(())
+}
+
+pub(super) async fn cancel(node: &NodeArgs, name: &str) -> Result<()> {
+    let (config, admin) = node.connect()?;
+    let status = fetch_status(&config).await?;
+    let target = status.node(name).with_context(|| format!("no node is named {name}"))?;
+    admin.propose(DATABASE_REBUILD.of(target.id).clear()).await?;
+    node.print_result(
+        &json!({"cancelled": name}),
+        &format!("no rebuild of {name} is requested now; a copy that has begun continues"),
     );
     Ok(())
 }
@@ -100,6 +119,19 @@ fn check<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeStatus> {
         working.iter().any(is_intact),
         "no other node is intact: run `conclave backup restore`"
     );
+    for other in working {
+        let Some(checksums) = checksums(status, &other.name).filter(|checksums| checksums.damaged) else {
+            continue;
+        };
+        let name = &other.name;
+        ensure!(
+            other.id != config.primary,
+            "the primary, {name}, is damaged and must hand over first: run `conclave cluster set-active`"
+        );
+        if let Some(failure) = checksums.rebuild_failure.as_ref().filter(|_| other.id < node.id) {
+            bail!("{name} is rebuilt first, and that has failed: {failure}");
+        }
+    }
     Ok(node)
 }
 
@@ -135,6 +167,13 @@ mod tests {
         assert!(error(2, "node1", false, |_| ()).starts_with("too few other nodes"));
         assert!(error(3, "node2", false, |status| example::stop(status, 3)).starts_with("too few other nodes"));
         assert!(error(3, "node2", true, |_| ()).starts_with("no other node is intact"));
+        let damage_primary = |status: &mut ClusterStatus| {
+            let postgres = status.nodes[0].report.as_mut().unwrap().parts.postgres.as_mut();
+            if let Some(PostgresDetails::Managed(server)) = &mut postgres.unwrap().details {
+                server.checksums.as_mut().unwrap().damaged = true;
+            }
+        };
+        assert!(error(3, "node2", false, damage_primary).starts_with("the primary, node1, is damaged"));
         assert!(error(3, "node4", false, |_| ()).starts_with("no node has that name"));
     }
 }
