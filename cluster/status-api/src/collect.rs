@@ -97,13 +97,14 @@ impl StatusCollector {
     }
 
     /// Returns the status from this node's own report and from what it has recently heard. It never waits for a peer,
-    /// and omits those without a recent response.
+    /// and omits those that are alive but have no recent response.
     pub(crate) async fn known_status(&self) -> ClusterStatus {
         let state = self.consensus.state().borrow().clone();
         let nodes: Vec<&NodeRecord> = state.nodes().values().collect();
         let mut responses = Vec::new();
         for node in nodes {
-            let response = self.peers.recent(node.id).await;
+            let recent = self.peers.recent(node.id).await;
+            let response = recent.or_else(|| (!node.alive).then(PeerResponse::marked_down));
             responses.extend(response.map(|response| (node, response)));
         }
         let mut status = self.without_nodes(&state);

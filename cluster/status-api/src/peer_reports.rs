@@ -33,6 +33,13 @@ pub(crate) struct PeerResponse {
 }
 
 impl PeerResponse {
+    pub(crate) fn marked_down() -> Self {
+        Self {
+            report: Err("the leader has marked it as down".into()),
+            ..Self::timed_out(Duration::ZERO)
+        }
+    }
+
     fn timed_out(waited: Duration) -> Self {
         Self {
             report: Err(format!("did not respond within {} ms", waited.as_millis())),

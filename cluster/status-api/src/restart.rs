@@ -82,16 +82,17 @@ impl RestartDriver {
         });
         match action {
             Action::Wait => {}
-            Action::Store(mut next) => {
-                next.updated_at = clock::now();
-                // A new leader may be the new driver, whose progress must not be overwritten.
-                admin.propose_in_term(status.term, STATE.put(&next)).await?;
-                return Ok(Some(*next));
-            }
+            Action::Store(next) => return store(admin, status, *next).await.map(Some),
             Action::SetDrained(node, is_drained) => admin.set_drained(node, is_drained).await?,
             Action::MakeActive(node) => {
                 if let Some(successor) = inspection.nodes.iter().find(|record| record.id == node) {
-                    admin.make_active(successor).await?;
+                    match admin.make_active(successor).await {
+                        // Each attempt pauses writes, and `make_active` has already retried as far as that is useful.
+                        Err(ConsensusError::NotMoved(reason)) => {
+                            return store(admin, status, restart.failed(reason)).await.map(Some);
+                        }
+                        moved => moved?,
+                    }
                 }
             }
             Action::RequestRestart(node, request) => {
@@ -122,19 +123,38 @@ impl RestartDriver {
     }
 }
 
+async fn store(
+    admin: &AdminClient,
+    status: &ClusterStatus,
+    mut next: RollingRestart,
+) -> Result<RollingRestart, ConsensusError> {
+    next.updated_at = clock::now();
+    // A new leader may be the new driver, whose progress must not be overwritten.
+    admin.propose_in_term(status.term, STATE.put(&next)).await?;
+    Ok(next)
+}
+
 /// Drives each rolling restart while that is this node's turn. It never returns.
 pub async fn drive_restarts(consensus: Consensus, collector: StatusCollector, admin: Arc<AdminClient>) {
     let mut timers = RestartDriver::default();
     loop {
         let stored = stored_restart(&consensus.state().borrow());
-        let pause = match progress::record(stored) {
+        let pause = match stored {
             Ok(Some(restart)) if restart.needs_driver() => {
-                if let Err(error) = take_turn(&consensus, &collector, &admin, &mut timers).await {
+                let turn = take_turn(&consensus, &collector, &admin, &mut timers).await;
+                if let Err(error) = progress::record(turn) {
                     tracing::info!(%error, "a step of the rolling restart failed; retrying");
                 }
                 RestartDriver::INTERVAL
             }
-            _ => IDLE_INTERVAL,
+            Ok(_) => {
+                progress::record_success();
+                IDLE_INTERVAL
+            }
+            Err(error) => {
+                progress::record_failure(&error);
+                IDLE_INTERVAL
+            }
         };
         tokio::time::sleep(pause).await;
     }

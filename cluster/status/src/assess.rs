@@ -43,6 +43,7 @@ impl Assessment {
     pub fn apply_to_partial(status: &mut ClusterStatus) {
         let mut causes = raft_outages(status);
         causes.extend(status.nodes.iter().flat_map(|node| node.causes.clone()));
+        causes.extend(cluster_problems(status));
         set_causes(status, causes);
     }
 
@@ -75,6 +76,7 @@ impl Assessment {
         let is_voting = |node: &&NodeStatus| {
             voters.contains(&node.id)
                 && node.alive
+                && node.causes.iter().all(|cause| cause.code != CauseCode::DiskHung)
                 && node
                     .report
                     .as_ref()

@@ -218,10 +218,18 @@ impl RollingRestart {
     }
 
     fn fail(&self, reason: String) -> Action {
-        self.store(|next| {
-            next.failure = Some(reason);
-            next.steps = vec![Step::Undrain];
-        })
+        Action::Store(self.failed(reason).into())
+    }
+
+    /// Returns the state that restarts no more nodes.
+    #[must_use]
+    pub fn failed(&self, reason: String) -> Self {
+        Self {
+            revision: self.revision + 1,
+            failure: Some(reason),
+            steps: vec![Step::Undrain],
+            ..self.clone()
+        }
     }
 
     fn store(&self, change: impl FnOnce(&mut Self)) -> Action {

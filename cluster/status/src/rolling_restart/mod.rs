@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Cause, ClusterStatus, NodeReport, Severity};
+use crate::{Cause, CauseCode, ClusterStatus, NodeReport, Severity};
 pub use decide::{Action, View};
 
 /// The command of an earlier release drives a restart itself. Its longest step takes 600 s, so it has been interrupted
@@ -132,14 +132,15 @@ impl RollingRestart {
     /// # Errors
     /// Returns the reason why the cluster cannot be restarted now.
     pub fn plan(id: String, options: RestartOptions, status: &ClusterStatus, now: Timestamp) -> Result<Self, String> {
-        if let Some(running) = Self::latest(status, now).filter(|latest| latest.status == RestartStatus::Running) {
+        if let Some(running) = Self::latest(status, now).filter(Self::is_in_progress) {
             return Err(format!(
                 "a rolling restart is already running: {}. `conclave cluster restart --cancel` ends it",
                 running.message
             ));
         }
         let problems = || status.causes_from(Severity::Error);
-        let blocking = describe(problems().filter(|cause| blocks_restart(&cause.what)));
+        let blocking =
+            describe(problems().filter(|cause| cause.code == CauseCode::DiskHung || blocks_restart(&cause.what)));
         if !blocking.is_empty() {
             return Err(format!(
                 "cannot restart: the cluster cannot tolerate the loss of another node: {blocking}"
@@ -161,6 +162,11 @@ impl RollingRestart {
             restarted: Vec::new(),
             failure: None,
         })
+    }
+
+    /// The console of an earlier release stores the message `starting`, and then runs the command that plans the restart.
+    fn is_in_progress(&self) -> bool {
+        self.status == RestartStatus::Running && (self.id.is_some() || self.message != "starting")
     }
 
     /// Returns the newest state that any node reports.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use conclave_messaging::{BrokerAddress, BrokerCredentials, Consumer, ConsumerOptions, Delivery, Queue};
-use conclave_runtime::{Shutdown, Tasks, clock};
+use conclave_runtime::{Shutdown, Tasks, clock, progress};
 pub use conclave_status::details::PipelineStatus;
 use conclave_store::Store;
 use conclave_types::{EventRecord, ExecutionId};
@@ -77,7 +77,7 @@ impl EventPipeline {
             parking: ParkingQueue::new(MAX_PARKED),
             shutdown: tasks.shutdown(),
         };
-        tasks.spawn_event_loop("event pipeline", task.run(deliveries, options.ready));
+        tasks.spawn_periodic("event pipeline", progress::MAX_AGE, task.run(deliveries, options.ready));
         Self { consumer, counts }
     }
 
@@ -110,10 +110,14 @@ impl PipelineTask {
     async fn run(mut self, mut deliveries: mpsc::Receiver<Delivery>, mut ready: watch::Receiver<bool>) {
         let mut batch = Vec::with_capacity(MAX_BATCH_SIZE);
         let shutdown = self.shutdown.clone();
-        if !matches!(shutdown.run_until(ready.wait_for(|ready| *ready)).await, Some(Ok(_))) {
+        if !matches!(
+            shutdown.run_until(progress::idle(ready.wait_for(|ready| *ready))).await,
+            Some(Ok(_))
+        ) {
             return;
         }
         loop {
+            progress::record_success();
             let lookup_at = self.parking.next_lookup();
             let lookup_timer = async {
                 match lookup_at {
@@ -123,7 +127,7 @@ impl PipelineTask {
             };
             let count = tokio::select! {
                 () = shutdown.requested() => return,
-                count = deliveries.recv_many(&mut batch, MAX_BATCH_SIZE) => Some(count),
+                count = progress::idle(deliveries.recv_many(&mut batch, MAX_BATCH_SIZE)) => Some(count),
                 () = lookup_timer => None,
             };
             if count == Some(0) || self.process_batch(&mut batch).await.is_err() {

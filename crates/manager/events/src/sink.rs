@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{Shutdown, Tasks, progress};
 use conclave_store::{Store, StoreError};
 use conclave_types::EventRecord;
 use tokio::sync::{Notify, mpsc, watch};
@@ -66,8 +66,9 @@ impl EventSink {
         let (queue, lines) = mpsc::channel(QUEUE_CAPACITY);
         let counts = Arc::<Counts>::default();
         let writer = Writer { store, filter };
-        tasks.spawn_event_loop(
+        tasks.spawn_periodic(
             "log writer",
+            progress::MAX_AGE,
             write_loop(writer.clone(), lines, Arc::clone(&counts), tasks.shutdown()),
         );
         Self { counts, queue, writer }
@@ -135,7 +136,11 @@ impl Writer {
 
 async fn write_loop(writer: Writer, mut lines: mpsc::Receiver<EventRecord>, counts: Arc<Counts>, shutdown: Shutdown) {
     let (mut batch, mut dropped) = (Vec::new(), 0);
-    while let Some(1..) = shutdown.run_until(lines.recv_many(&mut batch, MAX_BATCH_SIZE)).await {
+    progress::record_success();
+    while let Some(1..) = shutdown
+        .run_until(progress::idle(lines.recv_many(&mut batch, MAX_BATCH_SIZE)))
+        .await
+    {
         if batch.len() < MAX_BATCH_SIZE {
             let _flushed_or_elapsed = tokio::time::timeout(LINGER, counts.flush_requested.notified()).await;
             let remaining = MAX_BATCH_SIZE - batch.len();
@@ -148,6 +153,7 @@ async fn write_loop(writer: Writer, mut lines: mpsc::Receiver<EventRecord>, coun
             break;
         }
         counts.recorded.send_modify(|recorded| *recorded += batch_size as u64);
+        progress::record_success();
         batch.clear();
     }
     // Close the queue so that remaining producers stop, and store the lines that they have already sent.

@@ -28,7 +28,6 @@ impl ConditionReporter {
         let me = self.consensus.me();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            progress::record_success();
             let state = self.consensus.state().borrow().clone();
             let condition = NodeCondition {
                 never_primary: self.never_primary,
@@ -39,10 +38,13 @@ impl ConditionReporter {
             let leadership = self.consensus.leadership().borrow().clone();
             if leadership.has_quorum && condition != NodeCondition::of(&state, me) {
                 tracing::info!(?condition, "this node's condition has changed");
-                if let Err(error) = self.consensus.propose(condition.report(me)).await {
+                if let Err(error) = progress::record(self.consensus.propose(condition.report(me)).await) {
                     tracing::warn!(%error, "failed to report this node's condition; retrying");
                 }
-            } else if leadership.is_leader
+                continue;
+            }
+            progress::record_success();
+            if leadership.is_leader
                 && let Some(reason) = condition.reason_to_avoid()
                 && let Some(successor) = self.next_leader(&state)
             {

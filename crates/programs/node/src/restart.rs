@@ -75,7 +75,7 @@ pub(crate) async fn handle_requests(
                 Ok(()) => {
                     tracing::info!("restarting the manager as requested");
                     restart.send_replace(true);
-                    return;
+                    return shutdown.requested().await;
                 }
             }
         }

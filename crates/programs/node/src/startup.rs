@@ -490,7 +490,7 @@ pub(crate) async fn start_node(
         ),
     );
     let (restart_sender, restart) = watch::channel(false);
-    services.spawn(
+    services.spawn_event_loop(
         "restart requests",
         restart::handle_requests(
             config.data_dir.clone(),

@@ -20,6 +20,8 @@ use crate::interrupt::Interrupts;
 
 /// How long the local node may be silent. It is restarted too, and may have a lot to replay.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long the command waits for a silent manager that might drive the restart.
+const DRIVER_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeout: Option<u64>) -> Result<()> {
     let (config, admin) = node.connect()?;
@@ -79,6 +81,8 @@ struct Follower<'a> {
     /// The newest known state.
     restart: RollingRestart,
     timers: RestartDriver,
+    /// The last time at which all managers responded, or one of them drove the restart.
+    last_driven: Instant,
     is_cancelled: bool,
     is_cancellation_stored: bool,
 }
@@ -91,6 +95,7 @@ impl<'a> Follower<'a> {
             admin,
             restart,
             timers: RestartDriver::default(),
+            last_driven: Instant::now(),
             is_cancelled: false,
             is_cancellation_stored: false,
         }
@@ -130,9 +135,14 @@ impl<'a> Follower<'a> {
         }
         let status = fetch_status(&self.config).await?;
         let mut next = RollingRestart::latest(&status, clock::now());
-        // A manager that does not respond may be able to drive the restart, and may have advanced it.
-        let are_all_earlier = driver(&status).is_none() && status.reports().count() == status.nodes.len();
-        if are_all_earlier {
+        // A manager that does not respond may be able to drive the restart, and may have advanced it. If it stays
+        // silent, the command must end the restart.
+        let has_driver = driver(&status).is_some();
+        let have_all_responded = status.reports().count() == status.nodes.len();
+        if has_driver || have_all_responded {
+            self.last_driven = Instant::now();
+        }
+        if !has_driver && (have_all_responded || self.last_driven.elapsed() >= DRIVER_WAIT) {
             next = self
                 .timers
                 .advance(&self.admin, &self.restart, &status, self.is_cancelled)
