@@ -434,10 +434,11 @@ impl Consensus {
             let last_ack = heartbeats.get(id).copied().flatten();
             last_ack.is_some_and(|last_ack| last_ack.elapsed() < CALL_TIMEOUT.get() / 3)
         };
+        let avoided = crate::avoided_nodes(&self.state().borrow());
         let candidates = metrics.replication?.into_iter();
         candidates
             .filter(|(id, _)| *id != metrics.id && voters.contains(id) && is_responsive(id))
-            .max_by_key(|(_, matched)| *matched)
+            .max_by_key(|(id, matched)| (!avoided.contains(&NodeId(*id)), *matched))
             .map(|(id, _)| NodeId(id))
     }
 }

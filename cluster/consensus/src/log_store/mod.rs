@@ -224,7 +224,9 @@ impl RaftLogStorage<Group> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.change(|cache| cache.purge(log_id));
-        self.write_and_wait(|done| Write::Purge(log_id, done)).await
+        // Raft sends no heartbeat while it waits here, so a slow disk would cause an election. A purge that a crash
+        // undoes does no harm.
+        self.enqueue(Write::Purge(log_id)).await
     }
 }
 

@@ -84,6 +84,10 @@ async fn purge_removes_segments_and_keeps_vote() {
     let segment_count = || disk.list(std::path::Path::new("/log")).unwrap().len();
     let before = segment_count();
     log.purge(entry(1, 95, 0).log_id).await.unwrap();
+    // A purge returns at once. Each later write waits for it, and the second one also for the removal.
+    for _ in 0..2 {
+        log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
+    }
     assert!(
         before > 5 && segment_count() <= 2,
         "{before} segments, then {}",

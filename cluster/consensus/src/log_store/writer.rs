@@ -70,7 +70,7 @@ pub(super) enum Write {
     /// The committed index. It is not synced, because losing it only means that fewer entries are replayed at startup.
     Committed(LogId),
     Truncate(Option<LogId>, Completion),
-    Purge(LogId, Completion),
+    Purge(LogId),
 }
 
 /// The state that is written at the start of every segment.
@@ -82,6 +82,8 @@ struct SegmentHeader {
 }
 
 pub(crate) struct Writer {
+    /// The first error. All later writes report it too, because no caller waits for the result of a purge.
+    failure: Option<String>,
     wal: Wal,
     queue: mpsc::Receiver<Write>,
     header: SegmentHeader,
@@ -123,6 +125,7 @@ impl Writer {
             header,
             segments,
             scratch: Vec::new(),
+            failure: None,
         };
         Ok((writer, cache))
     }
@@ -177,8 +180,9 @@ impl Writer {
     }
 
     fn acknowledge(&mut self, batch: Batch) {
-        let outcome = batch.outcome;
+        let outcome = self.failure.clone().map_or(batch.outcome, Err);
         if let Err(error) = &outcome {
+            self.failure = Some(error.clone());
             tracing::error!(%error, "failed to write the Raft log; this node cannot vote or acknowledge entries");
         }
         for write in batch.writes {
@@ -193,11 +197,8 @@ impl Writer {
                     // The receiver is gone if the node is shutting down.
                     let _stopping = done.send(outcome.clone());
                 }
-                Write::Purge(_, done) => {
-                    self.remove_purged_segments();
-                    let _stopping = done.send(outcome.clone());
-                }
-                Write::Committed(_) => {}
+                Write::Purge(_) if outcome.is_ok() => self.remove_purged_segments(),
+                Write::Purge(_) | Write::Committed(_) => {}
             }
         }
     }
@@ -228,7 +229,7 @@ impl Writer {
                 let last = last.map(log_id_to_proto);
                 self.append_frame(kind::TRUNCATED, &proto::Matched { last })?;
             }
-            Write::Purge(log_id, _) => {
+            Write::Purge(log_id) => {
                 self.header.purged = self.header.purged.max(Some(*log_id));
                 self.append_frame(kind::PURGED, &log_id_to_proto(*log_id))?;
             }
