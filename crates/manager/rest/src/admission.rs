@@ -59,10 +59,10 @@ impl Admission {
         let total: usize = queues.values().map(Weak::strong_count).sum();
         let user_queues = queues.iter().filter(|((other, _), _)| *other == user);
         if user_queues.map(|(_, queue)| queue.strong_count()).sum::<usize>() >= MAX_PENDING_PER_USER {
-            return Err(busy("your earlier requests"));
+            return Err(Error::overloaded("your earlier requests"));
         }
         if total >= MAX_PENDING_TOTAL {
-            return Err(busy("other users' requests"));
+            return Err(Error::overloaded("other users' requests"));
         }
         let entry = queues.entry((user, path)).or_default();
         let queue = entry
@@ -76,14 +76,8 @@ impl Admission {
 async fn wait_for_permit(queue: Arc<Semaphore>) -> Result<OwnedSemaphorePermit> {
     match tokio::time::timeout(QUEUE_TIMEOUT, queue.acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
-        _ => Err(busy("your earlier requests")),
+        _ => Err(Error::overloaded("your earlier requests")),
     }
-}
-
-fn busy(with: &str) -> Error {
-    Error::unavailable(format!(
-        "this manager is busy with {with} and has changed nothing; try again, or use another node"
-    ))
 }
 
 #[cfg(test)]

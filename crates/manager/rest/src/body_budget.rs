@@ -101,9 +101,7 @@ impl Charge<'_> {
         let mut charged = self.budget.lock();
         let payer_bytes = charged.get(&self.payer).copied().unwrap_or_default() + additional;
         if payer_bytes > total / 2 || charged.values().sum::<usize>() + additional > total {
-            return Err(Error::unavailable(
-                "this manager is busy with other large requests and has changed nothing; try again, or use another node",
-            ));
+            return Err(Error::overloaded("other large requests"));
         }
         charged.insert(self.payer.clone(), payer_bytes);
         self.bytes = bytes;

@@ -8,6 +8,10 @@ use conclave_services::Error;
 
 use crate::retry::DatabaseUnavailable;
 
+/// Marks the response to a request that was rejected because this node has too many others.
+#[derive(Debug, Clone, Copy)]
+pub struct Overloaded;
+
 /// An error that is about to be sent.
 #[derive(Debug)]
 pub(crate) struct Rejection(pub(crate) Error);
@@ -43,6 +47,9 @@ impl IntoResponse for Rejection {
         let mut response = (status, Json(body)).into_response();
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, 1.into());
+        }
+        if error.is_overloaded {
+            response.extensions_mut().insert(Overloaded);
         }
         if error.is_database_unavailable {
             response.extensions_mut().insert(DatabaseUnavailable);

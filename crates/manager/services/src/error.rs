@@ -35,6 +35,8 @@ pub struct Error {
     pub cause: Option<String>,
     /// Whether the only cause is that the database became unavailable.
     pub is_database_unavailable: bool,
+    /// Whether the request was rejected because this node has too many others.
+    pub is_overloaded: bool,
 }
 
 impl Error {
@@ -46,6 +48,17 @@ impl Error {
             details: Box::default(),
             cause: None,
             is_database_unavailable: false,
+            is_overloaded: false,
+        }
+    }
+
+    /// Returns the error for a request that has changed nothing, because this node is busy with `other_work`.
+    pub fn overloaded(other_work: &str) -> Self {
+        let message =
+            format!("this manager is busy with {other_work} and has changed nothing; try again, or use another node");
+        Self {
+            is_overloaded: true,
+            ..Self::unavailable(message)
         }
     }
 

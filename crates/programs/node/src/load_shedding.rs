@@ -14,6 +14,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use conclave_model::{ErrorBody, ErrorCode};
+use conclave_rest::Overloaded;
 use conclave_runtime::FailureTimeout;
 use prometheus::IntCounter;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -100,10 +101,14 @@ impl LoadShedder {
             None => self.shared_slot().await,
         };
         if slot.is_none() {
-            self.rejections.inc();
-            *lock(&self.last_rejection) = Some(Instant::now());
+            self.record_rejection();
         }
         slot
+    }
+
+    fn record_rejection(&self) {
+        self.rejections.inc();
+        *lock(&self.last_rejection) = Some(Instant::now());
     }
 
     fn client_slot(&self, client: u64) -> Option<Slot<'_>> {
@@ -134,7 +139,14 @@ impl LoadShedder {
 
 async fn run_or_reject(State(shedder): State<Arc<LoadShedder>>, request: Request, next: Next) -> Response {
     if let Some(_slot) = shedder.admit(shedder.client_of(request.headers())).await {
-        return next.run(request).await;
+        let response = next.run(request).await;
+        if response.extensions().get::<Overloaded>().is_some() {
+            // The REST service has its own limits. The slot stays taken, so most of a flood is rejected here instead,
+            // before its credentials are verified.
+            shedder.record_rejection();
+            tokio::time::sleep(REJECTION_DELAY).await;
+        }
+        return response;
     }
     tokio::time::sleep(REJECTION_DELAY).await;
     let body = ErrorBody {
@@ -174,6 +186,18 @@ mod tests {
         assert!(lock(&shedder.clients).is_empty());
         tokio::time::advance(REPORT_TIME).await;
         assert!(!shedder.is_shedding());
+        assert_eq!(shedder.rejections.get(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejection_by_the_rest_service_is_reported() {
+        let shedder = LoadShedder::new(IntCounter::new("shed", "shed").unwrap());
+        let reject = async || (StatusCode::SERVICE_UNAVAILABLE, axum::Extension(Overloaded));
+        let routes = shedder.protect(Router::new().fallback(reject));
+        tower::ServiceExt::oneshot(routes, Request::new(axum::body::Body::empty()))
+            .await
+            .unwrap();
+        assert!(shedder.is_shedding());
         assert_eq!(shedder.rejections.get(), 1);
     }
 }
