@@ -116,7 +116,10 @@ fn check_remote_logins_require_tls(test: &TestCluster, access: &DatabaseAccess) 
     let superuser_output = psql(conclave_postgres::SUPERUSER, &access.password(), "require", "SELECT 1");
     assert_rejected(&superuser_output, "reserved for the cluster");
     let listed = test.conclave(2, &["database", "login", "list"]).unwrap();
-    assert_eq!(listed, serde_json::json!([{"name": "anna", "writes": false}]));
+    assert_eq!(
+        listed,
+        serde_json::json!([{"name": "anna", "writes": false, "connections": 40}])
+    );
     test.conclave(3, &["database", "login", "remove", "anna"]).unwrap();
     assert_rejected(&anna("require", "SELECT 1"), "authentication failed");
 }
