@@ -1,5 +1,6 @@
 //! The status of this node's own server.
 
+use conclave_cluster_state::NodeCondition;
 use conclave_cluster_state::database::DatabaseState;
 use conclave_status::details::{ManagedPostgres, Observation, Role};
 use conclave_status::{CauseCode, Problem};
@@ -78,6 +79,8 @@ impl Database {
             "a replication change is in progress"
         } else if self.driver.needs_rebuild() {
             "its rebuild is waiting for an intact primary and for enough other standbys"
+        } else if NodeCondition::of(&self.consensus.state().borrow(), self.consensus.me()).needs_rebuild {
+            "the cluster has not recorded the end of its rebuild yet"
         } else if !config.quorum_members.contains(&self.consensus.me()) {
             "it has not joined the synchronous quorum yet"
         } else {
