@@ -90,10 +90,10 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         node: NodeArgs,
         /// Restart one node at a time (required).
-        #[arg(long, required_unless_present = "cancel")]
+        #[arg(long, required = true)]
         rolling: bool,
         /// End the restart that is running. No more nodes are restarted.
-        #[arg(long, conflicts_with_all = ["postgres_only", "workflow_timeout"])]
+        #[arg(long, conflicts_with_all = ["rolling", "postgres_only", "workflow_timeout"])]
         cancel: bool,
         /// Restart only PostgreSQL, not the managers.
         #[arg(long)]
