@@ -36,7 +36,8 @@ pub fn abort(dir: &Path) {
 
 /// Mounts an aborted disk again, which replays its journal. No process may use it.
 pub fn remount(dir: &Path) {
-    run(Command::new("umount").arg(dir));
+    // Killed processes may still be closing their files.
+    run(Command::new("umount").arg("--lazy").arg(dir));
     // The other nodes' sandboxes keep the failed file system mounted, and the same image would share its state.
     let copy = dir.with_extension("copy");
     run(Command::new("cp").arg("--sparse=always").arg(image_of(dir)).arg(&copy));
