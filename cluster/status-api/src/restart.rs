@@ -46,7 +46,7 @@ pub async fn start_restart(
     Ok(planned)
 }
 
-/// The timers of whoever drives a restart: a manager, or the command while all managers run an earlier release.
+/// The timers of the process that drives a restart: a manager, or the command if all managers are older.
 #[derive(Default)]
 pub struct RestartDriver {
     /// The restart's ID and number of remaining steps, and the time at which these were first seen.

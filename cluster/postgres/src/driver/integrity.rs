@@ -132,7 +132,7 @@ impl Integrity {
     }
 }
 
-/// Stores changes of the record, and scans the data directory every `interval`.
+/// Saves the integrity state when it changes, and scans the data directory every `interval`.
 pub(super) async fn maintain(shared: Arc<Shared>, interval: Option<Duration>, shutdown: Shutdown) {
     let integrity = &shared.integrity;
     let short_interval = interval.unwrap_or(SHORT_INTERVAL).min(SHORT_INTERVAL);

@@ -49,7 +49,7 @@ impl DrillSchedule {
     pub async fn run(self, runner: Runner, consensus: Consensus) {
         loop {
             progress::record_success();
-            // The next time is computed anew after each sleep, because the clock may have been corrected.
+            // The next time is recomputed after each sleep, because the clock may have been corrected.
             let next = self.next_after(clock::now()).unwrap_or(Timestamp::MAX);
             tokio::time::sleep(
                 next.duration_since(clock::now())

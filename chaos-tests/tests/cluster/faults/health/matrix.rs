@@ -1,6 +1,6 @@
 //! Each process, disk and external service that a node uses is killed, hung and slowed in turn.
 //!
-//! In each cell, the cluster heals by itself, or names a cause whose remedy the test then applies. Meanwhile, the status
+//! In each cell, the cluster recovers automatically, or names a cause whose remedy the test then applies. The status
 //! and the readiness must agree with what a client experiences. `faults::database::external` has the row of the
 //! external database.
 

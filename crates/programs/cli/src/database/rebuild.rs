@@ -57,7 +57,8 @@ pub(super) async fn run(node: &NodeArgs, name: &str) -> Result<()> {
             }
             Ok(_) => last_possible = Instant::now(),
             Err(error) if last_possible.elapsed() >= BLOCKED_TIMEOUT => {
-                return Err(error).context("the rebuild starts by itself when it can, unless `--cancel` withdraws it");
+                return Err(error)
+                    .context("the rebuild starts automatically when it can, unless `--cancel` withdraws it");
             }
             Err(_passing) => {}
         }
