@@ -1,17 +1,12 @@
-//! TLS and HTTPS clients for connections to peers, to the user-facing APIs and to external servers.
+//! TLS and gRPC connections to peers, and TLS connections to external servers.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use conclave_runtime::FailureTimeout;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
@@ -20,23 +15,15 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::identity::identity_name;
-use crate::public_certificate::CLUSTER_CLIENT_PROTOCOL;
 use crate::server::MAX_FRAME_BYTES;
-use crate::tls::{external_client, joining_client, peer_client, user_client};
-use crate::{AddressBook, CaBundle, EgressFilter, NetError, NodeIdentity, host_port};
+use crate::tls::{external_client, joining_client, peer_client};
+use crate::{AddressBook, NetError, NodeIdentity, host_port};
 
 /// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
-const CONNECT_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
-/// Connect timeout for external servers, which may have high latency.
-const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
 /// Interval between HTTP/2 pings, which detect a peer that disappeared without a TCP reset.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
 const KEEP_ALIVE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
-/// Idle timeout for pooled connections. It is well below the server's 30 s, because a request is lost if the server
-/// closes the connection while the request is in flight.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum size of a response body that [`HttpsClient`] buffers in memory.
-const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// A mutual TLS connection to a peer.
 pub type PeerStream = TlsStream<TcpStream>;
@@ -238,184 +225,6 @@ impl ExternalConnector {
         let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(error.to_string()))?;
         let wrapped = self.tls.connect(name, stream).await;
         wrapped.map_err(|error| failed(format_error_chain(&error)))
-    }
-}
-
-/// An HTTPS client. It trusts only one cluster's CAs, unless it was created for external servers.
-#[derive(Clone)]
-pub struct HttpsClient {
-    inner: Client<HttpsConnector<HttpConnector<EgressFilter>>, Full<Bytes>>,
-    egress_filter: EgressFilter,
-}
-
-/// An HTTP response with a fully buffered body.
-#[derive(Debug, Clone)]
-pub struct BufferedResponse {
-    /// HTTP status code.
-    pub status: u16,
-    pub headers: http::HeaderMap,
-    pub body: Bytes,
-}
-
-impl HttpsClient {
-    /// Creates a client that trusts the CAs in `file` (PEM).
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or contains no certificate.
-    pub fn trusting_file(file: &Path) -> Result<Self, NetError> {
-        let pem = std::fs::read_to_string(file).map_err(|source| NetError::File {
-            path: file.to_owned(),
-            source,
-        })?;
-        Self::trusting(&CaBundle::new(&pem)?)
-    }
-
-    /// Creates a client for servers outside the cluster. It trusts the CAs in `ca_file` (PEM), or the system's CAs by
-    /// default. With `allow_http`, it also accepts `http://` URLs.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
-    pub fn for_external(ca_file: Option<&Path>, allow_http: bool) -> Result<Self, NetError> {
-        Self::with_egress_filter(EgressFilter::default(), ca_file, allow_http)
-    }
-
-    /// Like [`Self::for_external`], but applies an egress filter. Use it for URLs that users supply.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
-    pub fn with_egress_filter(
-        egress_filter: EgressFilter,
-        ca_file: Option<&Path>,
-        allow_http: bool,
-    ) -> Result<Self, NetError> {
-        let read = |file: &Path| {
-            std::fs::read(file).map_err(|source| NetError::File {
-                path: file.to_owned(),
-                source,
-            })
-        };
-        Self::external(egress_filter, ca_file.map(read).transpose()?.as_deref(), allow_http)
-    }
-
-    /// Like [`Self::for_external`], with the CA certificates themselves instead of their file.
-    ///
-    /// # Errors
-    /// Fails if the bundle contains no certificate.
-    pub fn for_external_pem(bundle: Option<&[u8]>, allow_http: bool) -> Result<Self, NetError> {
-        Self::external(EgressFilter::default(), bundle, allow_http)
-    }
-
-    fn external(egress_filter: EgressFilter, bundle: Option<&[u8]>, allow_http: bool) -> Result<Self, NetError> {
-        let mut http = HttpConnector::new_with_resolver(egress_filter.clone());
-        http.enforce_http(false);
-        http.set_nodelay(true);
-        http.set_connect_timeout(Some(EXTERNAL_CONNECT_TIMEOUT));
-        let builder = HttpsConnectorBuilder::new().with_tls_config(external_client(bundle)?);
-        let builder = if allow_http {
-            builder.https_or_http()
-        } else {
-            builder.https_only()
-        };
-        let inner = Client::builder(TokioExecutor::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .build::<_, Full<Bytes>>(builder.enable_http1().wrap_connector(http));
-        Ok(Self { inner, egress_filter })
-    }
-
-    /// Creates a client that trusts this CA bundle, including later replacements of its contents.
-    ///
-    /// # Errors
-    /// Fails if TLS cannot be configured.
-    pub fn trusting(authorities: &CaBundle) -> Result<Self, NetError> {
-        let mut http = HttpConnector::new_with_resolver(EgressFilter::default());
-        http.enforce_http(false);
-        http.set_nodelay(true);
-        http.set_connect_timeout(Some(CONNECT_TIMEOUT.get()));
-        let mut tls = user_client(authorities)?;
-        tls.alpn_protocols = vec![b"http/1.1".to_vec(), CLUSTER_CLIENT_PROTOCOL.to_vec()];
-        let mut https = HttpsConnector::from((http, tls));
-        https.enforce_https();
-        let inner = Client::builder(TokioExecutor::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .build::<_, Full<Bytes>>(https);
-        Ok(Self {
-            inner,
-            egress_filter: EgressFilter::default(),
-        })
-    }
-
-    /// Sends a request and returns the response with a streaming body. Use it for unbounded streams.
-    ///
-    /// # Errors
-    /// Fails if the response headers do not arrive within the timeout.
-    pub async fn send_streaming(
-        &self,
-        request: http::Request<Full<Bytes>>,
-        deadline: Duration,
-    ) -> Result<http::Response<hyper::body::Incoming>, NetError> {
-        let peer = request.uri().to_string();
-        // IP literals bypass the resolver, so the egress filter must check them here.
-        if let Ok(address) = request
-            .uri()
-            .host()
-            .unwrap_or_default()
-            .trim_matches(['[', ']'])
-            .parse()
-            && let Err(blocked) = self.egress_filter.check(address)
-        {
-            return Err(NetError::Connect {
-                peer,
-                reason: blocked.to_string(),
-            });
-        }
-        let reason = match tokio::time::timeout(deadline, self.inner.request(request)).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) if error.is_connect() => {
-                return Err(NetError::Connect {
-                    peer,
-                    reason: format_error_chain(&error),
-                });
-            }
-            Ok(Err(error)) => format_error_chain(&error),
-            Err(_) => format!("no response within {} ms", deadline.as_millis()),
-        };
-        Err(NetError::NoResponse { peer, reason })
-    }
-
-    /// Sends a request and reads the complete response within `deadline`.
-    ///
-    /// # Errors
-    /// Fails if the complete response does not arrive in time.
-    pub async fn send(
-        &self,
-        request: http::Request<Full<Bytes>>,
-        deadline: Duration,
-    ) -> Result<BufferedResponse, NetError> {
-        let peer = request.uri().to_string();
-        let failed = |reason: String| NetError::Connect {
-            peer: peer.clone(),
-            reason,
-        };
-        let exchange = async {
-            let response = self
-                .inner
-                .request(request)
-                .await
-                .map_err(|error| failed(format_error_chain(&error)))?;
-            let (parts, body) = response.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE_BYTES)
-                .collect()
-                .await
-                .map_err(|error| failed(error.to_string()))?;
-            Ok(BufferedResponse {
-                status: parts.status.as_u16(),
-                headers: parts.headers,
-                body: body.to_bytes(),
-            })
-        };
-        tokio::time::timeout(deadline, exchange)
-            .await
-            .map_err(|_| failed(format!("no response within {} ms", deadline.as_millis())))?
     }
 }
 

@@ -1,5 +1,5 @@
 //! Egress filter that protects against server-side request forgery (SSRF). Host names are resolved and checked for each
-//! connection, so DNS rebinding cannot bypass the filter.
+//! connection, so DNS rebinding cannot bypass the filter. Only an HTTP proxy resolves a name a second time.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -11,7 +11,10 @@ use hyper_util::client::legacy::connect::dns::Name;
 
 /// Restricts the addresses that a client may connect to. The default allows all addresses.
 #[derive(Debug, Clone, Default)]
-pub struct EgressFilter(Option<Arc<FilterRules>>);
+pub struct EgressFilter {
+    rules: Option<Arc<FilterRules>>,
+    trusts_proxy: bool,
+}
 
 #[derive(Debug)]
 struct FilterRules {
@@ -24,12 +27,21 @@ impl EgressFilter {
     /// `allowed`.
     #[must_use]
     pub fn external_only(nodes: Vec<IpAddr>, allowed: Vec<IpAddr>) -> Self {
-        Self(Some(Arc::new(FilterRules { nodes, allowed })))
+        Self {
+            rules: Some(Arc::new(FilterRules { nodes, allowed })),
+            trusts_proxy: false,
+        }
+    }
+
+    /// Sets whether an HTTP proxy gets the names that this machine cannot resolve, and so cannot check.
+    #[must_use]
+    pub fn trusting_proxy(self, trusts_proxy: bool) -> Self {
+        Self { trusts_proxy, ..self }
     }
 
     pub(crate) fn check(&self, address: IpAddr) -> io::Result<()> {
         let address = address.to_canonical();
-        let Some(rules) = self.0.as_ref().filter(|rules| !rules.allowed.contains(&address)) else {
+        let Some(rules) = self.rules.as_ref().filter(|rules| !rules.allowed.contains(&address)) else {
             return Ok(());
         };
         let (is_link_local, any) = match address {
@@ -54,6 +66,20 @@ impl EgressFilter {
             )));
         }
         Ok(())
+    }
+
+    /// Checks a name that a proxy will resolve.
+    pub(crate) async fn check_name(&self, name: &str) -> io::Result<()> {
+        if self.rules.is_none() {
+            return Ok(());
+        }
+        match tokio::net::lookup_host((name, 0)).await {
+            Ok(mut addresses) => addresses.try_for_each(|address| self.check(address.ip())),
+            Err(_) if self.trusts_proxy => Ok(()),
+            Err(error) => Err(io::Error::other(format!(
+                "failed to resolve {name}: {error}. If only the proxy can resolve it, set uploads.trust_proxy"
+            ))),
+        }
     }
 }
 

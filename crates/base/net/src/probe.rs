@@ -11,14 +11,14 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
 use crate::client::format_error_chain;
+use crate::proxy::{Connector, ProxyRules};
 use crate::tls::{probe_client, unverified_client};
-use crate::{BufferedResponse, CaBundle, NetError};
+use crate::{BufferedResponse, CaBundle, EgressFilter, NetError};
 
 /// Maximum size of a response body that is read. Only the status determines the result of a check.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
@@ -73,7 +73,7 @@ impl ProbeClient {
     /// Fails if no response arrives within the timeout.
     pub async fn send(
         &self,
-        request: http::Request<Bytes>,
+        mut request: http::Request<Bytes>,
         tls: &ProbeTls,
         limit: Duration,
     ) -> Result<BufferedResponse, NetError> {
@@ -82,8 +82,12 @@ impl ProbeClient {
             peer: peer.clone(),
             reason,
         };
-        let mut http = HttpConnector::new();
-        http.enforce_http(false);
+        let http = Connector {
+            proxies: ProxyRules::from_environment(),
+            egress_filter: EgressFilter::default(),
+            timeout: None,
+        };
+        http.proxies.authorize(&mut request);
         let config = if tls.skip_verify {
             (*self.skip_verify_config).clone()
         } else {

@@ -1,0 +1,227 @@
+//! The HTTP client for the user-facing APIs and for external servers.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+
+use crate::client::{CONNECT_TIMEOUT, format_error_chain};
+use crate::proxy::{Connector, ProxyRules};
+use crate::public_certificate::CLUSTER_CLIENT_PROTOCOL;
+use crate::tls::{external_client, user_client};
+use crate::{CaBundle, EgressFilter, NetError};
+
+/// Connect timeout for external servers, which may have high latency.
+const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Idle timeout for pooled connections. It is well below the server's 30 s, because a request is lost if the server
+/// closes the connection while the request is in flight.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum size of a response body that [`HttpsClient`] buffers in memory.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
+
+/// An HTTPS client. It trusts only one cluster's CAs, unless it was created for external servers. Only
+/// a client for external servers uses the proxy that the environment names.
+#[derive(Clone)]
+pub struct HttpsClient {
+    inner: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    proxies: ProxyRules,
+}
+
+/// An HTTP response with a fully buffered body.
+#[derive(Debug, Clone)]
+pub struct BufferedResponse {
+    /// HTTP status code.
+    pub status: u16,
+    pub headers: http::HeaderMap,
+    pub body: Bytes,
+}
+
+impl HttpsClient {
+    /// Creates a client that trusts the CAs in `file` (PEM).
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or contains no certificate.
+    pub fn trusting_file(file: &Path) -> Result<Self, NetError> {
+        let pem = std::fs::read_to_string(file).map_err(|source| NetError::File {
+            path: file.to_owned(),
+            source,
+        })?;
+        Self::trusting(&CaBundle::new(&pem)?)
+    }
+
+    /// Creates a client for servers outside the cluster. It trusts the CAs in `ca_file` (PEM), or the system's CAs by
+    /// default. With `allow_http`, it also accepts `http://` URLs.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn for_external(ca_file: Option<&Path>, allow_http: bool) -> Result<Self, NetError> {
+        Self::with_egress_filter(EgressFilter::default(), ca_file, allow_http)
+    }
+
+    /// Like [`Self::for_external`], but applies an egress filter. Use it for URLs that users supply.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn with_egress_filter(
+        egress_filter: EgressFilter,
+        ca_file: Option<&Path>,
+        allow_http: bool,
+    ) -> Result<Self, NetError> {
+        let read = |file: &Path| {
+            std::fs::read(file).map_err(|source| NetError::File {
+                path: file.to_owned(),
+                source,
+            })
+        };
+        let bundle = ca_file.map(read).transpose()?;
+        Self::external(
+            ProxyRules::from_environment(),
+            egress_filter,
+            bundle.as_deref(),
+            allow_http,
+        )
+    }
+
+    /// Like [`Self::for_external`], with the CA certificates themselves instead of their file.
+    ///
+    /// # Errors
+    /// Fails if the bundle contains no certificate.
+    pub fn for_external_pem(bundle: Option<&[u8]>, allow_http: bool) -> Result<Self, NetError> {
+        Self::external(
+            ProxyRules::from_environment(),
+            EgressFilter::default(),
+            bundle,
+            allow_http,
+        )
+    }
+
+    /// Creates a client for HTTP and HTTPS that never uses a proxy, for servers that only this machine can reach.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be configured.
+    pub fn without_proxy() -> Result<Self, NetError> {
+        Self::external(ProxyRules::direct(), EgressFilter::default(), None, true)
+    }
+
+    pub(crate) fn external(
+        proxies: ProxyRules,
+        egress_filter: EgressFilter,
+        bundle: Option<&[u8]>,
+        allow_http: bool,
+    ) -> Result<Self, NetError> {
+        let connector = Connector {
+            proxies: proxies.clone(),
+            egress_filter,
+            timeout: Some(EXTERNAL_CONNECT_TIMEOUT),
+        };
+        let builder = HttpsConnectorBuilder::new().with_tls_config(external_client(bundle)?);
+        let builder = if allow_http {
+            builder.https_or_http()
+        } else {
+            builder.https_only()
+        };
+        Ok(Self::new(builder.enable_http1().wrap_connector(connector), proxies))
+    }
+
+    /// Creates a client for this cluster that trusts this CA bundle, including later replacements of its contents.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be configured.
+    pub fn trusting(authorities: &CaBundle) -> Result<Self, NetError> {
+        Self::for_cluster(authorities, ProxyRules::direct(), CONNECT_TIMEOUT.get())
+    }
+
+    /// Like [`Self::trusting`], but for another cluster, which counts as an external server.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be configured.
+    pub fn for_other_cluster(authorities: &CaBundle) -> Result<Self, NetError> {
+        Self::for_cluster(authorities, ProxyRules::from_environment(), EXTERNAL_CONNECT_TIMEOUT)
+    }
+
+    fn for_cluster(authorities: &CaBundle, proxies: ProxyRules, timeout: Duration) -> Result<Self, NetError> {
+        let connector = Connector {
+            proxies: proxies.clone(),
+            egress_filter: EgressFilter::default(),
+            timeout: Some(timeout),
+        };
+        let mut tls = user_client(authorities)?;
+        tls.alpn_protocols = vec![b"http/1.1".to_vec(), CLUSTER_CLIENT_PROTOCOL.to_vec()];
+        let mut https = HttpsConnector::from((connector, tls));
+        https.enforce_https();
+        Ok(Self::new(https, proxies))
+    }
+
+    fn new(connector: HttpsConnector<Connector>, proxies: ProxyRules) -> Self {
+        let inner = Client::builder(TokioExecutor::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build(connector);
+        Self { inner, proxies }
+    }
+
+    /// Sends a request and returns the response with a streaming body. Use it for unbounded streams.
+    ///
+    /// # Errors
+    /// Fails if the response headers do not arrive within the timeout.
+    pub async fn send_streaming(
+        &self,
+        mut request: http::Request<Full<Bytes>>,
+        deadline: Duration,
+    ) -> Result<http::Response<hyper::body::Incoming>, NetError> {
+        let peer = request.uri().to_string();
+        self.proxies.authorize(&mut request);
+        let reason = match tokio::time::timeout(deadline, self.inner.request(request)).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) if error.is_connect() => {
+                return Err(NetError::Connect {
+                    peer,
+                    reason: format_error_chain(&error),
+                });
+            }
+            Ok(Err(error)) => format_error_chain(&error),
+            Err(_) => format!("no response within {} ms", deadline.as_millis()),
+        };
+        Err(NetError::NoResponse { peer, reason })
+    }
+
+    /// Sends a request and reads the complete response within `deadline`.
+    ///
+    /// # Errors
+    /// Fails if the complete response does not arrive in time.
+    pub async fn send(
+        &self,
+        mut request: http::Request<Full<Bytes>>,
+        deadline: Duration,
+    ) -> Result<BufferedResponse, NetError> {
+        let peer = request.uri().to_string();
+        self.proxies.authorize(&mut request);
+        let failed = |reason: String| NetError::Connect {
+            peer: peer.clone(),
+            reason,
+        };
+        let exchange = async {
+            let response = self
+                .inner
+                .request(request)
+                .await
+                .map_err(|error| failed(format_error_chain(&error)))?;
+            let (parts, body) = response.into_parts();
+            let body = Limited::new(body, MAX_RESPONSE_BYTES)
+                .collect()
+                .await
+                .map_err(|error| failed(error.to_string()))?;
+            Ok(BufferedResponse {
+                status: parts.status.as_u16(),
+                headers: parts.headers,
+                body: body.to_bytes(),
+            })
+        };
+        tokio::time::timeout(deadline, exchange)
+            .await
+            .map_err(|_| failed(format!("no response within {} ms", deadline.as_millis())))?
+    }
+}
