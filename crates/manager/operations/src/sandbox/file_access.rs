@@ -77,6 +77,7 @@ impl HiddenDirectory {
                 }
             }
         }
+        super::network_mounts::remove_unresponsive(&mut writable)?;
         Ok(FileAccess {
             writable,
             readable: self.readable.clone(),

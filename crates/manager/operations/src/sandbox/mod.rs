@@ -9,6 +9,7 @@ mod cgroups;
 pub(crate) mod file_access;
 pub(crate) mod launcher;
 pub(crate) mod mounts;
+mod network_mounts;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
