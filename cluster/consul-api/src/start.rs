@@ -89,6 +89,7 @@ impl ConsulApi {
                 leader_timeout: leader_timeout.clone(),
             },
             leader_timeout,
+            snapshot_restore: tokio::sync::Mutex::default(),
             access: AccessControl::new(options.identity.cluster_id, options.identity.member_keys),
             metrics: Arc::new(Metrics::register(&options.registry)?),
             session_ttl_min: options.session_ttl_min,

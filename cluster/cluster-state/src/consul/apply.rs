@@ -93,8 +93,12 @@ impl ConsulState {
             });
             match output {
                 Ok(OpOutput::Nothing) => {}
+                // The response is cached in the state, and must not keep a second copy of the value.
                 Ok(OpOutput::Written(entry)) => rows.push(TxnRow {
-                    entry,
+                    entry: Arc::new(KvEntry {
+                        value: Default::default(),
+                        ..KvEntry::clone(&entry)
+                    }),
                     with_value: false,
                 }),
                 Ok(OpOutput::Read(entries)) => rows.extend(entries.into_iter().map(|entry| TxnRow {

@@ -16,6 +16,9 @@ use super::{
     status, txn,
 };
 
+/// Timeout for the body of a request, which may be a snapshot of 1 GiB.
+const BODY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
+
 /// Handles a request to the Consul API.
 pub(crate) async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
     api.metrics.record_request();
@@ -70,7 +73,15 @@ async fn api_response(
     if !authorized && endpoint.required_access() == RequiredAccess::Token {
         return Err(ApiError::PermissionDenied);
     }
-    let api_request = ApiRequest::read(request, path_suffix, query, authorized, endpoint.max_body_bytes()).await?;
+    // A snapshot is held in memory, so a node reads one at a time.
+    let is_busy = |_| ApiError::Failed("another snapshot is being restored: retry later".into());
+    let _only_restore = match endpoint {
+        Endpoint::SnapshotRestore => Some(api.snapshot_restore.try_lock().map_err(is_busy)?),
+        _ => None,
+    };
+    let reading = ApiRequest::read(request, path_suffix, query, authorized, endpoint.max_body_bytes());
+    let api_request = tokio::time::timeout(BODY_TIMEOUT, reading).await;
+    let api_request = api_request.map_err(|_| ApiError::BadRequest("timed out reading the request body".into()))??;
     if api_request
         .value("dc")
         .is_some_and(|dc| !dc.is_empty() && dc != DATACENTER)

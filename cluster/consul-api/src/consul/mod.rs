@@ -64,6 +64,7 @@ pub(crate) struct Api {
     pub(crate) access: AccessControl,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) session_ttl_min: Duration,
+    pub(crate) snapshot_restore: tokio::sync::Mutex<()>,
     pub(crate) shutdown: Shutdown,
 }
 

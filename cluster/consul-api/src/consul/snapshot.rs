@@ -3,11 +3,12 @@
 //! The archive contains keys, values and flags. Sessions, locks and registrations belong to the clients that created
 //! them and are not restored. Raft's own snapshots are a separate mechanism.
 
+use std::collections::HashSet;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_cluster_state::consul::{ConsulCommand, ConsulState, KvWrite};
+use conclave_cluster_state::consul::{ConsulCommand, ConsulResponse, ConsulState, KvOp, KvWrite};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -20,10 +21,14 @@ use super::read::{Consistency, consistency};
 use super::request::ApiRequest;
 use super::response::ApiResponse;
 
-/// Maximum size of an archive. The restored data is replicated as a single Raft log entry.
-pub(super) const MAX_ARCHIVE_BYTES: usize = 48 << 20;
-/// Maximum decompressed size of an archive.
-const MAX_UNPACKED_BYTES: usize = 48 << 20;
+/// Maximum size of an archive, both compressed and unpacked. A larger store is not saved either.
+pub(super) const MAX_ARCHIVE_BYTES: usize = 1 << 30;
+/// Keys up to this size are restored atomically, in a single Raft log entry.
+const MAX_ATOMIC_BYTES: usize = 40 << 20;
+/// The size of each log entry in a larger restore.
+const BATCH_BYTES: usize = 1 << 20;
+/// The bytes that a log entry needs for a key in addition to its name and value.
+const KEY_OVERHEAD_BYTES: usize = 32;
 const META: &str = "meta.json";
 const STATE: &str = "state.bin";
 const SUMS: &str = "SHA256SUMS";
@@ -51,8 +56,8 @@ enum InvalidArchive {
     Malformed(#[from] serde_json::Error),
     #[error("failed to read snapshot file: its version {0} is not known")]
     Version(u32),
-    #[error("failed to restore snapshot: it unpacks to more than {} MiB", MAX_UNPACKED_BYTES >> 20)]
-    TooLarge,
+    #[error("failed to restore snapshot: it unpacks to more than {} MiB", .0 >> 20)]
+    TooLarge(usize),
 }
 
 pub(super) async fn save(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
@@ -62,7 +67,7 @@ pub(super) async fn save(api: &Api, request: &ApiRequest) -> Result<ApiResponse,
     }
     let state = api.state();
     let index = state.consul().kv().index().max(1);
-    let packing = tokio::task::spawn_blocking(move || pack(state.consul()));
+    let packing = tokio::task::spawn_blocking(move || pack(state.consul(), MAX_ARCHIVE_BYTES));
     let archive = packing
         .await
         .map_err(|error| ApiError::Failed(error.to_string()))?
@@ -77,20 +82,65 @@ pub(super) async fn save(api: &Api, request: &ApiRequest) -> Result<ApiResponse,
 
 pub(super) async fn restore(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let archive = request.body.clone();
-    let unpacking = tokio::task::spawn_blocking(move || unpack(&archive));
+    let unpacking = tokio::task::spawn_blocking(move || unpack(&archive, MAX_ARCHIVE_BYTES));
     let entries = unpacking
         .await
         .map_err(|error| ApiError::Failed(error.to_string()))?
         .map_err(|invalid| ApiError::Failed(invalid.to_string()))?;
-    api.propose(ConsulCommand::Restore(entries)).await?;
+    if entries.iter().map(entry_bytes).sum::<usize>() <= MAX_ATOMIC_BYTES {
+        api.propose(ConsulCommand::Restore(entries)).await?;
+        return Ok(ApiResponse::empty());
+    }
+    api.barrier.wait().await?;
+    let state = api.state();
+    let planning = tokio::task::spawn_blocking(move || batches(entries, state.consul()));
+    for batch in planning.await.map_err(|error| ApiError::Failed(error.to_string()))? {
+        let failure = match api.propose(ConsulCommand::Txn(batch)).await {
+            Ok(ConsulResponse::Txn(Ok(_))) => continue,
+            Ok(other) => format!("unexpected response: {other:?}"),
+            Err(error) => error.to_string(),
+        };
+        return Err(ApiError::Failed(format!(
+            "{failure}; the snapshot is partly restored: repeat the request"
+        )));
+    }
     Ok(ApiResponse::empty())
+}
+
+fn entry_bytes(write: &KvWrite) -> usize {
+    write.key.len() + write.value.bytes().len() + KEY_OVERHEAD_BYTES
+}
+
+/// Splits a restore into transactions. The other keys are deleted last, so an interrupted restore loses none.
+fn batches(entries: Vec<KvWrite>, current: &ConsulState) -> Vec<Vec<KvOp>> {
+    let restored: HashSet<Arc<str>> = entries.iter().map(|write| Arc::clone(&write.key)).collect();
+    let delete = |key: &Arc<str>| KvOp::Delete { key: Arc::clone(key) };
+    // Deleting a key first releases its lock.
+    let writes = entries
+        .into_iter()
+        .map(|write| (entry_bytes(&write), vec![delete(&write.key), KvOp::Set(write)]));
+    let others = current.kv().entries().keys().filter(|key| !restored.contains(*key));
+    let deletions = others.map(|key| (key.len() + KEY_OVERHEAD_BYTES, vec![delete(key)]));
+    let mut batches: Vec<Vec<KvOp>> = Vec::new();
+    let mut batch_bytes = 0;
+    for (bytes, operations) in writes.chain(deletions) {
+        match batches.last_mut().filter(|_| batch_bytes < BATCH_BYTES) {
+            Some(batch) => batch.extend(operations),
+            None => {
+                batches.push(operations);
+                batch_bytes = 0;
+            }
+        }
+        batch_bytes += bytes;
+    }
+    batches
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn pack(state: &ConsulState) -> Result<Bytes, std::io::Error> {
+fn pack(state: &ConsulState, max_bytes: usize) -> Result<Bytes, std::io::Error> {
     let entries: Vec<KvWrite> = state
         .kv()
         .entries()
@@ -121,36 +171,35 @@ fn pack(state: &ConsulState) -> Result<Bytes, std::io::Error> {
         archive.append_data(&mut header, name, content)?;
     }
     let unpacked = archive.into_inner()?;
-    if unpacked.len() > MAX_UNPACKED_BYTES {
-        // The archive is still returned, because its keys can be extracted with tar and written one by one.
-        tracing::warn!(
-            bytes = unpacked.len(),
-            limit = MAX_UNPACKED_BYTES,
-            "the saved key-value snapshot is too large for PUT /v1/snapshot to restore; delete unused keys"
-        );
+    if unpacked.len() > max_bytes {
+        return Err(std::io::Error::other(format!(
+            "it would exceed the {} MiB that can be restored; use `conclave cluster backup` instead",
+            max_bytes >> 20
+        )));
     }
     let mut packed = GzEncoder::new(Vec::new(), Compression::default());
     packed.write_all(&unpacked)?;
     Ok(packed.finish()?.into())
 }
 
-fn unpack(archive: &[u8]) -> Result<Vec<KvWrite>, InvalidArchive> {
+fn unpack(archive: &[u8], max_bytes: usize) -> Result<Vec<KvWrite>, InvalidArchive> {
     let (mut meta, mut body, mut sums) = (None, None, None);
     let mut unpacked = Vec::new();
-    let mut limited = GzDecoder::new(archive).take(MAX_UNPACKED_BYTES as u64 + 1);
-    if limited.read_to_end(&mut unpacked)? > MAX_UNPACKED_BYTES {
-        return Err(InvalidArchive::TooLarge);
+    let mut limited = GzDecoder::new(archive).take(max_bytes as u64 + 1);
+    if limited.read_to_end(&mut unpacked)? > max_bytes {
+        return Err(InvalidArchive::TooLarge(max_bytes));
     }
     let mut archive = tar::Archive::new(unpacked.as_slice());
     for entry in archive.entries()? {
-        let mut entry = entry?;
+        let entry = entry?;
         let name = entry.path()?.to_string_lossy().into_owned();
-        let mut content = Vec::new();
-        entry.read_to_end(&mut content)?;
+        let start = usize::try_from(entry.raw_file_position()).unwrap_or(usize::MAX);
+        let length = usize::try_from(entry.size()).unwrap_or(usize::MAX);
+        let content = unpacked.get(start..start.saturating_add(length)).unwrap_or_default();
         match name.as_str() {
             META => meta = Some(content),
             STATE => body = Some(content),
-            SUMS => sums = Some(String::from_utf8_lossy(&content).into_owned()),
+            SUMS => sums = Some(String::from_utf8_lossy(content).into_owned()),
             _ => {}
         }
     }
@@ -165,16 +214,16 @@ fn unpack(archive: &[u8]) -> Result<Vec<KvWrite>, InvalidArchive> {
             return Err(InvalidArchive::ChecksumMismatch(name));
         }
     }
-    let meta: Meta = serde_json::from_slice(&meta)?;
+    let meta: Meta = serde_json::from_slice(meta)?;
     if meta.version != VERSION {
         return Err(InvalidArchive::Version(meta.version));
     }
-    Ok(serde_json::from_slice(&body)?)
+    Ok(serde_json::from_slice(body)?)
 }
 
 #[cfg(test)]
 mod tests {
-    use conclave_cluster_state::consul::{KvOp, Value};
+    use conclave_cluster_state::consul::Value;
 
     use super::*;
 
@@ -189,15 +238,15 @@ mod tests {
             };
             state.apply(index, ConsulCommand::Kv(KvOp::Set(write))).unwrap();
         }
-        let archive = pack(&state).unwrap();
-        let entries = unpack(&archive).unwrap();
+        let archive = pack(&state, MAX_ARCHIVE_BYTES).unwrap();
+        let entries = unpack(&archive, MAX_ARCHIVE_BYTES).unwrap();
         assert_eq!(entries.len(), 3);
         assert!(entries.iter().all(|write| {
             let entry = state.kv().get(&write.key).unwrap();
             entry.value == write.value && entry.flags == write.flags
         }));
         assert!(
-            unpack(b"garbage")
+            unpack(b"garbage", MAX_ARCHIVE_BYTES)
                 .unwrap_err()
                 .to_string()
                 .starts_with("failed to decompress snapshot")
@@ -205,17 +254,31 @@ mod tests {
         let mut damaged = archive.to_vec();
         let middle = damaged.len() / 2;
         damaged[middle] ^= 0x55;
-        assert!(unpack(&damaged).is_err());
+        assert!(unpack(&damaged, MAX_ARCHIVE_BYTES).is_err());
     }
 
     #[test]
-    fn oversized_archive_is_rejected_with_the_limit() {
-        let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-        packed.write_all(&vec![0; MAX_UNPACKED_BYTES + 1]).unwrap();
-        let error = unpack(&packed.finish().unwrap()).unwrap_err();
+    fn an_archive_is_saved_only_if_it_can_be_restored() {
+        const LIMIT: usize = 1 << 20;
+        let mut state = ConsulState::default();
+        for index in 1..20 {
+            let write = KvWrite {
+                key: index.to_string().into(),
+                value: Value::from(vec![0; 64 << 10]),
+                flags: 0,
+            };
+            state.apply(index, ConsulCommand::Kv(KvOp::Set(write))).unwrap();
+            let archive = pack(&state, usize::MAX).unwrap();
+            assert_eq!(
+                pack(&state, LIMIT).is_ok(),
+                unpack(&archive, LIMIT).is_ok(),
+                "{index} keys"
+            );
+        }
+        let error = unpack(&pack(&state, usize::MAX).unwrap(), LIMIT).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "failed to restore snapshot: it unpacks to more than 48 MiB"
+            "failed to restore snapshot: it unpacks to more than 1 MiB"
         );
     }
 }

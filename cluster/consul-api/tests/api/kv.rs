@@ -253,3 +253,26 @@ async fn snapshot_restores_keys() {
     );
     assert!(entry["ModifyIndex"].as_u64().unwrap() > before, "watchers are woken");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_larger_than_a_raft_message_is_restored() {
+    let cluster = Cluster::single_node().await;
+    let client = cluster.client();
+    let value = "x".repeat(512 << 10);
+    for number in 0..100 {
+        assert!(
+            client
+                .write(&format!("/v1/kv/large/{number}?flags={number}"), &value)
+                .await
+        );
+    }
+    let keys = client.get("/v1/kv/?keys").await.json();
+    let archive = client.get("/v1/snapshot").await;
+    assert!(client.write("/v1/kv/large/99", "changed").await);
+    assert!(client.write("/v1/kv/new", "").await);
+    let restored = client.put("/v1/snapshot", &archive.body).await;
+    assert_eq!(restored.status, 200, "{}", restored.text());
+    assert_eq!(client.get("/v1/kv/?keys").await.json(), keys);
+    assert!(client.get("/v1/kv/large/99?raw").await.text() == value);
+    assert_eq!(client.entry("large/99").await["Flags"], 99);
+}
