@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations killed matrix ledger patroni load agents image install upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix ledger patroni load agents image install upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -93,6 +93,21 @@ suite_integrations() {
     else
         not_tested "HashiCorp Vault: neither vault nor micromamba is installed"
     fi
+    nextest --profile extended --run-ignored only -E "$filter"
+}
+
+suite_backups() {
+    local program package version command test found
+    local filter='test(/^faults::backup::random::/) + package(conclave-backup)'
+    for program in seaweedfs:4:weed:seaweedfs age:1.3:age:age_program; do
+        IFS=: read -r package version command test <<< "$program"
+        found=$(find_newer "$package" "$version" bin)
+        PATH="${found:+$found:}$PATH"
+        if ! command -v "$command" >/dev/null 2>&1; then
+            not_tested "$package: neither $command nor micromamba is installed"
+            filter="($filter) - test($test)"
+        fi
+    done
     nextest --profile extended --run-ignored only -E "$filter"
 }
 

@@ -1,6 +1,5 @@
-//! Background tasks for backups. They run on every node but are only active on the node with the primary database.
+//! Background tasks for backups. Every node checks its target, and the node with the primary database writes to it.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,13 +7,23 @@ use conclave_consensus::Consensus;
 use conclave_filesync::FileSync;
 use conclave_net::NodeIdentity;
 use conclave_postgres::Database;
-use conclave_runtime::{Tasks, clock};
-use conclave_status::details::{ArchiveDetails, StateArchiveDetails, WalArchiveDetails};
+use conclave_runtime::Tasks;
+use conclave_status::details::{ArchiveDetails, WalArchiveDetails};
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::schedule::BackupStatus;
-use crate::state::StateArchiver;
-use crate::{BackupError, BackupRepository, CreateOptions, Schedule, schedule, wal_archiver};
+use crate::monitor::{BackupStatus, Monitor};
+use crate::state::{StateArchiver, StateStatus};
+use crate::{
+    BackupError, BackupRepository, BackupTarget, CheckedTarget, CreateOptions, Schedule, scheduler, wal_archiver,
+};
+
+/// A failed backup or pruning is retried after this many segment intervals, and at least every five minutes.
+const RETRY_INTERVALS: u32 = 10;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+
+/// The result of an asynchronous callback.
+type Pending<T> = BoxFuture<'static, Result<T, BackupError>>;
 
 /// Callback that returns the name under which this cluster owns the repository. The name may change with the replicated
 /// state.
@@ -23,7 +32,7 @@ pub type OwnerNameFn = Arc<dyn Fn() -> String + Send + Sync>;
 /// The settings of an [`Archive`].
 #[derive(Clone)]
 pub struct ArchiveOptions {
-    pub repository: BackupRepository,
+    pub target: BackupTarget,
     pub owner: OwnerNameFn,
     /// This node's PostgreSQL.
     pub database: Database,
@@ -33,54 +42,85 @@ pub struct ArchiveOptions {
     pub files: FileSync,
     /// Node identity, which holds the cluster key.
     pub identity: NodeIdentity,
-    /// The file with the passphrase for the cluster's keys. Without it, they are not archived.
-    pub passphrase_file: Option<PathBuf>,
     /// Maximum delay before a change is archived.
     pub interval: Duration,
     /// Schedule for automatic backups.
     pub schedule: Option<Schedule>,
+    /// The number of backups that remain after an automatic one.
+    pub keep: usize,
+    /// Schedule for automatic trial restores.
+    pub verify_schedule: Option<Schedule>,
     /// Returns the settings of an automatic backup.
     pub create_options: Arc<dyn Fn() -> Result<CreateOptions, BackupError> + Send + Sync>,
+    /// Runs a trial restore of the database with a system identifier.
+    pub verify: Arc<dyn Fn(BackupRepository, String) -> Pending<()> + Send + Sync>,
+    /// Returns whether the database has values whose key is in no backup.
+    pub lacks_keys: Arc<dyn Fn() -> Pending<bool> + Send + Sync>,
+}
+
+impl ArchiveOptions {
+    pub(crate) fn retry_delay(&self) -> Duration {
+        (self.interval * RETRY_INTERVALS).min(MAX_RETRY_DELAY)
+    }
 }
 
 /// Handle to the background tasks.
 pub struct Archive {
+    target: CheckedTarget,
     wal: watch::Receiver<WalArchiveDetails>,
-    state: watch::Receiver<StateArchiveDetails>,
+    state: watch::Receiver<StateStatus>,
     backups: watch::Receiver<BackupStatus>,
+    backup_error: watch::Receiver<Option<String>>,
 }
 
 impl Archive {
-    /// Starts the tasks.
+    /// Starts the tasks. This does not wait for the target.
     pub fn start(options: &ArchiveOptions, tasks: &Tasks) -> Self {
-        let backups = schedule::start(options, tasks);
-        let files = StateArchiver::start(options, backups.clone(), tasks);
+        let target = CheckedTarget::start(options, tasks);
+        let (backup_status, backups) = watch::channel(BackupStatus::default());
+        let (wal_status, wal) = watch::channel(WalArchiveDetails::default());
+        let files = StateArchiver::start(options, target.clone(), backups.clone(), tasks);
         let state = files.status();
-        let wal = wal_archiver::start(options, files, tasks);
-        Self { wal, state, backups }
+        wal_archiver::start(options, target.clone(), files, wal_status, tasks);
+        let monitor = Monitor {
+            options: options.clone(),
+            target: target.clone(),
+            wal: wal.clone(),
+            state: state.clone(),
+            status: backup_status,
+        };
+        monitor.start(tasks);
+        Self {
+            backup_error: scheduler::start(options, target.clone(), tasks),
+            target,
+            wal,
+            state,
+            backups,
+        }
     }
 
-    /// Returns the most important problem, with its remedy, and the current status.
-    pub fn health(&self) -> (Option<String>, ArchiveDetails) {
-        let mut backup = self.backups.borrow().details.clone();
-        backup.age_seconds = backup
-            .created_at
-            .map(|at| clock::now().duration_since(at).as_secs().max(0));
-        let details = ArchiveDetails {
+    pub fn target(&self) -> CheckedTarget {
+        self.target.clone()
+    }
+
+    /// Returns what this node itself knows about the archive.
+    pub fn details(&self) -> ArchiveDetails {
+        let backups = self.backups.borrow().clone();
+        let mut details = ArchiveDetails {
             wal: self.wal.borrow().clone(),
-            files: Some(self.state.borrow().clone()),
-            backup,
+            files: Some(self.state.borrow().details.clone()),
+            backup: backups.details,
+            target_error: self.target.error(),
+            encrypted: self
+                .target
+                .current()
+                .ok()
+                .flatten()
+                .map(|repository| repository.is_encrypted()),
+            ..ArchiveDetails::default()
         };
-        let error = details
-            .archiving_error()
-            .or(details.backup.error.as_deref())
-            .map(str::to_owned);
-        let gap = details.wal.gaps.last().map(|gap| {
-            format!(
-                "WAL was removed before it was archived ({gap}), and there is no later backup: create one with \
-                 `conclave backup create`"
-            )
-        });
-        (error.or(gap), details)
+        details.wal.gaps.extend(backups.gap);
+        details.backup.error.clone_from(&self.backup_error.borrow());
+        details
     }
 }

@@ -11,19 +11,24 @@ use serde::{Deserialize, Serialize};
 use crate::{BackupError, BackupRepository};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Claim {
+pub(crate) struct Claim {
     /// The owning cluster and its incarnation.
-    owner: String,
+    pub(crate) owner: String,
+    /// The ID of the hold that an operator has ended with this claim. The owner's node may have been stopped then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) released_hold: Option<String>,
 }
 
 fn name(system_id: &str) -> String {
     format!("{system_id}/owner.json")
 }
 
-fn text(owner: &str) -> Result<Bytes, BackupError> {
-    let claim = Claim { owner: owner.into() };
-    let text = serde_json::to_vec(&claim).map_err(|error| BackupError::Other(error.to_string()))?;
-    Ok(text.into())
+fn text(owner: &str, released_hold: Option<&str>) -> Result<Bytes, BackupError> {
+    let claim = Claim {
+        owner: owner.into(),
+        released_hold: released_hold.map(str::to_owned),
+    };
+    Ok(serde_json::to_vec(&claim).map_err(BackupError::other)?.into())
 }
 
 impl BackupRepository {
@@ -33,15 +38,15 @@ impl BackupRepository {
     /// # Errors
     /// Fails if the repository cannot be read.
     pub async fn owner(&self, system_id: &str) -> Result<Option<String>, BackupError> {
-        if let Some(owner) = self.read_claim(system_id).await? {
-            return Ok(Some(owner));
+        if let Some(claim) = self.read_claim(system_id).await? {
+            return Ok(Some(claim.owner));
         }
-        let contents = self.contents(system_id).await?;
+        let contents = self.base_backups(system_id).await?;
         let newest = contents.inventory.oldest_first().pop();
         Ok(newest.map(|backup| backup.cluster_id.clone()))
     }
 
-    async fn read_claim(&self, system_id: &str) -> Result<Option<String>, BackupError> {
+    pub(crate) async fn read_claim(&self, system_id: &str) -> Result<Option<Claim>, BackupError> {
         let name = name(system_id);
         let Some(text) = self.get(&name).await? else {
             return Ok(None);
@@ -50,23 +55,15 @@ impl BackupRepository {
             what: name,
             reason: error.to_string(),
         })?;
-        Ok(Some(claim.owner))
+        Ok(Some(claim))
     }
 
-    /// Checks that `owner` may write to the repository, and claims it if it is unclaimed.
-    ///
-    /// # Errors
-    /// [`BackupError::Claimed`] if another cluster owns it.
-    pub async fn claim(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
-        let mut current = self.read_claim(system_id).await?;
-        if current.is_none() {
-            current = self.owner(system_id).await?;
-            if current.as_deref().is_none_or(|current| current == owner) {
-                // If two clusters claim concurrently, only one conditional write succeeds.
-                self.put_if_absent(&name(system_id), text(owner)?).await?;
-                current = self.read_claim(system_id).await?;
-            }
-        }
+    /// Checks that no other cluster owns a database's backups.
+    pub(crate) async fn check_owner(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
+        self.compare_owner(self.owner(system_id).await?, owner)
+    }
+
+    fn compare_owner(&self, current: Option<String>, owner: &str) -> Result<(), BackupError> {
         match current {
             Some(current) if current != owner => Err(BackupError::Claimed {
                 place: self.location().to_owned(),
@@ -76,11 +73,32 @@ impl BackupRepository {
         }
     }
 
-    /// Makes `owner` the owner unconditionally. The previous owner loses write access from its next segment on.
+    /// Checks that `owner` may write to the repository, and claims it if it is unclaimed.
+    ///
+    /// # Errors
+    /// [`BackupError::Claimed`] if another cluster owns it.
+    pub async fn claim(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
+        if let Some(claim) = self.read_claim(system_id).await? {
+            return self.compare_owner(Some(claim.owner), owner);
+        }
+        self.check_present().await?;
+        self.check_owner(system_id, owner).await?;
+        // If two clusters claim concurrently, only one conditional write succeeds.
+        self.put_if_absent(&name(system_id), text(owner, None)?).await?;
+        self.check_owner(system_id, owner).await
+    }
+
+    /// Makes `owner` the owner unconditionally. The previous owner loses write access from its next segment on. The new
+    /// owner ends its hold if that has the ID `released_hold`.
     ///
     /// # Errors
     /// Fails if the repository cannot be written.
-    pub async fn take_over(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
-        self.put_overwrite(&name(system_id), text(owner)?).await
+    pub async fn take_over(
+        &self,
+        system_id: &str,
+        owner: &str,
+        released_hold: Option<&str>,
+    ) -> Result<(), BackupError> {
+        self.put_overwrite(&name(system_id), text(owner, released_hold)?).await
     }
 }

@@ -8,18 +8,18 @@ use conclave_cluster_state::database::Lsn;
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The repository rejected a request or is unreachable.
-    #[error("{what} in {place}: {source}")]
+    #[error("failed to {what} in {place}: {reason}")]
     Repository {
         /// The action that failed.
         what: String,
         /// Location of the repository.
         place: String,
-        source: Box<object_store::Error>,
+        reason: String,
     },
     /// An object with the same name but different content exists. Objects are never overwritten.
     #[error(
         "{name} already exists in {place} with different content: either two databases archive to the same target, \
-         or the object is damaged. Give this cluster its own backup.target"
+         or the object is damaged. Give this cluster its own backup.target with `conclave backup change-target`"
     )]
     Conflict {
         /// Name of the object.
@@ -30,7 +30,8 @@ pub enum BackupError {
     /// Another cluster owns the repository.
     #[error(
         "{place} is the backup target of cluster {owner}, so this cluster can only read it. Give this cluster its \
-         own backup.target, or run `conclave backup claim` if the other cluster is permanently gone"
+         own backup.target with `conclave backup change-target`, or run `conclave backup claim` if the other cluster \
+         is permanently gone"
     )]
     Claimed {
         /// Location of the repository.
@@ -38,7 +39,7 @@ pub enum BackupError {
         /// The owning cluster and its incarnation.
         owner: String,
     },
-    /// The `backup.target` setting is invalid.
+    /// The `backup.target` setting is invalid, or does not lead to the cluster's target.
     #[error("backup.target {target:?}: {reason}")]
     Target {
         /// The configured value.
@@ -94,6 +95,17 @@ pub enum BackupError {
     /// Recovery ended before the requested target.
     #[error("recovery did not reach the requested point: {0}")]
     TargetNotReached(String),
+    /// A restore would fill the disk.
+    #[error(
+        "{path} has {} MiB free, but {purpose} needs {} MiB: free some space, or use another disk",
+        free >> 20, needed.div_ceil(1 << 20), path = path.display()
+    )]
+    NoSpace {
+        path: PathBuf,
+        purpose: &'static str,
+        free: u64,
+        needed: u64,
+    },
     /// An operation timed out.
     #[error("{0} timed out")]
     Timeout(&'static str),
@@ -116,6 +128,10 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    pub(crate) fn other(error: impl std::fmt::Display) -> Self {
+        Self::Other(error.to_string())
+    }
+
     pub(crate) fn file(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { what, path, source }

@@ -1,28 +1,36 @@
 //! Backups of the database, the files and the cluster state, with point-in-time restore.
 //!
-//! [`create`] creates a base backup of the database. [`Archive`] runs on every node but is only active on the primary:
-//! it archives the WAL and the changes to the cluster state, and creates scheduled backups. [`BackupRepository`] is the
-//! directory or bucket that stores them. [`plan`] chooses what to restore from, [`restore`] recovers the database in a
-//! separate directory, and [`state`] provides the files and keys for the same point in time. This crate never replaces
-//! data that is in use.
+//! [`BackupTarget`] is the configured directory or bucket, and [`BackupRepository`] gives access to its contents.
+//! [`create`] creates a base backup of the database. [`Archive`] checks the target on every node. On the primary's node,
+//! it archives the WAL and the changes to the cluster state, and runs the schedules. [`plan`] chooses what to restore
+//! from, [`recover`] recovers the database in a separate directory, and [`state`] provides the files and keys for the
+//! same point in time. This crate never replaces data that is in use.
 //!
-//! See docs/operations/backup.md for usage, and decisions 20 and 65 for the design.
+//! See docs/operations/backup.md for usage, and decisions 20, 65 and 72 for the design.
 
 mod archive;
 mod claim;
 mod create;
+mod encryption;
 mod error;
 mod manifest;
+mod monitor;
 mod pack;
+mod passphrase;
 pub mod plan;
 mod programs;
+mod recovery_point;
 mod repository;
 mod restore;
 mod retention;
-mod s3;
 mod schedule;
+mod scheduler;
 mod scratch;
+mod session;
 pub mod state;
+mod storage;
+mod target;
+mod target_check;
 pub mod wal;
 mod wal_archiver;
 
@@ -32,10 +40,16 @@ pub use error::BackupError;
 pub use manifest::{BackupPart, Manifest, UnusableReason, Verified};
 pub use programs::Programs;
 pub use repository::{BackupRepository, RepositoryContents};
-pub use restore::{RestoreOptions, RestoredDatabase, clear, restore};
+pub use restore::{
+    ProgressFn, RecoveredServer, RestoreOptions, RestoreProgress, RestoreSource, RestoredDatabase, check_space, clear,
+    recover,
+};
 pub use retention::{Pruned, prune};
 pub use schedule::Schedule;
 pub use scratch::ScratchDirectory;
+pub use storage::MissingFeature;
+pub use target::{BackupTarget, TargetUser};
+pub use target_check::CheckedTarget;
 
 /// The maximum time between two successful uploads to a target, or checks of it.
 const MAX_UPLOAD_AGE: std::time::Duration = std::time::Duration::from_secs(300);

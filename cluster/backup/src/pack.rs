@@ -13,9 +13,10 @@ use tokio::sync::mpsc;
 
 use crate::manifest::{BackupPart, Manifest};
 use crate::repository::run_blocking;
-use crate::{BackupError, BackupRepository};
+use crate::{BackupError, BackupRepository, ProgressFn, RestoreProgress};
 
-const PART_BYTES: usize = 32 << 20;
+/// The size of a part. A failed upload repeats at most this much.
+const PART_BYTES: usize = 8 << 20;
 /// Number of parts queued between packing and transfer. Each is held in memory.
 const PART_QUEUE_CAPACITY: usize = 1;
 
@@ -58,8 +59,13 @@ async fn fetch(
     repository: &BackupRepository,
     manifest: &Manifest,
     sender: Option<mpsc::Sender<Bytes>>,
+    report: &ProgressFn,
 ) -> Result<(), BackupError> {
+    let total = manifest.stored_bytes();
+    let mut done = 0;
     for part in &manifest.parts {
+        report(RestoreProgress::Downloading { done, total });
+        done += part.bytes;
         let content = repository.part(&manifest.system_id, &manifest.id, &part.name).await?;
         if content.len() as u64 != part.bytes || sha256(&content) != part.sha256 {
             return Err(BackupError::Damaged {
@@ -79,7 +85,7 @@ async fn fetch(
 
 /// Reads a backup back from the repository and verifies its checksums.
 pub(crate) async fn verify_checksums(repository: &BackupRepository, manifest: &Manifest) -> Result<(), BackupError> {
-    fetch(repository, manifest, None).await
+    fetch(repository, manifest, None, &|_| {}).await
 }
 
 /// Downloads a backup and unpacks its data directory into `dir`.
@@ -87,11 +93,12 @@ pub(crate) async fn download(
     repository: &BackupRepository,
     manifest: &Manifest,
     dir: &Path,
+    report: &ProgressFn,
 ) -> Result<(), BackupError> {
     let (sender, receiver) = mpsc::channel(PART_QUEUE_CAPACITY);
     let to = dir.to_owned();
     let unpacking = run_blocking(move || unpack(receiver, &to));
-    let (unpacked, fetched) = tokio::join!(unpacking, fetch(repository, manifest, Some(sender)));
+    let (unpacked, fetched) = tokio::join!(unpacking, fetch(repository, manifest, Some(sender), report));
     fetched?;
     unpacked.map_err(BackupError::file("unpack", dir))
 }

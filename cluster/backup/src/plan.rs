@@ -51,6 +51,8 @@ pub struct RestorePlan {
     pub segments: Vec<Segment>,
     /// End of the available WAL.
     pub until: Lsn,
+    /// The segment that is missing at `until`, if the archive continues after it.
+    pub gap: Option<Segment>,
     /// The highest timeline ID ever used.
     pub last_timeline: u32,
 }
@@ -88,7 +90,7 @@ impl Inventory {
     }
 
     /// Returns the position up to which a backup can be restored along a timeline.
-    fn restorable_until(&self, backup: &Manifest, history: &History) -> Lsn {
+    pub(crate) fn restorable_until(&self, backup: &Manifest, history: &History) -> Lsn {
         let run = history.last_contiguous(&self.segments, backup.start_lsn.0 / SEGMENT_BYTES);
         run.map_or(backup.end_lsn, |last| last.end().max(backup.end_lsn))
     }
@@ -100,7 +102,11 @@ impl Inventory {
     /// archived.
     fn timeline_for_target(&self, backup: &Manifest, target: Target) -> History {
         let newest = self.newest_timeline_for(backup);
-        let Target::Lsn(lsn) = target else { return newest };
+        let lsn = match target {
+            Target::Latest => return newest,
+            Target::Time(_) => return self.archived_part(newest, backup),
+            Target::Lsn(lsn) => lsn,
+        };
         let sharing = newest.ancestors.iter().rev().filter(|(_, fork)| lsn < *fork);
         let mut candidates =
             std::iter::once(newest.clone()).chain(sharing.map(|(timeline, _)| self.history(*timeline)));
@@ -108,6 +114,30 @@ impl Inventory {
             history.contains(backup.timeline, backup.end_lsn) && lsn <= self.restorable_until(backup, history)
         });
         found.unwrap_or_else(|| newest.clone())
+    }
+
+    /// Returns a timeline, or its nearest ancestor with archived WAL if the timeline itself has none yet.
+    fn archived_part(&self, history: History, backup: &Manifest) -> History {
+        let has_wal = |timeline: &u32| self.segments.iter().any(|segment| segment.timeline == *timeline);
+        let ancestors = history.ancestors.iter().rev().map(|(timeline, _)| *timeline);
+        let mut timelines = std::iter::once(history.timeline).chain(ancestors);
+        match timelines.find(has_wal).filter(|timeline| *timeline >= backup.timeline) {
+            Some(timeline) => self.history(timeline),
+            None => history,
+        }
+    }
+
+    /// Returns the newest of the eligible backups, and prefers one that `timeline`, by default the newest,
+    /// descends from. A later one may be on a timeline that a restore has abandoned.
+    fn default_backup(&self, timeline: Option<u32>, is_eligible: impl Fn(&&Manifest) -> bool) -> Option<&Manifest> {
+        let current = self.history(timeline.unwrap_or_else(|| self.last_timeline()));
+        let eligible = self.oldest_first().into_iter().filter(is_eligible);
+        eligible.max_by_key(|backup| current.contains(backup.timeline, backup.end_lsn))
+    }
+
+    /// Returns the backup from which the latest state would be restored.
+    pub(crate) fn current_backup(&self) -> Option<&Manifest> {
+        self.default_backup(None, |_| true)
     }
 
     /// Returns the newest timeline that descends from a backup.
@@ -158,12 +188,7 @@ impl Inventory {
                 }
                 backup
             }
-            None => match self
-                .oldest_first()
-                .into_iter()
-                .rev()
-                .find(|backup| before(backup) && on_timeline(backup))
-            {
+            None => match self.default_backup(timeline, |backup| before(backup) && on_timeline(backup)) {
                 Some(backup) => backup,
                 None if self.backups.is_empty() => {
                     return fail("there is no complete backup: create one with `conclave backup create`".to_owned());
@@ -182,20 +207,19 @@ impl Inventory {
         let first = backup.start_lsn.0 / SEGMENT_BYTES;
         let run = history.last_contiguous(&self.segments, first);
         let until = self.restorable_until(backup, &history);
-        // WAL after a gap is unusable. A restore that stops at the gap must be requested explicitly by LSN.
-        let (missing, wanted) = match target {
-            Target::Lsn(lsn) => (lsn > until, target.to_string()),
-            _ => {
-                let last = history.last_of(&self.segments).map_or(until, Segment::end);
-                (last > until, target.to_string())
-            }
+        // WAL after a gap is unusable. Only recovery can tell whether a time is before the gap.
+        let has_gap = history.last_of(&self.segments).is_some_and(|last| last.end() > until);
+        let is_missing = match target {
+            Target::Latest => has_gap,
+            Target::Time(_) => false,
+            Target::Lsn(lsn) => lsn > until,
         };
-        if missing {
-            let segment = history.segment(until.0 / SEGMENT_BYTES);
+        let first_missing = history.segment(until.0 / SEGMENT_BYTES);
+        if is_missing {
             return Err(BackupError::MissingWal {
                 from: until,
-                segment: segment.name(),
-                wanted,
+                segment: first_missing.name(),
+                wanted: target.to_string(),
             });
         }
         let last = match target {
@@ -209,6 +233,7 @@ impl Inventory {
                 (first..=last).map(|number| history.segment(number)).collect()
             }),
             until,
+            gap: has_gap.then_some(first_missing),
             last_timeline: self.last_timeline(),
         })
     }
@@ -216,8 +241,11 @@ impl Inventory {
     /// Returns what can be removed if the newest `keep` backups are retained: the IDs of the other backups, and the
     /// segments before the start of every retained backup. Recovery only moves forward, on any timeline.
     pub fn expired(&self, keep: usize) -> (Vec<String>, Vec<Segment>) {
-        let backups = self.oldest_first();
-        let (old, kept) = backups.split_at(backups.len().saturating_sub(keep));
+        let mut old = self.oldest_first();
+        let mut kept = old.split_off(old.len().saturating_sub(keep));
+        // After a restore to an earlier time, the newest backups are on an abandoned timeline.
+        let current = self.current_backup().filter(|_| keep > 0);
+        kept.extend(old.extract_if(.., |backup| Some(*backup) == current));
         let old: Vec<String> = old.iter().map(|backup| backup.id.clone()).collect();
         let Some(needed) = kept.iter().map(|backup| backup.start_lsn.0 / SEGMENT_BYTES).min() else {
             return (old, Vec::new());
@@ -263,19 +291,19 @@ pub(crate) fn next_segment(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::manifest::VERSION;
 
-    fn at(second: i64) -> jiff::Timestamp {
+    pub(crate) fn at(second: i64) -> jiff::Timestamp {
         jiff::Timestamp::from_second(second).unwrap()
     }
 
-    fn lsn(segment: u64, offset: u64) -> Lsn {
+    pub(crate) fn lsn(segment: u64, offset: u64) -> Lsn {
         Lsn(segment * SEGMENT_BYTES + offset)
     }
 
-    fn backup(id: &str, timeline: u32, segment: u64, ended: i64) -> (String, Manifest) {
+    pub(crate) fn backup(id: &str, timeline: u32, segment: u64, ended: i64) -> (String, Manifest) {
         let manifest = Manifest {
             version: VERSION,
             id: id.into(),
@@ -353,6 +381,29 @@ mod tests {
     }
 
     #[test]
+    fn a_later_backup_on_an_abandoned_timeline_is_not_the_default() {
+        let inventory = Inventory {
+            backups: [backup("a", 1, 2, 100), backup("b", 1, 6, 200)].into(),
+            segments: segments(&[(1, 1..8), (2, 4..6)]),
+            histories: [(2, History::parse(2, &format!("1\t{}\trestored\n", lsn(4, 9))))].into(),
+        };
+        let plan = inventory.plan(Target::Latest, None, None).unwrap();
+        assert_eq!((plan.backup.as_str(), plan.timeline), ("a", 2));
+        assert_eq!(inventory.plan(Target::Latest, None, Some(1)).unwrap().backup, "b");
+    }
+
+    #[test]
+    fn a_time_needs_no_wal_after_a_gap_or_of_a_timeline_that_has_none() {
+        let mut inventory = inventory();
+        inventory.segments.remove(&Segment { number: 9, timeline: 3 });
+        let plan = inventory.plan(Target::Time(at(301)), None, None).unwrap();
+        assert_eq!((plan.until, plan.gap.unwrap().number), (lsn(9, 0), 9));
+        inventory.segments = segments(&[(1, 1..7)]);
+        let plan = inventory.plan(Target::Time(at(201)), None, None).unwrap();
+        assert_eq!((plan.timeline, plan.until), (1, lsn(7, 0)));
+    }
+
+    #[test]
     fn unreachable_target_error_names_an_alternative() {
         let mut inventory = inventory();
         let none = inventory.plan(Target::Time(at(50)), None, None).unwrap_err();
@@ -394,6 +445,17 @@ mod tests {
             0,
             "no WAL is pruned if no backup is retained"
         );
+    }
+
+    #[test]
+    fn retention_keeps_the_backup_of_the_current_timeline() {
+        let inventory = Inventory {
+            backups: BTreeMap::from([backup("a", 1, 2, 100), backup("abandoned", 1, 9, 200)]),
+            ..inventory()
+        };
+        let (old, segments) = inventory.expired(1);
+        assert_eq!((old.len(), segments.len()), (0, 1));
+        assert_eq!(inventory.current_backup().unwrap().id, "a");
     }
 
     #[test]

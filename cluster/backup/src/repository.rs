@@ -1,6 +1,7 @@
-//! The backup repository: a directory or an S3 bucket behind one interface.
+//! The contents of an open backup target.
 //!
 //! ```text
+//! target.json                       the target's ID, and its key if it is encrypted
 //! SYSTEM_ID/owner.json              the cluster that may write here
 //! SYSTEM_ID/base/ID/begun.json      reserves the backup ID
 //! SYSTEM_ID/base/ID/data.0000 …     the parts of the backup
@@ -13,37 +14,42 @@
 //! SYSTEM_ID/chunks/XX/HASH          a chunk of file contents, gzipped
 //! ```
 //!
-//! Objects other than `owner.json`, `verified.json` and those in `keys` are immutable. They are written with a
-//! conditional put, so the object store itself rejects an overwrite.
+//! Objects other than `target.json`, `owner.json`, `verified.json` and those in `keys` are immutable. They are written
+//! with a conditional put, so the object store itself rejects an overwrite. In an encrypted target, every object except
+//! `target.json` is encrypted.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_config::S3Section;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use futures::TryStreamExt;
-use object_store::local::LocalFileSystem;
-use object_store::path::Path;
-use object_store::{ObjectStoreExt, PutMode, PutOptions};
 
 use crate::BackupError;
+use crate::encryption::{TargetKey, is_encrypted};
+use crate::manifest::BackupPart;
 use crate::manifest::{Manifest, UnusableReason, Verified};
+use crate::passphrase::Passphrase;
 use crate::plan::Inventory;
-use crate::s3::{self, Store};
+use crate::storage::{Object, Storage};
+use crate::target::TARGET_FILE;
 use crate::wal::{History, SEGMENT_BYTES, Segment, history_name, parse_history_name};
 
-/// An open backup repository. Cheap to clone.
+/// An open backup repository, which [`crate::BackupTarget`] returns. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct BackupRepository {
-    store: Store,
-    location: Arc<str>,
-    prefix: Path,
+    storage: Storage,
+    id: Option<String>,
+    key: Option<Arc<TargetKey>>,
+    passphrase: Option<Passphrase>,
+}
+
+/// Two values are equal if they write the same objects to the same target.
+impl PartialEq for BackupRepository {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id && self.passphrase == other.passphrase
+    }
 }
 
 /// The stored objects of one database, including the leftovers of incomplete backups.
@@ -63,81 +69,98 @@ pub struct RepositoryContents {
     pub archived_at: Option<jiff::Timestamp>,
 }
 
-/// Maximum attempts for a conditional put that reports a conflict although the object does not exist. A concurrent
-/// writer can cause this briefly.
-const MAX_CONFLICT_ATTEMPTS: u32 = 5;
-const CONFLICT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
 impl BackupRepository {
-    /// Opens the repository at an absolute path or `s3://bucket/prefix`. A missing directory is created with access for
-    /// its owner only.
-    ///
-    /// # Errors
-    /// Fails if the target is malformed or its credentials cannot be read.
-    pub fn open(target: &str, s3: &S3Section) -> Result<Self, BackupError> {
-        let (store, prefix): (Store, &str) = match target.strip_prefix("s3://") {
-            Some(rest) => {
-                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                (Arc::new(s3::open(target, bucket, s3)?), prefix)
-            }
-            None if target.starts_with('/') => (Arc::new(open_directory(&PathBuf::from(target))?), ""),
-            None => {
-                return Err(BackupError::Target {
-                    target: target.to_owned(),
-                    reason: "it is neither an absolute path nor s3://bucket/prefix".into(),
-                });
-            }
-        };
-        Ok(Self {
-            store,
-            location: target.into(),
-            prefix: Path::from(prefix),
-        })
-    }
-
-    fn path(&self, name: &str) -> Path {
-        name.split('/').fold(self.prefix.clone(), |path, part| path.join(part))
-    }
-
-    fn store_error(&self, action: &str, name: &str) -> impl FnOnce(object_store::Error) -> BackupError {
-        let (action, location) = (format!("{action} {name}"), self.location.to_string());
-        move |source| BackupError::Repository {
-            what: action,
-            place: location,
-            source: Box::new(source),
+    pub(crate) fn new(
+        storage: Storage,
+        id: Option<String>,
+        key: Option<Arc<TargetKey>>,
+        passphrase: Option<Passphrase>,
+    ) -> Self {
+        Self {
+            storage,
+            id,
+            key,
+            passphrase,
         }
+    }
+
+    /// Returns the target's ID, or `None` if the target is not set up or was last used by release 3 or earlier.
+    pub fn id(&self) -> Option<&str> {
+        self.id.as_deref()
+    }
+
+    /// Returns whether all objects are encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.key.is_some()
+    }
+
+    /// Returns whether `backup.passphrase_file` is set.
+    pub fn has_passphrase(&self) -> bool {
+        self.passphrase.is_some()
+    }
+
+    pub(crate) fn key(&self) -> Option<&TargetKey> {
+        self.key.as_deref()
+    }
+
+    pub(crate) fn passphrase(&self) -> Option<&Passphrase> {
+        self.passphrase.as_ref()
     }
 
     /// Returns the location as it was configured.
     pub(crate) fn location(&self) -> &str {
-        &self.location
+        self.storage.location()
+    }
+
+    /// Fails if the target was emptied after it was opened.
+    pub(crate) async fn check_present(&self) -> Result<(), BackupError> {
+        match self.storage.get(TARGET_FILE).await? {
+            Some(_) => Ok(()),
+            None => Err(BackupError::Target {
+                target: self.location().to_owned(),
+                reason: format!("it has no {TARGET_FILE}"),
+            }),
+        }
+    }
+
+    async fn encrypt(&self, name: &str, content: Bytes) -> Result<Bytes, BackupError> {
+        let Some(key) = self.key.clone() else {
+            return Ok(content);
+        };
+        let object = name.to_owned();
+        let encrypted = run_blocking(move || key.encrypt(&object, &content).map_err(std::io::Error::other)).await;
+        Ok(encrypted.map_err(BackupError::file("encrypt", name))?.into())
+    }
+
+    async fn decrypt(&self, name: &str, stored: Bytes) -> Result<Bytes, BackupError> {
+        let Some(key) = self.key.clone() else {
+            if is_encrypted(&stored) {
+                return Err(BackupError::Target {
+                    target: self.location().to_owned(),
+                    reason: format!(
+                        "{name} is encrypted, but the key in {TARGET_FILE} is missing. Put a copy of that file back, \
+                         or run `conclave backup change-passphrase` on the cluster that owns the target"
+                    ),
+                });
+            }
+            return Ok(stored);
+        };
+        let object = name.to_owned();
+        let decrypted = run_blocking(move || key.decrypt(&object, &stored).map_err(std::io::Error::other)).await;
+        decrypted.map(Bytes::from).map_err(|error| BackupError::Damaged {
+            what: name.to_owned(),
+            reason: error.to_string(),
+        })
     }
 
     /// Writes an object unless it exists. Returns `false` if it exists.
     pub(crate) async fn put_if_absent(&self, name: &str, content: Bytes) -> Result<bool, BackupError> {
-        let path = self.path(name);
-        for _ in 0..MAX_CONFLICT_ATTEMPTS {
-            let options = PutOptions::from(PutMode::Create);
-            match self.store.put_opts(&path, content.clone().into(), options).await {
-                Ok(_) => return Ok(true),
-                Err(object_store::Error::AlreadyExists { .. }) => {}
-                Err(error) => return Err(self.store_error("write", name)(error)),
-            }
-            // S3 also returns 409 while a concurrent write to the same key is in progress, and that write may still
-            // fail.
-            match self.store.head(&path).await {
-                Ok(_) => return Ok(false),
-                Err(object_store::Error::NotFound { .. }) => tokio::time::sleep(CONFLICT_RETRY_INTERVAL).await,
-                Err(error) => return Err(self.store_error("inspect", name)(error)),
-            }
-        }
-        Err(self.conflict(name))
+        self.storage.create(name, self.encrypt(name, content).await?).await
     }
 
     /// Writes an object, replacing any existing one.
     pub(crate) async fn put_overwrite(&self, name: &str, content: Bytes) -> Result<(), BackupError> {
-        let writing = self.store.put(&self.path(name), content.into()).await;
-        writing.map(drop).map_err(self.store_error("write", name))
+        self.storage.overwrite(name, self.encrypt(name, content).await?).await
     }
 
     pub(crate) async fn put_immutable(&self, name: &str, content: Bytes) -> Result<(), BackupError> {
@@ -150,16 +173,22 @@ impl BackupRepository {
     fn conflict(&self, name: &str) -> BackupError {
         BackupError::Conflict {
             name: name.to_owned(),
-            place: self.location.to_string(),
+            place: self.location().to_owned(),
         }
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
-        let read = async { self.store.get(&self.path(name)).await?.bytes().await };
-        match read.await {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.store_error("read", name)(error)),
+        match self.storage.get(name).await? {
+            Some(stored) => self.decrypt(name, stored).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`Self::get`], but treats an object that fails to decrypt as missing.
+    pub(crate) async fn get_if_intact(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
+        match self.get(name).await {
+            Err(BackupError::Damaged { .. }) => Ok(None),
+            result => result,
         }
     }
 
@@ -171,31 +200,12 @@ impl BackupRepository {
     }
 
     pub(crate) async fn remove(&self, name: &str) -> Result<(), BackupError> {
-        match self.store.delete(&self.path(name)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.store_error("remove", name)(error)),
-        }
+        self.storage.remove(name).await
     }
 
-    /// Lists the objects under a directory, with their relative names, sizes and modification times.
-    pub(crate) async fn list(&self, dir: &str) -> Result<Vec<(String, u64, jiff::Timestamp)>, BackupError> {
-        let path = self.path(dir);
-        let found: Vec<object_store::ObjectMeta> = self
-            .store
-            .list(Some(&path))
-            .try_collect()
-            .await
-            .map_err(self.store_error("list", dir))?;
-        let named = found.into_iter().filter_map(|meta| {
-            let parts: Vec<String> = meta
-                .location
-                .prefix_match(&path)?
-                .map(|part| part.as_ref().into())
-                .collect();
-            let at = jiff::Timestamp::from_second(meta.last_modified.timestamp()).unwrap_or_default();
-            Some((parts.join("/"), meta.size, at))
-        });
-        Ok(named.collect())
+    /// Lists the objects below a directory.
+    pub(crate) async fn list(&self, dir: &str) -> Result<Vec<Object>, BackupError> {
+        self.storage.list(dir, "").await
     }
 
     /// Returns the system identifiers of the databases in the repository.
@@ -203,10 +213,7 @@ impl BackupRepository {
     /// # Errors
     /// Fails if the repository cannot be listed.
     pub async fn databases(&self) -> Result<Vec<String>, BackupError> {
-        let listing = self.store.list_with_delimiter(Some(&self.prefix)).await;
-        let listing = listing.map_err(self.store_error("list", "databases"))?;
-        let names = listing.common_prefixes.iter().filter_map(|path| path.filename());
-        Ok(names.map(str::to_owned).collect())
+        self.storage.databases().await
     }
 
     /// Lists the backups and archived WAL of a database.
@@ -216,38 +223,82 @@ impl BackupRepository {
     /// [`RepositoryContents::unusable`].
     pub async fn contents(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
         let mut contents = self.base_backups(system_id).await?;
-        for (name, bytes, at) in self.list(&format!("{system_id}/wal")).await? {
+        for Object { name, bytes, modified } in self.list(&format!("{system_id}/wal")).await? {
             if let Some(segment) = name.strip_suffix(".gz").and_then(Segment::parse) {
                 contents.inventory.segments.insert(segment);
                 contents.archive_bytes += bytes;
-                contents.archived_at = contents.archived_at.max(Some(at));
+                contents.archived_at = contents.archived_at.max(Some(modified));
             } else if let Some(timeline) = parse_history_name(&name) {
-                let text = self.get_required(&format!("{system_id}/wal/{name}")).await?;
-                let history = History::parse(timeline, &String::from_utf8_lossy(&text));
+                let history = self.history(system_id, timeline).await?;
                 contents.inventory.histories.insert(timeline, history);
             }
         }
         Ok(contents)
     }
 
+    /// Adds the segments from the start of a backup on. This is cheaper than listing all of them.
+    pub(crate) async fn add_segments_from(
+        &self,
+        backup: &Manifest,
+        contents: &mut RepositoryContents,
+    ) -> Result<(), BackupError> {
+        // The name without its extension sorts just before the object.
+        let first = Segment::containing(backup.timeline, backup.start_lsn).name();
+        let objects = self.storage.list(&format!("{}/wal", backup.system_id), &first).await?;
+        let segments = objects
+            .iter()
+            .filter_map(|object| Segment::parse(object.name.strip_suffix(".gz")?));
+        contents.inventory.segments.extend(segments);
+        Ok(())
+    }
+
+    /// Returns a timeline with its ancestors.
+    pub(crate) async fn history(&self, system_id: &str, timeline: u32) -> Result<History, BackupError> {
+        let text = match timeline {
+            1 => Bytes::new(),
+            _ => self.history_text(system_id, timeline).await?,
+        };
+        Ok(History::parse(timeline, &String::from_utf8_lossy(&text)))
+    }
+
     /// Returns the base backups of a database, without listing its WAL.
-    pub(crate) async fn base_backups(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub async fn base_backups(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
         let mut contents = RepositoryContents::default();
         let base = format!("{system_id}/base");
         let mut ids = std::collections::BTreeSet::new();
-        for (name, _, _) in self.list(&base).await? {
+        let objects = self.list(&base).await?;
+        let names: std::collections::HashSet<&str> = objects.iter().map(|object| object.name.as_str()).collect();
+        let has_all_parts = |manifest: Manifest| {
+            let is_missing = |part: &&BackupPart| !names.contains(&*format!("{}/{}", manifest.id, part.name));
+            match manifest.parts.iter().find(is_missing) {
+                Some(part) => Err(UnusableReason::Damaged(format!("{} is missing", part.name))),
+                None => Ok(manifest),
+            }
+        };
+        for Object { name, .. } in &objects {
             let Some((id, file)) = name.split_once('/') else {
                 continue;
             };
             ids.insert(id.to_owned());
             let object = format!("{base}/{name}");
             if file == "manifest.json" {
-                match Manifest::parse(&self.get_required(&object).await?) {
+                let manifest = match self.get(&object).await {
+                    Ok(Some(text)) => Manifest::parse(&text).and_then(has_all_parts),
+                    // The backup is being removed.
+                    Ok(None) => continue,
+                    Err(BackupError::Damaged { reason, .. }) => Err(UnusableReason::Damaged(reason)),
+                    Err(error) => return Err(error),
+                };
+                match manifest {
                     Ok(manifest) => drop(contents.inventory.backups.insert(id.to_owned(), manifest)),
                     Err(unusable) => drop(contents.unusable.insert(id.to_owned(), unusable)),
                 }
             } else if file == "verified.json"
-                && let Ok(verified) = serde_json::from_slice(&self.get_required(&object).await?)
+                && let Some(text) = self.get_if_intact(&object).await?
+                && let Ok(verified) = serde_json::from_slice(&text)
             {
                 // If this file cannot be parsed, the backup counts as unverified.
                 contents.verified.insert(id.to_owned(), verified);
@@ -330,7 +381,7 @@ impl BackupRepository {
     }
 
     pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        let text = serde_json::to_vec_pretty(manifest).map_err(|error| BackupError::Other(error.to_string()))?;
+        let text = serde_json::to_vec_pretty(manifest).map_err(BackupError::other)?;
         let name = format!("{}/base/{}/manifest.json", manifest.system_id, manifest.id);
         self.put_immutable(&name, text.into()).await
     }
@@ -340,7 +391,7 @@ impl BackupRepository {
     /// # Errors
     /// Fails if the repository cannot be written.
     pub async fn set_verified(&self, manifest: &Manifest, verified: &Verified) -> Result<(), BackupError> {
-        let text = serde_json::to_vec(verified).map_err(|error| BackupError::Other(error.to_string()))?;
+        let text = serde_json::to_vec(verified).map_err(BackupError::other)?;
         let name = format!("{}/base/{}/verified.json", manifest.system_id, manifest.id);
         self.put_overwrite(&name, text.into()).await
     }
@@ -349,29 +400,12 @@ impl BackupRepository {
     pub(crate) async fn remove_backup(&self, system_id: &str, id: &str) -> Result<(), BackupError> {
         let dir = format!("{system_id}/base/{id}");
         self.remove(&format!("{dir}/manifest.json")).await?;
-        for (name, _, _) in self.list(&dir).await? {
-            self.remove(&format!("{dir}/{name}")).await?;
-        }
-        Ok(())
+        self.storage.remove_directory(&dir).await
     }
 
     pub(crate) async fn remove_segment(&self, system_id: &str, segment: Segment) -> Result<(), BackupError> {
         self.remove(&format!("{system_id}/wal/{}.gz", segment.name())).await
     }
-}
-
-fn open_directory(dir: &std::path::Path) -> Result<LocalFileSystem, BackupError> {
-    if !dir.exists() {
-        std::fs::create_dir_all(dir).map_err(BackupError::file("create", dir))?;
-        // The directory will contain all data in the database.
-        let private = std::fs::Permissions::from_mode(0o700);
-        std::fs::set_permissions(dir, private).map_err(BackupError::file("protect", dir))?;
-    }
-    let opened = LocalFileSystem::new_with_prefix(dir).map_err(|error| BackupError::Target {
-        target: dir.display().to_string(),
-        reason: error.to_string(),
-    })?;
-    Ok(opened.with_fsync(true).with_automatic_cleanup(true))
 }
 
 pub(crate) fn gzip(content: &[u8]) -> std::io::Result<Vec<u8>> {

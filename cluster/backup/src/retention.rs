@@ -50,7 +50,12 @@ pub async fn prune(
         .map(|backup| &backup.id);
     let is_abandoned = |id: &&String| newest.is_some_and(|newest| *id < newest);
     let incomplete: Vec<String> = contents.incomplete.iter().filter(is_abandoned).cloned().collect();
-    let (backups, segments) = contents.inventory.expired(keep);
+    let (mut backups, segments) = contents.inventory.expired(keep);
+    // A damaged backup stays for as long as an intact one of its age would.
+    let oldest_kept = contents.inventory.backups.keys().find(|id| !backups.contains(id));
+    let is_full = contents.inventory.backups.len() >= keep;
+    let is_expired = |id: &&String| is_full && oldest_kept.is_some_and(|oldest| *id < oldest);
+    backups.extend(contents.unusable.keys().filter(is_expired).cloned());
     for id in backups.iter().chain(&incomplete) {
         repository.remove_backup(system_id, id).await?;
     }

@@ -19,41 +19,39 @@ use conclave_postgres::{Database, LocalServer};
 use conclave_runtime::{Shutdown, Tasks, clock, progress};
 use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::Client;
 
 use crate::plan::next_segment;
 use crate::repository::run_blocking;
+use crate::session::{QUERY_TIMEOUT, connect, parse_lsn};
 use crate::state::StateArchiver;
+use crate::target_check::CheckedTarget;
 use crate::wal::{History, Segment, history_name};
 use crate::{ArchiveOptions, BackupError, BackupRepository, OwnerNameFn};
 
 /// Replication slot that retains WAL until it is archived.
-const SLOT: &str = "conclave_archive";
+pub(crate) const SLOT: &str = "conclave_archive";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a cluster that does not own the repository checks whether it has become the owner.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of gaps listed in the status.
-const MAX_REPORTED_GAPS: usize = 10;
+
+/// Returns the file that exists unless the slot was created by releases 1 to 3, which did so only after claiming a target.
+pub(crate) fn own_slot_marker(server: &LocalServer) -> std::path::PathBuf {
+    server.data.with_file_name("archive-slot")
+}
 
 /// Starts the task. `files` archives the cluster state before each segment.
 pub(crate) fn start(
     options: &ArchiveOptions,
+    target: CheckedTarget,
     files: StateArchiver,
+    status: watch::Sender<WalArchiveDetails>,
     tasks: &Tasks,
-) -> watch::Receiver<WalArchiveDetails> {
-    let (repository, owner, database) = (
-        options.repository.clone(),
-        Arc::clone(&options.owner),
-        options.database.clone(),
-    );
-    let (status, receiver) = watch::channel(WalArchiveDetails::default());
+) {
+    let database = options.database.clone();
     let task = WalArchiver {
-        repository,
-        owner,
+        target,
+        owner: Arc::clone(&options.owner),
         server: database.local().clone(),
         database,
         status,
@@ -61,14 +59,12 @@ pub(crate) fn start(
         client: None,
         progress: None,
         slot_dropped: false,
-        gap: None,
     };
     tasks.spawn_periodic("WAL archiver", crate::MAX_UPLOAD_AGE, task.run(tasks.shutdown()));
-    receiver
 }
 
 struct WalArchiver {
-    repository: BackupRepository,
+    target: CheckedTarget,
     owner: OwnerNameFn,
     database: Database,
     server: LocalServer,
@@ -79,12 +75,11 @@ struct WalArchiver {
     progress: Option<TimelineProgress>,
     /// Whether the slot has been dropped since this server became a standby.
     slot_dropped: bool,
-    /// End of the last gap, and the time of the last check for a backup from after it.
-    gap: Option<(Lsn, Instant)>,
 }
 
 struct TimelineProgress {
     epoch: u64,
+    repository: BackupRepository,
     system_id: String,
     history: History,
     archived: Option<Segment>,
@@ -176,6 +171,10 @@ impl WalArchiver {
             let (Some(client), Some(progress)) = (&self.client, &self.progress) else {
                 return Ok(());
             };
+            if self.target.repository().await? != progress.repository {
+                self.progress = None;
+                return Ok(());
+            }
             let sql = "SELECT pg_current_wal_flush_lsn()::text";
             let row = self
                 .query("read the current WAL position", client.query_one(sql, &[]))
@@ -184,7 +183,7 @@ impl WalArchiver {
             let dir = self.server.data.join("pg_wal");
             let present = list_segments(&dir)?;
             let Some(next) = next_segment(&progress.history, progress.archived, &present, flushed) else {
-                return self.clear_covered_gaps().await;
+                return Ok(());
             };
             if self.database.serving_epoch() != Some(epoch) {
                 return Ok(());
@@ -192,9 +191,10 @@ impl WalArchiver {
             let Some(content) = read_segment(&dir, next.segment).await? else {
                 continue;
             };
-            self.repository.claim(&progress.system_id, &(self.owner)()).await?;
+            progress.repository.claim(&progress.system_id, &(self.owner)()).await?;
             self.files.flush(next.segment.end()).await;
-            self.repository
+            progress
+                .repository
                 .put_segment(&progress.system_id, next.segment, content)
                 .await?;
             let sql = "SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)";
@@ -215,9 +215,6 @@ impl WalArchiver {
     fn archived(&mut self, segment: Segment, lost: Option<(u64, u64)>) {
         let Some(progress) = &mut self.progress else { return };
         progress.archived = Some(segment);
-        if lost.is_some() {
-            self.gap = Some((segment.start(), Instant::now()));
-        }
         let lost = lost.map(|(first, last)| {
             let name = |number| progress.history.segment(number).name();
             format!("{} to {}", name(first), name(last))
@@ -234,29 +231,7 @@ impl WalArchiver {
             status.timeline = timeline;
             status.archived_until = segment.end();
             status.archived_at = Some(clock::now());
-            status.gaps.extend(lost);
-            let excess = status.gaps.len().saturating_sub(MAX_REPORTED_GAPS);
-            status.gaps.drain(..excess);
         });
-    }
-
-    /// Clears the reported gaps once a backup from after the last gap exists.
-    async fn clear_covered_gaps(&mut self) -> Result<(), BackupError> {
-        let (Some((end, checked_at)), Some(progress)) = (self.gap, &self.progress) else {
-            return Ok(());
-        };
-        if checked_at.elapsed() < GAP_CHECK_INTERVAL {
-            return Ok(());
-        }
-        let contents = self.repository.contents(&progress.system_id).await?;
-        let mut backups = contents.inventory.backups.values();
-        if backups.any(|backup| backup.start_lsn >= end) {
-            self.gap = None;
-            self.update_status(|status| status.gaps.clear());
-        } else {
-            self.gap = Some((end, Instant::now()));
-        }
-        Ok(())
     }
 
     async fn drop_slot(&self) -> Result<(), BackupError> {
@@ -288,20 +263,27 @@ impl WalArchiver {
         let row = self.query("inspect the WAL", client.query_one(sql, &[&SLOT])).await?;
         let (system_id, timeline): (String, i32) = (row.get(0), row.get(1));
         let slot: Option<String> = row.get(2);
-        if let Err(rejected) = self.repository.claim(&system_id, &(self.owner)()).await {
-            if matches!(rejected, BackupError::Claimed { .. }) {
-                // The slot would retain WAL that is never archived.
-                self.drop_slot().await?;
-            }
-            return Err(rejected);
+        // The slot comes first, so that it retains the WAL while the target is unreachable.
+        if slot.is_none() {
+            let marker = own_slot_marker(&self.server);
+            let written = tokio::fs::write(&marker, "").await;
+            written.map_err(BackupError::file("write", &marker))?;
         }
         if slot.is_none_or(|status| status == "lost") {
             self.recreate_slot().await?;
         }
+        let repository = match self.claim(&system_id).await {
+            Err(rejected @ BackupError::Claimed { .. }) => {
+                // The slot would retain WAL that is never archived.
+                self.drop_slot().await?;
+                return Err(rejected);
+            }
+            claimed => claimed?,
+        };
         let timeline = u32::try_from(timeline).unwrap_or(0);
         let dir = self.server.data.join("pg_wal");
-        let history = archive_histories(&self.repository, &system_id, timeline, &dir).await?;
-        let contents = self.repository.contents(&system_id).await?;
+        let history = archive_histories(&repository, &system_id, timeline, &dir).await?;
+        let contents = repository.contents(&system_id).await?;
         let archived = history.last_of(&contents.inventory.segments);
         self.update_status(|status| {
             status.active = true;
@@ -311,10 +293,17 @@ impl WalArchiver {
         });
         Ok(TimelineProgress {
             epoch,
+            repository,
             system_id,
             history,
             archived,
         })
+    }
+
+    async fn claim(&self, system_id: &str) -> Result<BackupRepository, BackupError> {
+        let repository = self.target.repository().await?;
+        repository.claim(system_id, &(self.owner)()).await?;
+        Ok(repository)
     }
 }
 
@@ -368,33 +357,4 @@ async fn read_segment(dir: &Path, segment: Segment) -> Result<Option<Bytes>, Bac
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         read => read.map_err(BackupError::file("read", path)),
     }
-}
-
-pub(crate) fn parse_lsn(text: &str) -> Result<Lsn, BackupError> {
-    text.parse()
-        .map_err(|error: conclave_cluster_state::database::MalformedLsn| BackupError::Other(error.to_string()))
-}
-
-pub(crate) async fn connect(server: &LocalServer) -> Result<Client, BackupError> {
-    let mut config = tokio_postgres::Config::new();
-    config
-        .host_path(&server.socket_dir)
-        .port(server.port)
-        .user(conclave_postgres::SUPERUSER)
-        .password(&server.password)
-        .dbname("postgres")
-        .application_name("conclave archiver")
-        .options("-c statement_timeout=0")
-        .connect_timeout(CONNECT_TIMEOUT);
-    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, config.connect(NoTls));
-    let (client, connection) = connecting
-        .await
-        .map_err(|_| BackupError::Timeout("connecting to the server"))?
-        .map_err(BackupError::query("connect"))?;
-    Tasks::new("WAL archiver").spawn("archiver session", async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "the archiver's session has ended");
-        }
-    });
-    Ok(client)
 }

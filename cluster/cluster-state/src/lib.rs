@@ -8,6 +8,7 @@
 //! This crate does not depend on Raft, the network, files, clocks, randomness or blueprints. Timestamps in proposals
 //! come from the proposer's clock. They are used only for information and for token expiry, never for ordering.
 
+pub mod backup;
 mod condition;
 pub mod consul;
 pub mod database;

@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::backup::{BackupProgress, BackupVerification, KnownTarget, RestoreHold};
 use crate::{ClientFacingCa, ClusterState, Command, MemberGeneration, NodeCondition, NodeId, NodeMove};
 
 /// The password hash of the first administrator.
@@ -52,6 +53,18 @@ pub const ROLLING_RESTART_CANCELLED: Setting<String> = Setting::new("rolling_res
 pub const WEBHOOK_POSITION: SettingFamily<u64> = SettingFamily::new("history.webhook.");
 /// The ID of the latest drill, and whether it passed.
 pub const LATEST_DRILL: Setting<(u64, bool)> = Setting::new("drill.latest");
+/// The backup target that the cluster uses.
+pub const BACKUP_TARGET: Setting<KnownTarget> = Setting::new("backup.target");
+/// The names of the secrets keys in the latest file that `conclave cluster backup` has written.
+pub const STATE_BACKUP_KEYS: Setting<Vec<String>> = Setting::new("backup.state_backup_keys");
+/// How far the backups reach.
+pub const BACKUP_PROGRESS: Setting<BackupProgress> = Setting::new("backup.status.progress");
+/// The latest trial restore.
+pub const BACKUP_VERIFICATION: Setting<BackupVerification> = Setting::new("backup.status.verification");
+/// The error of the last attempt to remove old backups, until an attempt succeeds.
+pub const BACKUP_PRUNE_ERROR: Setting<String> = Setting::new("backup.status.prune_error");
+/// The hold of a restored cluster, until an operator releases it.
+pub const RESTORE_HOLD: Setting<RestoreHold> = Setting::new("restore.hold");
 
 /// The encryption keys of secrets, by ID.
 pub const fn secrets_key<T>() -> SettingFamily<T> {
@@ -90,7 +103,12 @@ pub const fn drill_lock<T>() -> Setting<T> {
 
 /// Returns whether a setting is a record that the cluster keeps, and not something that configures it.
 pub fn is_record(key: &str) -> bool {
-    key.starts_with("history.") || key.starts_with("drill.")
+    key.starts_with("history.") || key.starts_with("drill.") || is_backup_status(key)
+}
+
+/// Returns whether a setting describes the backups, and so changes with every archived WAL segment.
+pub fn is_backup_status(key: &str) -> bool {
+    key.starts_with("backup.status.")
 }
 
 /// The key of a setting whose value is a `T`.
@@ -212,6 +230,12 @@ impl ClusterState {
             self.setting(&SECRETS_ROTATION).err(),
             self.setting(&ROLLING_RESTART_CANCELLED).err(),
             self.setting(&LATEST_DRILL).err(),
+            self.setting(&BACKUP_TARGET).err(),
+            self.setting(&STATE_BACKUP_KEYS).err(),
+            self.setting(&BACKUP_PROGRESS).err(),
+            self.setting(&BACKUP_VERIFICATION).err(),
+            self.setting(&BACKUP_PRUNE_ERROR).err(),
+            self.setting(&RESTORE_HOLD).err(),
         ];
         errors.extend(self.nodes().keys().flat_map(|node| self.node_setting_errors(*node)));
         let parameters = self

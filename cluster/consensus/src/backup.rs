@@ -83,7 +83,11 @@ impl Backup {
         Self { about: metadata, state }
     }
 
-    pub(crate) fn cluster_key(&self) -> Result<ClusterKey, ConsensusError> {
+    /// Returns the key that decrypts the other keys in the state.
+    ///
+    /// # Errors
+    /// Fails if the key has the wrong length.
+    pub fn cluster_key(&self) -> Result<ClusterKey, ConsensusError> {
         Ok(ClusterKey::from_bytes(&self.about.cluster_key)?)
     }
 }

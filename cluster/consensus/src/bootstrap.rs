@@ -65,10 +65,20 @@ fn bootstrap_file(data_dir: &Path) -> PathBuf {
 /// # Errors
 /// Fails if the node already belongs to a cluster, or the files cannot be written.
 pub fn bootstrap_cluster(options: &BootstrapOptions) -> Result<BootstrappedCluster, ConsensusError> {
+    bootstrap_cluster_with_key(options, ClusterKey::generate()?)
+}
+
+/// Like [`bootstrap_cluster`], for a caller that has encrypted some of the settings with a new cluster key.
+///
+/// # Errors
+/// The same as [`bootstrap_cluster`].
+pub fn bootstrap_cluster_with_key(
+    options: &BootstrapOptions,
+    cluster_key: ClusterKey,
+) -> Result<BootstrappedCluster, ConsensusError> {
     ensure_no_identity(&options.data_dir)?;
     let cluster_id = uuid::Uuid::new_v4().to_string();
     let authority = CertificateAuthority::create(&cluster_id)?;
-    let cluster_key = ClusterKey::generate()?;
     let (key_pem, request) = new_key_and_request(&options.node_name)?;
     let certificate_pem = authority.sign(
         &request,

@@ -56,7 +56,10 @@ mod wire;
 
 pub use addresses::set_addresses;
 pub use backup::{Backup, StateBackupMetadata, read_backup};
-pub use bootstrap::{BootstrapOptions, BootstrappedCluster, JoinOptions, bootstrap_cluster, identity_dir, join};
+pub use bootstrap::{
+    BootstrapOptions, BootstrappedCluster, JoinOptions, bootstrap_cluster, bootstrap_cluster_with_key, identity_dir,
+    join,
+};
 pub use conclave_cluster_state::NodeCondition;
 pub use drain::is_drained;
 pub use error::ConsensusError;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use conclave_cluster_state::backup::{KnownTarget, RestoreHold};
 use conclave_cluster_state::database::DatabaseState;
+use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD};
 use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
 use conclave_proto::operator::operator_client::OperatorClient;
 use conclave_proto::operator::operator_server::Operator;
@@ -49,6 +51,12 @@ pub struct Inspection {
     /// The conditions that the nodes have reported.
     #[serde(default)]
     pub conditions: BTreeMap<NodeId, NodeCondition>,
+    /// The backup target that the cluster uses.
+    #[serde(default)]
+    pub backup_target: Option<KnownTarget>,
+    /// The hold after a restore.
+    #[serde(default)]
+    pub restore_hold: Option<RestoreHold>,
 }
 
 fn next_authority(state: &ClusterState) -> Option<String> {
@@ -80,6 +88,9 @@ impl Inspection {
             database: state.database().clone(),
             certificate_generation: state.certificate_generation(),
             next_authority: next_authority(state),
+            // The status reports a setting that cannot be decoded.
+            backup_target: state.setting(&BACKUP_TARGET).ok().flatten(),
+            restore_hold: state.setting(&RESTORE_HOLD).ok().flatten(),
             conditions: state
                 .nodes()
                 .keys()

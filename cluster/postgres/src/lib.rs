@@ -42,7 +42,7 @@ use manager_role::ManagerRole;
 use network::{Acceptor, Clients, Network};
 use service::DriverClients;
 
-pub use driver::programs_dir;
+pub use driver::{programs_dir, programs_dir_of};
 pub use error::DatabaseError;
 pub use external::{ExternalDatabase, ExternalOptions};
 pub use local::LocalServer;

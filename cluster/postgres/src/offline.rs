@@ -56,11 +56,6 @@ impl StoppedDatabase {
         self.programs.layout.restore_marker().exists()
     }
 
-    /// Returns the directory of the PostgreSQL binaries.
-    pub fn bin(&self) -> &Path {
-        self.programs.layout.bin()
-    }
-
     /// Returns a directory for sockets that only the server's account can access.
     pub fn socket_dir(&self) -> &Path {
         &self.programs.layout.socket_dir

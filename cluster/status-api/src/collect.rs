@@ -132,6 +132,10 @@ impl StatusCollector {
             minority: !leadership.has_quorum,
             failure_tolerance: 0,
             failover_paused: is_failover_paused(state),
+            held: state.is_held(),
+            recovery_point: state
+                .backup_progress()
+                .and_then(|progress| Some(progress.recovery_point?.time)),
             leader: leader.and_then(|id| name_of(id).map(|name| LeaderStatus { id, name })),
             term: leadership.term,
             database: state.database().replication_config.clone(),

@@ -191,6 +191,30 @@ cause_codes! {
     NoBaseBackup = "no_base_backup", Warning,
         "A backup target is configured, but it has no backup to restore.",
         "Run `conclave backup create`, and set `backup.schedule`.";
+    BackupTargetUnusable = "backup_target_unusable", Warning,
+        "A node lacks the cluster's backup target or passphrase, so it archives nothing while it has the primary.",
+        "Give the node the same `backup` section and passphrase as the others, and check the mount. To change either \
+         deliberately, run `conclave backup change-target` or `conclave backup change-passphrase`.";
+    RecoveryPointLate = "recovery_point_late", Warning,
+        "Recent changes cannot be restored from the backups.",
+        "Repair the other causes of the backups first. Otherwise, check the speed of the link to `backup.target`, and \
+         run `conclave backup create`.";
+    PruningFailing = "pruning_failing", Warning,
+        "Old backups cannot be removed, so the backup target keeps growing.",
+        "Allow the nodes to delete objects in `backup.target`. The primary's node retries every five minutes.";
+    VerificationFailed = "verification_failed", Warning,
+        "The last trial restore has failed.",
+        "Run `conclave backup verify` for the reason. The warning ends when a trial restore passes.";
+    KeyWithoutBackup = "key_without_backup", Warning,
+        "No backup contains the key that secrets are encrypted with.",
+        "Set `backup.passphrase_file` on all nodes, or run `conclave cluster backup` again.";
+    SecretsUnreadable = "secrets_unreadable", Warning,
+        "No key of this cluster can decrypt some secrets.",
+        "The leader's log names them. Create them again, or repeat the restore with a backup that has their key.";
+    RestoreHeld = "restore_held", Warning,
+        "The cluster was restored from another cluster's backups, and starts nothing automatically.",
+        "If the other cluster is permanently gone, run `conclave backup claim`. `conclave backup hold list` shows the \
+         held work.";
     FrequentElections = "frequent_elections", Warning,
         "Running leaders were replaced at least five times in five minutes.",
         "Check `conclave_threads_starved_total` and the round-trip time. Add CPU cores, or raise `timeout_scale`.";

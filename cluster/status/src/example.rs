@@ -92,6 +92,8 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         minority: false,
         failure_tolerance: 0,
         failover_paused: false,
+        held: false,
+        recovery_point: None,
         leader: Some(LeaderStatus {
             id: NodeId(1),
             name: "node1".into(),

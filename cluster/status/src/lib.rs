@@ -6,6 +6,7 @@
 //! This crate does no I/O. `conclave-status-api` collects and serves the status.
 
 mod assess;
+mod backup_risks;
 mod cause_code;
 pub mod clock_skew;
 pub mod details;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::backup_risks::backup_problems;
 use crate::details::StoreDetails;
 use crate::{Cause, CauseCode, ClusterStatus, NodeReport};
 
@@ -32,25 +33,6 @@ pub(crate) fn cluster_problems(status: &ClusterStatus) -> Vec<Cause> {
         problems.extend(status.reports().filter_map(NodeReport::store).find_map(check));
     }
     problems.extend(differing_settings(status));
-    problems
-}
-
-fn backup_problems(status: &ClusterStatus) -> Vec<Cause> {
-    let backups = || {
-        status
-            .reports()
-            .filter_map(NodeReport::archive)
-            .map(|archive| &archive.backup)
-    };
-    let mut problems = Vec::new();
-    if backups().any(|backup| backup.count == Some(0)) {
-        let why = "there is no base backup, so the archive cannot be restored";
-        problems.push(Cause::new(CauseCode::NoBaseBackup, "cluster/backup", why, None));
-    }
-    if let Some(backup) = backups().find(|backup| !backup.from_future.is_empty()) {
-        let why = format!("backups are dated in the future: {}", backup.from_future.join(", "));
-        problems.push(Cause::new(CauseCode::BackupFromFuture, "cluster/backup", why, None));
-    }
     problems
 }
 

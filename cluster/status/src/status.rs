@@ -114,6 +114,12 @@ pub struct ClusterStatus {
     /// Whether an operator has paused automatic failover.
     #[serde(default)]
     pub failover_paused: bool,
+    /// Whether the cluster was restored from another cluster's backups, and starts nothing automatically.
+    #[serde(default)]
+    pub held: bool,
+    /// The latest time to which the database, the files and the keys can all be restored from the backups.
+    #[serde(default)]
+    pub recovery_point: Option<jiff::Timestamp>,
     /// The leader. It is absent while the responding node has no quorum.
     pub leader: Option<LeaderStatus>,
     /// The Raft term.

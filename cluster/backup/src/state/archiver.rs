@@ -12,8 +12,9 @@ use tokio_postgres::Client;
 
 use super::sampler::{self, Queue, Sample};
 use super::writer::Writer;
-use crate::schedule::BackupStatus;
-use crate::wal_archiver::connect;
+use crate::monitor::BackupStatus;
+use crate::session::{commit_marker, connect};
+use crate::target_check::CheckedTarget;
 use crate::{ArchiveOptions, BackupError};
 
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,17 +25,30 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time for which the WAL archiver waits for a large upload.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The progress of the task.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StateStatus {
+    pub(crate) details: StateArchiveDetails,
+    /// Every change before this position is archived, with the contents of its files.
+    pub(crate) complete_until: Lsn,
+}
+
 /// Handle to the state archiver task.
 pub(crate) struct StateArchiver {
     /// The position up to which the WAL archiver needs the state.
     flush_target: watch::Sender<Lsn>,
-    status: watch::Receiver<StateArchiveDetails>,
+    status: watch::Receiver<StateStatus>,
     /// The task's archived position when a flush last timed out.
     stalled_at: std::sync::Mutex<Option<Lsn>>,
 }
 
 impl StateArchiver {
-    pub(crate) fn start(options: &ArchiveOptions, backups: watch::Receiver<BackupStatus>, tasks: &Tasks) -> Self {
+    pub(crate) fn start(
+        options: &ArchiveOptions,
+        target: CheckedTarget,
+        backups: watch::Receiver<BackupStatus>,
+        tasks: &Tasks,
+    ) -> Self {
         let (flush_target, status) = (watch::Sender::new(Lsn(0)), watch::Sender::default());
         let archiver = Self {
             flush_target: flush_target.clone(),
@@ -43,6 +57,7 @@ impl StateArchiver {
         };
         let task = StateArchiverTask {
             options: options.clone(),
+            target,
             backups,
             flush_target,
             status,
@@ -53,7 +68,7 @@ impl StateArchiver {
         archiver
     }
 
-    pub(crate) fn status(&self) -> watch::Receiver<StateArchiveDetails> {
+    pub(crate) fn status(&self) -> watch::Receiver<StateStatus> {
         self.status.clone()
     }
 
@@ -67,11 +82,12 @@ impl StateArchiver {
                 .unwrap_or_else(std::sync::PoisonError::into_inner)
         };
         let mut status = self.status.clone();
-        let before = status.borrow().archived_until;
+        let before = status.borrow().details.archived_until;
         if *stalled_at() == Some(before) {
             return;
         }
-        let is_done = |status: &StateArchiveDetails| status.archived_until >= position || status.error.is_some();
+        let is_done =
+            |StateStatus { details, .. }: &StateStatus| details.archived_until >= position || details.error.is_some();
         if tokio::time::timeout(FLUSH_TIMEOUT, status.wait_for(is_done))
             .await
             .is_err()
@@ -83,16 +99,20 @@ impl StateArchiver {
 
 struct StateArchiverTask {
     options: ArchiveOptions,
+    target: CheckedTarget,
     backups: watch::Receiver<BackupStatus>,
     flush_target: watch::Sender<Lsn>,
-    status: watch::Sender<StateArchiveDetails>,
+    status: watch::Sender<StateStatus>,
 }
 
 /// Pending work, which is preserved when the writer is reopened after an error.
 struct Backlog {
     queue: watch::Sender<Queue>,
-    /// IDs of the newest backup after which a full record was written, and of the oldest backup at the last pruning.
-    seen_backups: (Option<String>, Option<String>),
+    /// The ID of the newest backup after which a full record was written.
+    newest_backup: Option<String>,
+    /// The ID of the oldest backup at the last successful pruning.
+    pruned_for: Option<String>,
+    prune_failed_at: Option<Instant>,
 }
 
 impl StateArchiverTask {
@@ -110,7 +130,7 @@ impl StateArchiverTask {
                     Err(error) = self.archive() => self.report_error(&error),
                 }
             } else {
-                self.status.send_replace(StateArchiveDetails::default());
+                self.status.send_replace(StateStatus::default());
                 self.flush_target.send_replace(Lsn(0));
                 progress::record_success();
             }
@@ -120,10 +140,10 @@ impl StateArchiverTask {
 
     fn report_error(&self, error: &BackupError) {
         let text = format!("failed to archive files: {error}");
-        if self.status.borrow().error.as_ref() != Some(&text) {
+        if self.status.borrow().details.error.as_ref() != Some(&text) {
             tracing::warn!(%error, "failed to archive files; retrying");
         }
-        self.status.send_modify(|status| status.error = Some(text));
+        self.status.send_modify(|status| status.details.error = Some(text));
     }
 
     async fn archive(&self) -> Result<Infallible, BackupError> {
@@ -139,16 +159,18 @@ impl StateArchiverTask {
         let queue = watch::Sender::default();
         let mut backlog = Backlog {
             queue: queue.clone(),
-            seen_backups: (None, None),
+            newest_backup: None,
+            pruned_for: None,
+            prune_failed_at: None,
         };
         let writing = async {
             let mut backoff = Backoff::new(ROLE_POLL_INTERVAL, RETRY_INTERVAL);
             loop {
-                let Err(error) = self
-                    .write(&database, &system_id, timeline.unsigned_abs(), &mut backlog)
-                    .await;
-                self.report_error(&error);
-                tokio::time::sleep(backoff.next_delay()).await;
+                let written = self.write(&database, &system_id, timeline.unsigned_abs(), &mut backlog);
+                if let Err(error) = written.await {
+                    self.report_error(&error);
+                    self.target.changed_or(backoff.next_delay()).await;
+                }
             }
         };
         tokio::select! {
@@ -157,16 +179,18 @@ impl StateArchiverTask {
         }
     }
 
+    /// Writes until an error occurs, or the target or its passphrase changes.
     async fn write(
         &self,
         database: &Client,
         system_id: &str,
         timeline: u32,
         backlog: &mut Backlog,
-    ) -> Result<Infallible, BackupError> {
-        let mut writer = Writer::open(&self.options, system_id, timeline).await?;
+    ) -> Result<(), BackupError> {
+        let repository = self.target.repository().await?;
+        let mut writer = Writer::open(&self.options, repository, system_id, timeline).await?;
         let mut samples = Vec::new();
-        let failed = self.write_samples(&mut writer, database, backlog, &mut samples).await;
+        let result = self.write_samples(&mut writer, database, backlog, &mut samples).await;
         // The next writer begins with a full record, for which it needs at least one sample.
         if samples.is_empty() {
             samples.extend(writer.last().cloned());
@@ -174,7 +198,7 @@ impl StateArchiverTask {
         backlog
             .queue
             .send_modify(|queue| drop(queue.samples.splice(..0, samples)));
-        failed
+        result
     }
 
     /// Archives samples as they arrive. After an error, `samples` holds the samples that were being written.
@@ -184,16 +208,17 @@ impl StateArchiverTask {
         database: &Client,
         backlog: &mut Backlog,
         samples: &mut Vec<Sample>,
-    ) -> Result<Infallible, BackupError> {
+    ) -> Result<(), BackupError> {
         let interval = self.options.interval.min(MAX_WRITE_INTERVAL);
         let (mut written_at, mut retried_at) = (None::<Instant>, Instant::now());
+        let mut checked_at = Instant::now();
         let mut queue = backlog.queue.subscribe();
-        loop {
+        while self.target.repository().await? == writer.repository {
             let (has_samples, sampled) = {
                 let queue = queue.borrow_and_update();
                 (!queue.samples.is_empty(), queue.complete_until)
             };
-            let (flush_target, archived) = (*self.flush_target.borrow(), self.status.borrow().archived_until);
+            let (flush_target, archived) = (*self.flush_target.borrow(), self.status.borrow().details.archived_until);
             let is_flush_requested =
                 flush_target > archived && sampled.is_some_and(|sampled| sampled.lsn >= flush_target);
             let is_due = has_samples && written_at.is_none_or(|at| at.elapsed() >= interval);
@@ -205,65 +230,77 @@ impl StateArchiverTask {
                 });
                 writer.write(samples, complete_until).await?;
                 if !std::mem::take(samples).is_empty() {
-                    mark_wal(database).await?;
+                    // The WAL archive then advances past a change of files even if the database is idle.
+                    commit_marker(database).await?;
                 }
                 written_at = Some(Instant::now());
                 self.status.send_modify(|status| {
-                    (status.archived_until, status.archived_at) = (complete_until.lsn, Some(clock::now()));
-                    (status.error, status.has_keys, status.warning) = (None, writer.has_keys(), warning(writer));
+                    status.details.archived_until = complete_until.lsn;
+                    status.details.archived_at = Some(clock::now());
+                    status.details.error = None;
+                    status.details.has_keys = writer.has_keys();
                 });
+                self.report_missing(writer);
             }
-            if retried_at.elapsed() >= RETRY_INTERVAL {
+            if retried_at.elapsed() >= RETRY_INTERVAL && written_at.is_some() {
                 writer.retry().await?;
                 retried_at = Instant::now();
-                self.status
-                    .send_modify(|status| (status.has_keys, status.warning) = (writer.has_keys(), warning(writer)));
+                self.report_missing(writer);
+            }
+            if writer.last().is_some() && checked_at.elapsed() >= self.options.retry_delay() {
+                writer.check_archived().await?;
+                checked_at = Instant::now();
             }
             if writer.last().is_some() {
-                self.handle_backup_changes(writer, &mut backlog.seen_backups).await?;
+                self.handle_backup_changes(writer, backlog).await?;
             }
             progress::record_success();
             // The sampler changes the queue at least twice a second, and `backlog` holds a sender.
             let _open = queue.changed().await;
         }
+        Ok(())
+    }
+
+    fn report_missing(&self, writer: &Writer<'_>) {
+        let count = writer.missing.len();
+        // The status is public, so only the log names the file.
+        let warning = writer.missing.first().map(|first| {
+            if self.status.borrow().details.warning.is_none() {
+                tracing::warn!(count, %first, "failed to archive files that no reachable node has; retrying");
+            }
+            format!("failed to archive {count} files, because no reachable node has their contents")
+        });
+        self.status.send_modify(|status| {
+            if warning.is_none() {
+                status.complete_until = status.details.archived_until;
+            }
+            status.details.warning = warning;
+        });
     }
 
     /// Writes a full record after each new base backup, and prunes after the oldest one has been removed.
-    async fn handle_backup_changes(
-        &self,
-        writer: &mut Writer<'_>,
-        seen: &mut (Option<String>, Option<String>),
-    ) -> Result<(), BackupError> {
-        let BackupStatus { details, oldest } = self.backups.borrow().clone();
-        let newest = details.id;
-        if newest.is_some() && newest != seen.0 {
+    async fn handle_backup_changes(&self, writer: &mut Writer<'_>, backlog: &mut Backlog) -> Result<(), BackupError> {
+        let BackupStatus { details, oldest, .. } = self.backups.borrow().clone();
+        if details.id.is_some() && details.id != backlog.newest_backup {
             writer.write_full().await?;
-            seen.0 = newest;
+            backlog.newest_backup = details.id;
         }
-        if let Some(oldest) = oldest.filter(|oldest| seen.1.as_ref() != Some(&oldest.id)) {
-            // A repository that forbids deletion must not block archiving, so pruning is attempted only once per
-            // backup.
-            seen.1 = Some(oldest.id.clone());
-            writer.prune(&oldest).await?;
+        // A repository that forbids deletion must not block archiving.
+        let may_retry = backlog
+            .prune_failed_at
+            .is_none_or(|at| at.elapsed() >= self.options.retry_delay());
+        let Some(oldest) = oldest.filter(|oldest| may_retry && backlog.pruned_for.as_ref() != Some(&oldest.id)) else {
+            return Ok(());
+        };
+        let error = writer.prune(&oldest).await.err().map(|error| error.to_string());
+        match &error {
+            Some(error) => {
+                tracing::warn!(error, "failed to remove archived files that no backup needs; retrying");
+                backlog.prune_failed_at = Some(Instant::now());
+            }
+            None => backlog.pruned_for = Some(oldest.id),
         }
+        self.status.send_modify(|status| status.details.prune_error = error);
         Ok(())
     }
-}
-
-fn warning(writer: &Writer<'_>) -> Option<String> {
-    writer.keys_error.clone().or_else(|| {
-        let (first, count) = (writer.missing.first()?, writer.missing.len());
-        Some(format!(
-            "failed to archive {count} files, such as {first}, because no reachable node has their contents"
-        ))
-    })
-}
-
-/// Commits an empty transaction. The WAL archive then advances past a change of files even if the database is idle.
-async fn mark_wal(database: &Client) -> Result<(), BackupError> {
-    let sql = "BEGIN; SET LOCAL synchronous_commit = local; SELECT txid_current(); COMMIT";
-    database
-        .batch_execute(sql)
-        .await
-        .map_err(BackupError::query("mark the WAL"))
 }

@@ -1,4 +1,4 @@
-//! File contents in the backup repository. Each chunk is stored once, under its hash.
+//! File contents in the backup repository. Each chunk is stored once, under a name that follows from its hash.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -62,18 +62,26 @@ pub(super) async fn walk(
         .collect())
 }
 
-fn object(system_id: &str, hash: ContentHash) -> String {
-    let name = hash.to_string();
+/// The name of a chunk in a repository. It is the chunk's hash unless the repository is encrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct ChunkName(ContentHash);
+
+fn object(system_id: &str, name: ChunkName) -> String {
+    let name = name.0.to_string();
     format!("{system_id}/chunks/{}/{name}", &name[..2])
 }
 
 impl BackupRepository {
-    pub(super) async fn chunks(&self, system_id: &str) -> Result<HashSet<ContentHash>, BackupError> {
+    pub(super) fn chunk_name(&self, hash: ContentHash) -> ChunkName {
+        ChunkName(self.key().map_or(hash, |key| key.chunk_name(hash)))
+    }
+
+    pub(super) async fn chunks(&self, system_id: &str) -> Result<HashSet<ChunkName>, BackupError> {
         let objects = self.list(&format!("{system_id}/chunks")).await?;
-        Ok(objects
+        let hashes = objects
             .iter()
-            .filter_map(|(name, ..)| ContentHash::from_text(name.split_once('/')?.1))
-            .collect())
+            .filter_map(|object| ContentHash::from_text(object.name.split_once('/')?.1));
+        Ok(hashes.map(ChunkName).collect())
     }
 
     pub(super) async fn put_chunk(
@@ -82,7 +90,7 @@ impl BackupRepository {
         hash: ContentHash,
         content: Bytes,
     ) -> Result<(), BackupError> {
-        let name = object(system_id, hash);
+        let name = object(system_id, self.chunk_name(hash));
         let compressed = run_blocking(move || gzip(&content))
             .await
             .map_err(BackupError::file("compress", &name))?;
@@ -91,7 +99,7 @@ impl BackupRepository {
 
     /// Returns a chunk, or `None` if it is missing or damaged.
     pub(super) async fn chunk(&self, system_id: &str, hash: ContentHash) -> Result<Option<Bytes>, BackupError> {
-        let Some(stored) = self.get(&object(system_id, hash)).await? else {
+        let Some(stored) = self.get_if_intact(&object(system_id, self.chunk_name(hash))).await? else {
             return Ok(None);
         };
         let verified =
@@ -99,7 +107,7 @@ impl BackupRepository {
         Ok(verified.await.ok().flatten().map(Bytes::from))
     }
 
-    pub(super) async fn remove_chunk(&self, system_id: &str, hash: ContentHash) -> Result<(), BackupError> {
-        self.remove(&object(system_id, hash)).await
+    pub(super) async fn remove_chunk(&self, system_id: &str, name: ChunkName) -> Result<(), BackupError> {
+        self.remove(&object(system_id, name)).await
     }
 }

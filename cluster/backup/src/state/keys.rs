@@ -1,42 +1,30 @@
 //! The cluster's keys, CA and settings in the backup repository, encrypted with the operator's passphrase.
 //!
-//! An object consists of `CCK1`, a 32-byte salt, and the ChaCha20-Poly1305 ciphertext of a MessagePack [`Backup`]. The
-//! key is derived with Argon2id. The newest object works for every point in time, because a rotation keeps the old
-//! secrets keys.
-
-use std::path::Path;
+//! An object is a MessagePack [`Backup`]. In a target that is not encrypted as a whole, it is stored as `CCK1`, a
+//! 32-byte salt and the ChaCha20-Poly1305 ciphertext, with a key from Argon2id. The newest object works for every point
+//! in time, because a rotation keeps the old secrets keys.
 
 use argon2::{Algorithm, Argon2, Params, Version};
+use bytes::Bytes;
 use conclave_consensus::Backup;
 use conclave_net::EncryptionKey;
 
 use super::record::RecordName;
+use crate::passphrase::Passphrase;
 use crate::repository::run_blocking;
 use crate::{BackupError, BackupRepository};
 
 const MAGIC: &[u8] = b"CCK1";
 const SALT_BYTES: usize = 32;
-const PASSPHRASE_BYTES_MIN: usize = 12;
 /// Argon2 memory cost. The parameters are the second recommended option of RFC 9106, with a parallelism of 1.
 const ARGON2_KIB: u32 = 64 << 10;
 const ARGON2_PASSES: u32 = 3;
 
-fn unusable(path: &Path) -> impl Fn(String) -> BackupError {
-    let path = path.to_owned();
-    move |reason| BackupError::Passphrase {
-        path: path.clone(),
-        reason,
-    }
-}
-
-/// Reads the passphrase and strips the trailing line ending that editors add.
-fn read_passphrase(file: &Path) -> Result<Vec<u8>, String> {
-    let mut passphrase = std::fs::read(file).map_err(|error| format!("failed to read it: {error}"))?;
-    while passphrase.pop_if(|last| b"\r\n".contains(last)).is_some() {}
-    if passphrase.len() < PASSPHRASE_BYTES_MIN {
-        return Err(format!("it must contain at least {PASSPHRASE_BYTES_MIN} bytes"));
-    }
-    Ok(passphrase)
+/// The cluster state from a repository, which has no files.
+pub struct ArchivedKeys {
+    pub backup: Backup,
+    /// The number of newer versions that are damaged or have another passphrase.
+    pub skipped: usize,
 }
 
 fn derive(passphrase: &[u8], salt: &[u8]) -> Result<EncryptionKey, String> {
@@ -65,13 +53,14 @@ fn decrypt(stored: &[u8], passphrase: &[u8]) -> Result<Vec<u8>, String> {
     derive(passphrase, salt)?.open(ciphertext, MAGIC).map_err(wrong)
 }
 
-async fn with_passphrase<T: Send + 'static>(
-    file: &Path,
-    work: impl FnOnce(&[u8]) -> Result<T, String> + Send + 'static,
-) -> Result<T, BackupError> {
-    let path = file.to_owned();
-    let done = run_blocking(move || Ok(read_passphrase(&path).and_then(|passphrase| work(&passphrase)))).await;
-    done.map_err(BackupError::file("read", file))?.map_err(unusable(file))
+async fn with_passphrase(
+    passphrase: &Passphrase,
+    work: impl FnOnce(&[u8]) -> Result<Vec<u8>, String> + Send + 'static,
+) -> Result<Bytes, BackupError> {
+    let secret = passphrase.clone();
+    let done = run_blocking(move || Ok(work(secret.bytes()))).await;
+    let done = done.map_err(BackupError::other)?;
+    done.map(Bytes::from).map_err(|reason| passphrase.error(reason))
 }
 
 /// Returns the names of the objects, oldest first.
@@ -79,7 +68,7 @@ async fn objects(repository: &BackupRepository, system_id: &str) -> Result<Vec<S
     let listed = repository.list(&format!("{system_id}/keys")).await?;
     let mut names: Vec<String> = listed
         .into_iter()
-        .map(|(name, ..)| format!("{system_id}/keys/{name}"))
+        .map(|object| format!("{system_id}/keys/{}", object.name))
         .collect();
     names.sort_unstable();
     Ok(names)
@@ -95,20 +84,15 @@ pub(super) async fn write(
     system_id: &str,
     order: (u32, u64),
     backup: Backup,
-    file: &Path,
+    passphrase: &Passphrase,
 ) -> Result<(), BackupError> {
-    let encrypt_backup = move |passphrase: &[u8]| {
-        encrypt(
-            &rmp_serde::to_vec_named(&backup).map_err(|error| error.to_string())?,
-            passphrase,
-        )
+    let plain = run_blocking(move || rmp_serde::to_vec_named(&backup).map_err(std::io::Error::other)).await;
+    let plain = plain.map_err(BackupError::other)?;
+    let content = match repository.is_encrypted() {
+        true => plain.into(),
+        false => with_passphrase(passphrase, move |passphrase| encrypt(&plain, passphrase)).await?,
     };
-    repository
-        .put_overwrite(
-            &object(system_id, order),
-            with_passphrase(file, encrypt_backup).await?.into(),
-        )
-        .await
+    repository.put_overwrite(&object(system_id, order), content).await
 }
 
 /// Removes the objects before a record, except the newest one.
@@ -136,25 +120,42 @@ pub async fn has_keys(repository: &BackupRepository, system_id: &str) -> Result<
     Ok(!objects(repository, system_id).await?.is_empty())
 }
 
-/// Returns the newest archived cluster state, which has no files.
+/// Returns the newest archived cluster state that the passphrase decrypts.
 ///
 /// # Errors
-/// Fails if there is none or the passphrase does not decrypt it.
-pub async fn read_keys(
-    repository: &BackupRepository,
-    system_id: &str,
-    passphrase_file: &Path,
-) -> Result<Backup, BackupError> {
-    let none = || {
+/// Fails if there is none.
+pub async fn read_keys(repository: &BackupRepository, system_id: &str) -> Result<ArchivedKeys, BackupError> {
+    let no_passphrase = || BackupError::Other("backup.passphrase_file is not set".into());
+    let passphrase = repository.passphrase().ok_or_else(no_passphrase)?;
+    let mut first_error = None;
+    for (skipped, name) in objects(repository, system_id).await?.iter().rev().enumerate() {
+        match read_object(repository, name, passphrase).await {
+            Ok(backup) => return Ok(ArchivedKeys { backup, skipped }),
+            Err(error @ (BackupError::Passphrase { .. } | BackupError::Damaged { .. })) => {
+                first_error.get_or_insert(error);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| {
         BackupError::Other("the backup target has no keys, because the cluster had no backup.passphrase_file".into())
+    }))
+}
+
+async fn read_object(
+    repository: &BackupRepository,
+    name: &str,
+    passphrase: &Passphrase,
+) -> Result<Backup, BackupError> {
+    let stored = repository.get_required(name).await?;
+    let plain = match repository.is_encrypted() {
+        true => stored,
+        false => with_passphrase(passphrase, move |passphrase| decrypt(&stored, passphrase)).await?,
     };
-    let stored = repository
-        .get_required(&objects(repository, system_id).await?.pop().ok_or_else(none)?)
-        .await?;
-    let decrypt_backup = move |passphrase: &[u8]| {
-        rmp_serde::from_slice(&decrypt(&stored, passphrase)?).map_err(|error| error.to_string())
-    };
-    with_passphrase(passphrase_file, decrypt_backup).await
+    rmp_serde::from_slice(&plain).map_err(|error| BackupError::Damaged {
+        what: name.to_owned(),
+        reason: error.to_string(),
+    })
 }
 
 #[cfg(test)]
@@ -172,16 +173,5 @@ mod tests {
                 .contains("passphrase is wrong")
         );
         assert!(decrypt(&stored[..9], b"correct horse").unwrap_err().contains("damaged"));
-    }
-
-    #[test]
-    fn a_passphrase_needs_a_minimum_length_and_loses_its_line_ending() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let read = |text: &str| {
-            std::fs::write(file.path(), text).unwrap();
-            read_passphrase(file.path())
-        };
-        assert_eq!(read("correct horse\r\n").unwrap(), b"correct horse");
-        assert!(read("short\n").unwrap_err().contains("at least 12"));
     }
 }

@@ -13,8 +13,8 @@ mod sampler;
 mod selection;
 mod writer;
 
-pub(crate) use archiver::StateArchiver;
-pub use keys::{has_keys, read_keys};
+pub(crate) use archiver::{StateArchiver, StateStatus};
+pub use keys::{ArchivedKeys, has_keys, read_keys};
 pub use replay::Snapshot;
 pub use restore::{ArchivedState, archived_until, fetch_files, state_at};
 pub use selection::RestorePoint;

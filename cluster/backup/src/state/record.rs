@@ -161,7 +161,7 @@ impl BackupRepository {
     /// Returns the records of a database, oldest first.
     pub(super) async fn records(&self, system_id: &str) -> Result<Vec<RecordName>, BackupError> {
         let objects = self.list(&format!("{system_id}/state")).await?;
-        let names = objects.iter().filter_map(|(name, ..)| RecordName::parse(name));
+        let names = objects.iter().filter_map(|object| RecordName::parse(&object.name));
         Ok(names
             .map(|name| (name.order(), name))
             .collect::<BTreeMap<_, _>>()

@@ -1,6 +1,6 @@
 //! Rebuilds the files and Consul keys of a point in time from recorded changes. This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use conclave_cluster_state::consul::{ConsulCommand, KvWrite};
@@ -48,6 +48,12 @@ impl Snapshot {
         self.files
             .iter()
             .filter_map(|(path, entry)| Some((path.clone(), entry.file()?.clone())))
+    }
+
+    /// Returns the size of the distinct contents of the files.
+    pub fn content_bytes(&self) -> u64 {
+        let sizes: HashMap<_, _> = self.files().map(|(_, file)| (file.content, file.size)).collect();
+        sizes.values().sum()
     }
 
     /// Returns the number of Consul keys.

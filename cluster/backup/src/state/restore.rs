@@ -1,5 +1,6 @@
 //! Reads the archived state for the point in time to which a database was restored.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use super::replay::Snapshot;
 use super::selection::{RestorePoint, select};
 use crate::plan::Inventory;
 use crate::repository::run_blocking;
-use crate::{BackupError, BackupRepository};
+use crate::{BackupError, BackupRepository, ProgressFn, RestoreProgress};
 
 /// Chunks are stored in batches, because each batch needs only one disk sync.
 const BATCH_CHUNKS: usize = 256;
@@ -83,12 +84,16 @@ pub async fn fetch_files(
     system_id: &str,
     snapshot: &Snapshot,
     store: Option<StoppedChunkStore>,
+    report: &ProgressFn,
 ) -> Result<Vec<FilePath>, BackupError> {
     let download = Download {
         repository,
         system_id,
         store,
         batch: Mutex::default(),
+        report,
+        done: AtomicU64::new(0),
+        total: snapshot.content_bytes(),
     };
     let missing = walk(snapshot.files().collect(), &download).await?;
     download.store(None, 1).await?;
@@ -100,6 +105,10 @@ struct Download<'a> {
     system_id: &'a str,
     store: Option<StoppedChunkStore>,
     batch: Mutex<Vec<Bytes>>,
+    report: &'a ProgressFn,
+    /// The bytes that have been read, and the size of all contents.
+    done: AtomicU64,
+    total: u64,
 }
 
 impl Download<'_> {
@@ -129,6 +138,12 @@ impl Visitor for Download<'_> {
                 return Ok(Some(cached));
             }
             let content = self.repository.chunk(self.system_id, hash).await?;
+            let bytes = content.as_ref().map_or(0, Bytes::len) as u64;
+            let done = self.done.fetch_add(bytes, Ordering::Relaxed).min(self.total);
+            (self.report)(RestoreProgress::Files {
+                done,
+                total: self.total,
+            });
             self.store(content.clone(), BATCH_CHUNKS).await?;
             Ok(content)
         })

@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::database::Lsn;
+use conclave_cluster_state::settings::is_backup_status;
 use conclave_consensus::Consensus;
 use conclave_runtime::clock;
+use imbl::ordmap::DiffItem;
 use tokio::sync::watch;
 use tokio_postgres::Client;
 
 use super::record::Position;
 use crate::BackupError;
-use crate::wal_archiver::{QUERY_TIMEOUT, parse_lsn};
+use crate::session::{QUERY_TIMEOUT, parse_lsn};
 
 /// Maximum sampling interval. It is the precision with which files match the database after a restore.
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
@@ -55,8 +57,11 @@ impl Queue {
 
 /// Returns whether the part of the state that is archived under the passphrase differs.
 pub(super) fn keys_differ(old: &ClusterState, new: &ClusterState) -> bool {
-    let same_settings = old.settings().ptr_eq(new.settings()) || old.settings() == new.settings();
-    !same_settings
+    let is_archived = |change: DiffItem<'_, '_, String, serde_json::Value>| {
+        let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = change;
+        !is_backup_status(key)
+    };
+    old.settings().diff(new.settings()).any(is_archived)
         || old.certificate_generation() != new.certificate_generation()
         || !old.nodes().keys().eq(new.nodes().keys())
 }

@@ -10,7 +10,7 @@ use conclave_consensus::Backup;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::chunks::{CONCURRENCY, Visitor, walk};
+use super::chunks::{CONCURRENCY, ChunkName, Visitor, walk};
 use super::keys;
 use super::record::{Change, Position, RecordName};
 use super::sampler::{Sample, keys_differ};
@@ -23,11 +23,12 @@ const RECORDS_PER_FULL: usize = 2000;
 /// The only writer of a timeline's records. After an error, a new one must be opened.
 pub(super) struct Writer<'a> {
     options: &'a ArchiveOptions,
+    pub(super) repository: BackupRepository,
     system_id: &'a str,
     timeline: u32,
     next_number: u64,
     /// The chunks in the repository.
-    chunks: Mutex<HashSet<ContentHash>>,
+    chunks: Mutex<HashSet<ChunkName>>,
     /// The last archived sample.
     last: Option<Sample>,
     /// The position up to which that sample is known to have stayed current.
@@ -38,35 +39,34 @@ pub(super) struct Writer<'a> {
     since_full: usize,
     /// The files whose contents no reachable node had.
     pub(super) missing: Vec<FilePath>,
-    /// Reason why the keys are not archived. This error does not stop the archiving of files.
-    pub(super) keys_error: Option<String>,
 }
 
-fn lock(chunks: &Mutex<HashSet<ContentHash>>) -> MutexGuard<'_, HashSet<ContentHash>> {
+fn lock(chunks: &Mutex<HashSet<ChunkName>>) -> MutexGuard<'_, HashSet<ChunkName>> {
     chunks.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<'a> Writer<'a> {
     pub(super) async fn open(
         options: &'a ArchiveOptions,
+        repository: BackupRepository,
         system_id: &'a str,
         timeline: u32,
     ) -> Result<Self, BackupError> {
-        options.repository.claim(system_id, &(options.owner)()).await?;
-        let records = options.repository.records(system_id).await?;
+        repository.claim(system_id, &(options.owner)()).await?;
+        let records = repository.records(system_id).await?;
         let last = records.iter().rfind(|name| name.timeline == timeline);
         Ok(Self {
             options,
             system_id,
             timeline,
             next_number: last.map_or(0, |name| name.number + 1),
-            chunks: Mutex::new(options.repository.chunks(system_id).await?),
+            chunks: Mutex::new(repository.chunks(system_id).await?),
+            repository,
             last: None,
             current_until: None,
             keys: None,
             since_full: 0,
             missing: Vec::new(),
-            keys_error: None,
         })
     }
 
@@ -81,10 +81,7 @@ impl<'a> Writer<'a> {
     /// Archives samples, and records that nothing before `complete_until` is missing. File contents are uploaded before
     /// the record that refers to them.
     pub(super) async fn write(&mut self, samples: &[Sample], complete_until: Position) -> Result<(), BackupError> {
-        self.options
-            .repository
-            .claim(self.system_id, &(self.options.owner)())
-            .await?;
+        self.repository.claim(self.system_id, &(self.options.owner)()).await?;
         if let Some(newest) = samples.last() {
             self.write_keys(&newest.state).await?;
         }
@@ -120,11 +117,23 @@ impl<'a> Writer<'a> {
         self.put(true, until, vec![Change { until, ..change }]).await
     }
 
-    /// Retries the contents and keys that could not be archived.
-    pub(super) async fn retry(&mut self) -> Result<(), BackupError> {
-        if let Some(last) = self.last.clone() {
-            self.write_keys(&last.state).await?;
+    /// Fails if keys or records that a restore of the latest state needs have disappeared. The next writer then
+    /// archives them again.
+    pub(super) async fn check_archived(&self) -> Result<(), BackupError> {
+        let mut records = self.repository.records(self.system_id).await?;
+        let needed = self.since_full + 1;
+        let first = self.next_number.saturating_sub(needed as u64);
+        records.retain(|name| name.timeline == self.timeline && name.number >= first);
+        let lacks_keys = self.has_keys() && !keys::has_keys(&self.repository, self.system_id).await?;
+        if records.len() < needed || lacks_keys {
+            let reason = "archived keys or records of files have been deleted from the backup target";
+            return Err(BackupError::Other(reason.into()));
         }
+        Ok(())
+    }
+
+    /// Retries the contents that could not be archived.
+    pub(super) async fn retry(&mut self) -> Result<(), BackupError> {
         if !self.missing.is_empty() {
             self.upload_all().await?;
         }
@@ -150,10 +159,7 @@ impl<'a> Writer<'a> {
             is_full,
             position,
         };
-        self.options
-            .repository
-            .put_record(self.system_id, &name, changes)
-            .await?;
+        self.repository.put_record(self.system_id, &name, changes).await?;
         self.next_number += 1;
         self.since_full = if is_full { 0 } else { self.since_full + 1 };
         Ok(())
@@ -162,25 +168,13 @@ impl<'a> Writer<'a> {
     async fn write_keys(&mut self, state: &Arc<ClusterState>) -> Result<(), BackupError> {
         let options = self.options;
         let is_changed = self.keys.as_ref().is_none_or(|archived| keys_differ(archived, state));
-        let Some(file) = options.passphrase_file.as_ref().filter(|_| is_changed) else {
+        let Some(passphrase) = self.repository.passphrase().filter(|_| is_changed) else {
             return Ok(());
         };
         let backup = Backup::without_files(&options.identity, &options.consensus, state);
-        match keys::write(
-            &options.repository,
-            self.system_id,
-            (self.timeline, self.next_number),
-            backup,
-            file,
-        )
-        .await
-        {
-            Ok(()) => (self.keys, self.keys_error) = (Some(Arc::clone(state)), None),
-            Err(error @ BackupError::Passphrase { .. }) => {
-                self.keys_error = Some(format!("failed to archive the cluster's keys: {error}"))
-            }
-            Err(error) => return Err(error),
-        }
+        let order = (self.timeline, self.next_number);
+        keys::write(&self.repository, self.system_id, order, backup, passphrase).await?;
+        self.keys = Some(Arc::clone(state));
         Ok(())
     }
 
@@ -188,7 +182,7 @@ impl<'a> Writer<'a> {
     ///
     /// Only the writer may do this, because it relies on its cached list of the chunks in the repository.
     pub(super) async fn prune(&mut self, oldest: &Manifest) -> Result<(), BackupError> {
-        let (repository, system_id) = (&self.options.repository, self.system_id);
+        let (repository, system_id) = (&self.repository, self.system_id);
         repository.claim(system_id, &(self.options.owner)()).await?;
         let records = repository.records(system_id).await?;
         let end = RestorePoint {
@@ -215,10 +209,12 @@ impl<'a> Writer<'a> {
             used: Mutex::default(),
         };
         walk(contents, &collector).await?;
-        let unused: Vec<ContentHash> = lock(&self.chunks).difference(&lock(&collector.used)).copied().collect();
-        lock(&self.chunks).retain(|hash| lock(&collector.used).contains(hash));
+        // The cached list lacks the chunks that an earlier pass failed to remove.
+        let stored = repository.chunks(system_id).await?;
+        let unused: Vec<ChunkName> = stored.difference(&lock(&collector.used)).copied().collect();
+        lock(&self.chunks).retain(|name| lock(&collector.used).contains(name));
         let count = unused.len();
-        let removals = stream::iter(unused).map(|hash| repository.remove_chunk(system_id, hash));
+        let removals = stream::iter(unused).map(|name| repository.remove_chunk(system_id, name));
         removals.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         keys::prune(repository, system_id, first_kept).await?;
         // The records are removed last, so that the next attempt repeats an interrupted pass.
@@ -238,14 +234,15 @@ impl<'a> Writer<'a> {
 impl Visitor for Writer<'_> {
     fn visit(&self, hash: ContentHash, is_list: bool) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
         Box::pin(async move {
-            let is_archived = lock(&self.chunks).contains(&hash);
+            let name = self.repository.chunk_name(hash);
+            let is_archived = lock(&self.chunks).contains(&name);
             if is_archived && !is_list {
                 return Ok(Some(Bytes::new()));
             }
             let content = self.options.files.read_chunk(hash).await?;
             if let Some(content) = content.clone().filter(|_| !is_archived) {
-                self.options.repository.put_chunk(self.system_id, hash, content).await?;
-                lock(&self.chunks).insert(hash);
+                self.repository.put_chunk(self.system_id, hash, content).await?;
+                lock(&self.chunks).insert(name);
             }
             Ok(content)
         })
@@ -256,12 +253,12 @@ impl Visitor for Writer<'_> {
 struct UsedChunkCollector<'a> {
     repository: &'a BackupRepository,
     system_id: &'a str,
-    used: Mutex<HashSet<ContentHash>>,
+    used: Mutex<HashSet<ChunkName>>,
 }
 
 impl Visitor for UsedChunkCollector<'_> {
     fn visit(&self, hash: ContentHash, is_list: bool) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
-        lock(&self.used).insert(hash);
+        lock(&self.used).insert(self.repository.chunk_name(hash));
         Box::pin(async move {
             match is_list {
                 true => self.repository.chunk(self.system_id, hash).await,

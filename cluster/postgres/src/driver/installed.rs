@@ -143,6 +143,17 @@ pub fn programs_dir(data_dir: &Path, configured: Option<&Path>) -> Result<PathBu
         .to_owned())
 }
 
+/// Returns the binary directory of a major version, or `None` if that version is not installed.
+///
+/// # Errors
+/// Fails if a configured directory does not contain PostgreSQL.
+pub fn programs_dir_of(version: u32, configured: Option<&Path>) -> Result<Option<PathBuf>, DatabaseError> {
+    match InstalledVersions::find(configured) {
+        Err(_) if configured.is_none() => Ok(None),
+        installed => Ok(installed?.versions.remove(&version)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

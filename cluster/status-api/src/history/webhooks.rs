@@ -150,6 +150,9 @@ impl Webhook {
             // A new webhook starts with the next event.
             return Ok(Some(Head::read(state).map_err(undecodable)?.last_id));
         };
+        if state.is_held() {
+            return Ok(None);
+        }
         let next = events_after(state, last_id).next().transpose().map_err(undecodable)?;
         let Some((event, facts)) = next.zip(state.facts()) else {
             return Ok(None);

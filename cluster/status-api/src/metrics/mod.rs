@@ -1,5 +1,6 @@
 //! The metrics of Raft, of the process and of the cluster status. Other components register their own.
 
+mod backups;
 mod raft;
 mod status;
 

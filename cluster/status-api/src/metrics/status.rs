@@ -5,6 +5,8 @@ use conclave_telemetry::metrics::Samples;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use super::backups::sample_backups;
+
 pub(crate) fn sample_status(samples: &mut Samples, status: &ClusterStatus, is_ready: bool) {
     for health in Health::ALL {
         let help = "1 for the cluster's status as this node sees it, and 0 for the other values.";
@@ -40,6 +42,7 @@ pub(crate) fn sample_status(samples: &mut Samples, status: &ClusterStatus, is_re
     }
     if let Some(report) = status.own_report() {
         sample_node(samples, report);
+        sample_backups(samples, status, report);
         sample_components(samples, report);
         sample_tasks(samples, report);
     }
@@ -52,7 +55,7 @@ fn own_lag_bytes(status: &ClusterStatus) -> Option<u64> {
     Some(primary.saturating_sub(position(status.own_report()?)?))
 }
 
-fn unix_time(time: Timestamp) -> f64 {
+pub(super) fn unix_time(time: Timestamp) -> f64 {
     time.as_second() as f64
 }
 
@@ -92,9 +95,6 @@ fn sample_node(samples: &mut Samples, report: &NodeReport) {
         "Unix time at which the manager started.",
         started_at,
     );
-    let backup_age = report.archive().and_then(|archive| archive.backup.age_seconds);
-    let help = "Age of the newest backup. The primary's node reports it.";
-    if_known("conclave_backup_age_seconds", help, backup_age.map(|age| age as f64));
     let free = report.disk().map(|disk| disk.free_bytes as f64);
     if_known(
         "conclave_disk_free_bytes",

@@ -1,4 +1,4 @@
-//! The details of the `archive` component. Only the primary's node fills them.
+//! The details of the `archive` component.
 
 use conclave_cluster_state::database::Lsn;
 use jiff::Timestamp;
@@ -14,6 +14,29 @@ pub struct ArchiveDetails {
     /// The archive of files and cluster state. Releases that archive only the database lack it.
     pub files: Option<StateArchiveDetails>,
     pub backup: BackupDetails,
+    /// The reason why this node cannot use the cluster's backup target.
+    pub target_error: Option<String>,
+    /// Whether everything in the target is encrypted. It is absent while this node cannot use the target.
+    pub encrypted: Option<bool>,
+    /// The latest time to which the database, the files and the keys can all be restored. Every node reports it.
+    pub recovery_point: Option<Timestamp>,
+    /// The age of the recovery point.
+    pub lag_seconds: Option<i64>,
+    /// The age from which the recovery point counts as late.
+    pub max_lag_seconds: Option<i64>,
+    /// The error of the last attempt to remove old backups, if it failed. Every node reports it.
+    pub prune_error: Option<String>,
+    /// The last trial restore. Every node reports it.
+    pub verification: Option<VerificationDetails>,
+}
+
+/// The result of a trial restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct VerificationDetails {
+    pub at: Timestamp,
+    /// The name of the node that ran it.
+    pub node: String,
+    pub passed: bool,
 }
 
 /// Progress of WAL archiving, as shown in the status.
@@ -30,8 +53,7 @@ pub struct WalArchiveDetails {
     pub archived_until: Lsn,
     /// Time at which `archived_until` last advanced.
     pub archived_at: Option<Timestamp>,
-    /// Ranges of segments that were removed before they were archived. A backup from before a gap cannot be restored
-    /// past it. The list is cleared when a backup from after the last gap exists.
+    /// The first range of segments that the archive lacks after the newest backup, which cannot be restored past it.
     pub gaps: Vec<String>,
     /// Error that currently blocks archiving.
     pub trouble: Option<String>,
@@ -51,11 +73,13 @@ pub struct StateArchiveDetails {
     pub has_keys: bool,
     /// Error that currently blocks archiving.
     pub error: Option<String>,
-    /// Reason why the keys or some files are not archived.
+    /// Reason why some files are not archived.
     pub warning: Option<String>,
+    /// The error of the last attempt to remove archived files that no backup needs, if it failed.
+    pub prune_error: Option<String>,
 }
 
-/// Status of the base backups, as reported by the primary's node. It is empty on other nodes.
+/// Status of the base backups, as reported by the primary's node. Other nodes report only the newest one's age.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupDetails {

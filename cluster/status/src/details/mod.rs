@@ -12,7 +12,7 @@ mod work;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use archive::{ArchiveDetails, BackupDetails, StateArchiveDetails, WalArchiveDetails};
+pub use archive::{ArchiveDetails, BackupDetails, StateArchiveDetails, VerificationDetails, WalArchiveDetails};
 pub use files::FilesDetails;
 pub use messaging::{BrokerDetails, BrokerState, BrokerStatus, MetricsDetails, PipelineStatus, SinkDetails};
 pub use node::{

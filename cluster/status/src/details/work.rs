@@ -50,7 +50,7 @@ pub struct RequestsDetails {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct SecretsDetails {
-    /// The generation of the current key, or 0 if nothing has been encrypted yet.
+    /// The generation of the current key.
     pub generation: u64,
     /// The last rotation request that was completed.
     #[serde(rename = "order")]
@@ -60,6 +60,8 @@ pub struct SecretsDetails {
     pub reencrypted: u64,
     /// Number of values that no key can decrypt.
     pub unreadable: u64,
+    /// Whether values are encrypted with a key that no backup contains.
+    pub key_without_backup: bool,
 }
 
 /// What a node sees in the database.

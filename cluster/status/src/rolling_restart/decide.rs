@@ -43,7 +43,9 @@ pub enum Action {
 impl RollingRestart {
     /// Describes the problems that the restart must wait for. The text is empty if there are none.
     pub fn new_problems(&self, status: &ClusterStatus) -> String {
-        let problems = status.causes_from(Severity::Error);
+        // A change of the backup target is complete only when the last node has restarted.
+        let errors = status.causes_from(Severity::Error);
+        let problems = errors.filter(|cause| !cause.what.ends_with("/archive"));
         describe(problems.filter(|cause| !self.known_problems.contains(&cause.what)))
     }
 

@@ -3,6 +3,7 @@
 //! Cluster-wide settings are stored in the replicated state, not here. This crate does not depend on the components
 //! that it configures.
 
+mod backup;
 mod host;
 mod load;
 mod monitoring;
@@ -11,11 +12,11 @@ mod node;
 mod reference;
 mod type_errors;
 
+pub use backup::{BackupSection, S3Section};
 pub use host::Host;
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use monitoring::{DrillsSection, StatusApiSection, WebhookSection};
 pub use node::{
-    Accounts, AgentsSection, BackupSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection,
-    LogFormat, NodeConfig, NodeSection, OPTIONAL_PORTS, Operations, Ports, Retention, S3Section, StatusContract,
-    Testing, TlsSection, Uploads, Workflows,
+    Accounts, AgentsSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection, LogFormat, NodeConfig,
+    NodeSection, OPTIONAL_PORTS, Operations, Ports, Retention, StatusContract, Testing, TlsSection, Uploads, Workflows,
 };

@@ -82,7 +82,7 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
         }
     }
     if let Some(backup) = &config.backup {
-        validate_backup(backup)?;
+        backup.validate()?;
     }
     if !(1..=20).contains(&config.timeout_scale) {
         return Err("timeout_scale: must be from 1 to 20".into());
@@ -167,34 +167,6 @@ fn validate_network(config: &NodeConfig) -> Result<(), String> {
     Ok(())
 }
 
-fn validate_backup(backup: &crate::BackupSection) -> Result<(), String> {
-    let target = &backup.target;
-    if backup.segment_seconds == 0 {
-        return Err("backup.segment_seconds: must be at least 1".into());
-    }
-    if backup.keep == 0 {
-        return Err("backup.keep: must be at least 1".into());
-    }
-    if backup.passphrase_file.as_ref().is_some_and(|file| !file.is_absolute()) {
-        return Err("backup.passphrase_file: must be an absolute path".into());
-    }
-    match target.strip_prefix("s3://") {
-        Some(rest) if rest.is_empty() || rest.starts_with('/') => {
-            Err(format!("backup.target: {target:?} has no bucket name"))
-        }
-        Some(_) if backup.s3.access_key_id.is_empty() => {
-            Err("backup.s3.access_key_id: is required for an S3 target".into())
-        }
-        Some(_) if !backup.s3.secret_access_key_file.is_absolute() => {
-            Err("backup.s3.secret_access_key_file: must be an absolute path".into())
-        }
-        None if !target.starts_with('/') => Err(format!(
-            "backup.target: {target:?} is neither an absolute path nor s3://bucket/prefix"
-        )),
-        _ => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -222,6 +194,8 @@ mod tests {
             "{target: /b, segment_seconds: 0}",
             "{target: /b, keep: 0}",
             "{target: /b, passphrase_file: key}",
+            "{target: 's3://bucket', s3: {use_role: true, access_key_id: a}}",
+            "{target: 's3://bucket', s3: {access_key_id: a, secret_access_key_file: /s, session_token_file: t}}",
         ] {
             assert!(with(invalid).is_err(), "{invalid}");
         }

@@ -83,7 +83,7 @@ pub struct NodeConfig {
     pub external_database: Option<ExternalDatabaseSection>,
     /// The backup target. Without it, WAL is not archived.
     #[serde(default)]
-    pub backup: Option<BackupSection>,
+    pub backup: Option<crate::BackupSection>,
     /// RabbitMQ's directory, which contains `plugins`. By default it is found where packages install it: the
     /// version that wrote the data, or else the newest. An `erlang` directory next to it replaces the system's
     /// Erlang.
@@ -382,73 +382,6 @@ fn default_postgres_port() -> u16 {
     5432
 }
 
-/// The backup target. It must be the same on all nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct BackupSection {
-    /// Where backups, WAL and files are stored: an absolute path that all nodes share, or `s3://bucket/prefix`.
-    pub target: String,
-    /// Settings for an S3 target.
-    #[serde(default)]
-    pub s3: S3Section,
-    /// A WAL segment that contains changes is archived after this many seconds. This bounds the data lost if all
-    /// nodes are lost.
-    #[serde(default = "default_segment_seconds")]
-    pub segment_seconds: u64,
-    /// Absolute path of a file with a passphrase or a random key of at least 12 bytes. If it is set, backups include
-    /// the cluster's keys and settings, encrypted with it. A restore on a new machine needs the same file.
-    #[serde(default)]
-    pub passphrase_file: Option<PathBuf>,
-    /// A cron expression in UTC, such as `0 3 * * *`, for automatic backups. By default, there are none.
-    #[serde(default)]
-    pub schedule: Option<String>,
-    /// The number of backups that remain after each automatic one.
-    #[serde(default = "default_keep")]
-    pub keep: usize,
-}
-
-/// An S3-compatible store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct S3Section {
-    /// URL of an S3-compatible store, such as `https://host:port`. By default, Amazon S3 is used.
-    pub endpoint: Option<String>,
-    /// The region that requests are signed for.
-    pub region: String,
-    /// The access key ID. It is required for an S3 target.
-    pub access_key_id: String,
-    /// Absolute path of a file with the secret access key. It is required for an S3 target. Only the manager should
-    /// be able to read it.
-    pub secret_access_key_file: PathBuf,
-    /// CA certificates (PEM) for verifying the endpoint. By default, the system's are used.
-    pub ca_file: Option<PathBuf>,
-    /// Allows an endpoint without TLS, which exposes the database's contents to the network.
-    pub allow_http: bool,
-}
-
-impl Default for S3Section {
-    fn default() -> Self {
-        Self {
-            endpoint: None,
-            region: "us-east-1".into(),
-            access_key_id: String::new(),
-            secret_access_key_file: PathBuf::new(),
-            ca_file: None,
-            allow_http: false,
-        }
-    }
-}
-
-fn default_keep() -> usize {
-    7
-}
-
-fn default_segment_seconds() -> u64 {
-    60
-}
-
 /// Workflow execution.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -570,6 +503,9 @@ pub struct Uploads {
     /// Loopback, node or link-local addresses that uploads by URL may download from. The egress filter blocks these
     /// by default.
     pub allowed_addresses: Vec<IpAddr>,
+    /// Passes names that a node cannot resolve to the HTTP proxy. The egress filter cannot check them, so the proxy
+    /// must block the nodes' and link-local addresses.
+    pub trust_proxy: bool,
     /// URL of a plugin catalog. A plugin that a blueprint imports and the tenant lacks is uploaded from there.
     pub plugin_catalog: Option<String>,
 }

@@ -4,9 +4,10 @@ use conclave_status::{ClusterStatus, NodeStatus};
 use maud::{Markup, html};
 
 use crate::api::ApiError;
+use crate::components::status_line;
 use crate::pages::menu_entries;
 use crate::permissions::Permissions;
-use crate::status_icons::{self, node_status};
+use crate::status_icons::{self, StatusIcon, node_status};
 use crate::visitor::{Visitor, tenant_url};
 
 /// The navigation section that a page belongs to.
@@ -143,7 +144,10 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
                 }
             }
         }
-        main #main { (page.main) }
+        main #main {
+            @if cluster.is_some_and(|cluster| cluster.held) { (render_hold()) }
+            (page.main)
+        }
         // The script fills these elements.
         footer #ways data-own { p role="status" {} p.sr role="status" {} div {} }
         (render_shortcut_popovers(visitor))
@@ -155,6 +159,15 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
         is_static: visitor.is_submission,
         is_active: page.is_active,
     }
+}
+
+fn render_hold() -> Markup {
+    let details = html! {
+        "It was restored from a backup. Unfinished executions, schedules, policies and hooks do not run until an "
+        "operator runs " code { "conclave backup claim" } " or " code { "conclave backup hold release --all" } ". "
+        "Workflows that you start do run, against the original cluster's resources."
+    };
+    html! { section.alert #hold aria-label="Restore hold" { (status_line(StatusIcon::Warning, "This cluster is held.", details)) } }
 }
 
 const SHORTCUTS: [(&str, &str); 8] = [

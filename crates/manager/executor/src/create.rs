@@ -154,6 +154,9 @@ impl Executor {
     pub async fn cancel(&self, tenant: &str, id: ExecutionId, action: &str) -> Result<(), StartError> {
         let (from, to) = cancel_transition(action);
         let row = self.store().execution_get(tenant, id).await?;
+        if self.store().held_executions_cancel(&[id]).await? > 0 {
+            return Ok(());
+        }
         // No manager runs the execution yet, so it can be marked as cancelled immediately.
         let waiting = [ExecutionStatus::Scheduled, ExecutionStatus::Queued];
         if self

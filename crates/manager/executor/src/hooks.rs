@@ -108,6 +108,9 @@ impl Executor {
 
     async fn run_hook(&self, file: &Path, transition: Transition, id: ExecutionId) -> Result<(), BoxError> {
         let (timestamp, store, file) = (clock::now(), self.store(), file.to_owned());
+        if store.hold_exists().await? {
+            return Ok(());
+        }
         let hooks = tokio::task::spawn_blocking(move || read_hooks(&file)).await??;
         let execution: conclave_model::Execution = store.get(&TenantScope::All, &id.to_string()).await?;
         let event = match (transition, execution.status) {

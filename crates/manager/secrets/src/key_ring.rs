@@ -36,6 +36,7 @@ struct Key {
 }
 
 /// All of the cluster's encryption keys.
+#[derive(Default)]
 pub(crate) struct KeyRing(BTreeMap<Uuid, Key>);
 
 impl KeyRing {

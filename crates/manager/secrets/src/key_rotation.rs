@@ -24,9 +24,10 @@ impl Secrets {
         let request_id = SECRETS_ROTATION.decode(settings.get(SECRETS_ROTATION.key()));
         let request_id = request_id.map_err(|error| SecretError::Unavailable(error.to_string()))?;
         let mut ring = self.ring(&settings)?;
-        if let Some(request_id) = request_id.filter(|request_id| !ring.has_key_for_request(*request_id)) {
+        let is_requested = request_id.is_some_and(|request_id| !ring.has_key_for_request(request_id));
+        if is_requested || ring.current().is_none() {
             let (name, value) = ring
-                .generate_next(Some(request_id), &self.cluster_key)
+                .generate_next(request_id, &self.cluster_key)
                 .map_err(encryption_error)?;
             self.settings_store.put(name, value).await?;
             settings = self.settings_store.latest().await?;
@@ -78,8 +79,11 @@ impl Secrets {
                         );
                     }
                     Err(SecretError::Unreadable(description)) => {
-                        tracing::warn!("no key of this cluster can decrypt {description}; leaving it unchanged");
                         progress.unreadable += 1;
+                        // The check is repeated until the operator has replaced the values.
+                        if progress.unreadable > self.progress.borrow().unreadable {
+                            tracing::warn!("no key of this cluster can decrypt {description}; leaving it unchanged");
+                        }
                     }
                     Err(other) => return Err(other),
                 }

@@ -8,6 +8,7 @@
 mod error;
 mod key_ring;
 mod key_rotation;
+mod offline;
 mod passphrase;
 mod provider;
 mod provider_http;
@@ -18,6 +19,7 @@ mod vault;
 
 pub use error::SecretError;
 pub use key_rotation::SecretsDetails;
+pub use offline::{first_key, undecryptable_values};
 pub use passphrase::Passphrase;
 pub use provider::Provider;
 pub use secrets::Secrets;

@@ -142,7 +142,7 @@ impl Provider {
 impl Manager {
     async fn get(&self, path: &str) -> Result<Value, String> {
         let client = match &self.certificate {
-            Some(pem) => CaBundle::new(pem).and_then(|authorities| HttpsClient::trusting(&authorities)),
+            Some(pem) => CaBundle::new(pem).and_then(|authorities| HttpsClient::for_other_cluster(&authorities)),
             None => HttpsClient::for_external(None, true),
         };
         let request = Request::get(format!("{}/{path}", self.url))

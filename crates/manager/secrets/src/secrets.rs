@@ -20,7 +20,7 @@ pub struct Secrets {
 }
 
 /// Returns the associated data for a storage location, so that a ciphertext cannot be decrypted in another row.
-fn associated_data(location: &EncryptedValueLocation) -> Vec<u8> {
+pub(crate) fn associated_data(location: &EncryptedValueLocation) -> Vec<u8> {
     let kind = match location.kind {
         EncryptedValueKind::Value => "value",
         EncryptedValueKind::ProviderOptions => "provider options",
@@ -32,7 +32,7 @@ fn associated_data(location: &EncryptedValueLocation) -> Vec<u8> {
     [kind, &location.tenant, &location.name].join("\0").into_bytes()
 }
 
-fn describe(location: &EncryptedValueLocation) -> String {
+pub(crate) fn describe(location: &EncryptedValueLocation) -> String {
     let (name, tenant) = (&location.name, &location.tenant);
     match location.kind {
         EncryptedValueKind::Value => format!("the value of the secret `{name}` of tenant `{tenant}`"),
@@ -140,7 +140,8 @@ impl Secrets {
         serde_json::from_str(&plaintext).map_err(|_| SecretError::Unreadable(describe(location)))
     }
 
-    /// Encrypts a string for the location where it will be stored. A cluster's first encryption creates its first key.
+    /// Encrypts a string for the location where it will be stored. This creates the first key of a cluster that an
+    /// earlier release has created, unless the leader has done so.
     ///
     /// # Errors
     /// [`SecretError::Unavailable`] if there is no key yet and no quorum to commit one.

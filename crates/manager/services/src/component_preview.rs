@@ -251,7 +251,7 @@ impl TreeWalk<'_> {
         let lacks_plugin = error.message.contains("cfy plugins upload");
         let may_be_provided = is_missing.contains(&error.code) && component.depends_on_install
             || error.code == ErrorCode::UnknownSecret && component.depends_on_change
-            || lacks_plugin && (has_plugins || self.session.plugin_catalog.is_some());
+            || lacks_plugin && (has_plugins || self.session.uploads.plugin_catalog.is_some());
         let is_speculative = parent.condition.is_some()
             || error.message.contains(UNKNOWN)
             || may_be_provided && !component.is_reinstalled && !parent.is_reinstalled;

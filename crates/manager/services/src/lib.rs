@@ -58,7 +58,6 @@ mod tenants;
 mod url_imports;
 mod users;
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -88,10 +87,7 @@ pub struct Services {
     pub cluster: Arc<dyn ClusterView>,
     /// This node's defaults for the workflow settings.
     pub workflows: conclave_config::Workflows,
-    /// The URL of the plugin catalog, if there is one.
-    pub plugin_catalog: Option<String>,
-    /// Internal addresses from which users' files may be downloaded despite the egress filter.
-    pub allowed_addresses: Vec<IpAddr>,
+    pub uploads: conclave_config::Uploads,
     /// Directory in which uploads are unpacked before they are stored.
     pub work_dir: PathBuf,
 }
@@ -113,7 +109,8 @@ impl Services {
                 }
             }
         }
-        EgressFilter::external_only(nodes, self.allowed_addresses.clone())
+        EgressFilter::external_only(nodes, self.uploads.allowed_addresses.clone())
+            .trusting_proxy(self.uploads.trust_proxy)
     }
 }
 

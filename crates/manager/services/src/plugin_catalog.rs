@@ -53,7 +53,7 @@ impl Session {
     /// Takes one step toward providing the missing plugins. Returns whether the blueprint should be parsed again.
     pub(crate) async fn consult_catalog(&self, missing: &mut MissingPlugins) -> Result<bool> {
         let matches = std::mem::take(&mut *missing.matches.lock().unwrap_or_else(PoisonError::into_inner));
-        let Some(url) = self.plugin_catalog.as_deref().filter(|_| !matches.is_empty()) else {
+        let Some(url) = self.uploads.plugin_catalog.as_deref().filter(|_| !matches.is_empty()) else {
             return Ok(false);
         };
         let work_dir = self.create_work_dir()?;

@@ -39,7 +39,30 @@ impl EncryptedValueKind {
             Self::IdentityProvider => ("identity_providers", "settings", "name"),
         }
     }
+
+    /// Returns the query for the values that do not start with `$1`, after the tenant `$2` and name `$3`, up to `$4`.
+    pub(crate) fn other_keys_sql(self) -> String {
+        let (table, column, name) = self.columns();
+        format!(
+            "SELECT tenant_name, {name}, {column} FROM {table}
+             WHERE substring({column} FROM 1 FOR 16) <> $1 AND ($2::text IS NULL OR (tenant_name, {name}) > ($2, $3))
+             ORDER BY tenant_name, {name} LIMIT $4"
+        )
+    }
+
+    /// Converts a row of [`Self::other_keys_sql`].
+    pub(crate) fn value_in(self, row: &tokio_postgres::Row) -> EncryptedValue {
+        let location = EncryptedValueLocation {
+            kind: self,
+            tenant: row.get(0),
+            name: row.get(1),
+        };
+        (location, row.get(2))
+    }
 }
+
+/// A ciphertext with its location.
+pub(crate) type EncryptedValue = (EncryptedValueLocation, Vec<u8>);
 
 /// The location of an encrypted value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,24 +85,27 @@ impl Store {
         key: Uuid,
         after: Option<&EncryptedValueLocation>,
         limit: i64,
-    ) -> Result<Vec<(EncryptedValueLocation, Vec<u8>)>, StoreError> {
+    ) -> Result<Vec<EncryptedValue>, StoreError> {
         let client = self.client().await?;
-        let (table, column, name) = kind.columns();
-        let sql = format!(
-            "SELECT tenant_name, {name}, {column} FROM {table}
-             WHERE substring({column} FROM 1 FOR 16) <> $1 AND ($2::text IS NULL OR (tenant_name, {name}) > ($2, $3))
-             ORDER BY tenant_name, {name} LIMIT $4"
-        );
+        let sql = kind.other_keys_sql();
         let (tenant, last) = after.map(|location| (&location.tenant, &location.name)).unzip();
         let rows = client
             .read(&sql, &[&key.as_bytes().as_slice(), &tenant, &last, &limit])
             .await?;
-        let location = |row: &tokio_postgres::Row| EncryptedValueLocation {
-            kind,
-            tenant: row.get(0),
-            name: row.get(1),
+        Ok(rows.iter().map(|row| kind.value_in(row)).collect())
+    }
+
+    /// Returns whether the database has any encrypted value.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn encrypted_values_exist(&self) -> Result<bool, StoreError> {
+        let exists = |kind: EncryptedValueKind| {
+            let (table, column, _) = kind.columns();
+            format!("EXISTS (SELECT FROM {table} WHERE length({column}) > 0)")
         };
-        Ok(rows.iter().map(|row| (location(row), row.get(2))).collect())
+        let sql = format!("SELECT {}", EncryptedValueKind::ALL.map(exists).join(" OR "));
+        Ok(self.client().await?.read_one(&sql, &[]).await?.get(0))
     }
 
     /// Replaces a value with its re-encrypted form, unless it has been changed or deleted in the meantime. Returns

@@ -153,6 +153,7 @@ impl Store {
         from: &[ExecutionStatus],
         to: ExecutionStatus,
     ) -> Result<(), StoreError> {
+        self.held_group_cancel(tenant, id).await?;
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
         // Locking the group prevents its executions from starting in the meantime.

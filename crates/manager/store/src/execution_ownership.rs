@@ -13,6 +13,7 @@ use crate::connection::{Transaction, decode};
 use crate::events::insert_events;
 use crate::execution_groups::{add_deployment_to_outcome_group, lock_execution_group};
 use crate::executions::{EXECUTIONS_CHANNEL, status};
+use crate::hold::HELD_EXECUTIONS;
 use crate::schedules::stop_schedule;
 use crate::{JsonText, Store, StoreError};
 
@@ -118,8 +119,8 @@ fn claim_from_row(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedE
 }
 
 impl Store {
-    /// Returns the active executions that none of the `excluded_owners` owns, oldest first. Returns none while a
-    /// snapshot is being restored.
+    /// Returns the active executions that none of the `excluded_owners` owns, oldest first, except the held ones.
+    /// Returns none while a snapshot is being restored.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
@@ -133,7 +134,7 @@ impl Store {
                 (SELECT min(node) FROM directories.leases WHERE deployment = e.deployment_row_id) AS holder
             FROM executions e
             WHERE {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
-                AND NOT EXISTS (SELECT FROM restoration) ORDER BY e.created_at"
+                AND NOT EXISTS (SELECT FROM restoration) AND e.id NOT IN {HELD_EXECUTIONS} ORDER BY e.created_at"
         );
         let rows = client.read(&sql, &[&excluded_owners]).await?;
         let claimable = |row: tokio_postgres::Row| {

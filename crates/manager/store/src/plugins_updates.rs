@@ -208,7 +208,8 @@ impl Store {
         let sql = "SELECT p.id, p.execution_id, e.status, p.tenant_name, u.username, p.created_by AS creator, b.id AS blueprint,
                 p.is_forced, p.auto_correct_types
             FROM plugins_updates p JOIN executions e ON e.id = p.execution_id JOIN users u ON u.id = p.created_by
-            JOIN blueprints b ON b.row_id = p.blueprint_row_id WHERE p.state = 'executing_workflow' ORDER BY p.created_at";
+            JOIN blueprints b ON b.row_id = p.blueprint_row_id WHERE p.state = 'executing_workflow'
+                AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id) ORDER BY p.created_at";
         let deployments_sql =
             "SELECT d.id, nullif(d.tenant_name, $2) AS other_tenant, x.refusal, x.execution_id, e.status, e.error
             FROM plugins_update_parts x

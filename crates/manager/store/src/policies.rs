@@ -166,6 +166,7 @@ impl Store {
         let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2
             WHERE ($4::text IS NULL OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
                 AND NOT EXISTS (SELECT FROM maintenance) AND NOT EXISTS (SELECT FROM restoration)
+                AND NOT EXISTS (SELECT FROM recovery.hold)
                 AND NOT EXISTS (SELECT FROM executions WHERE deployment_row_id = $1 AND (extract(epoch FROM now() - ended_at) < $5::float8
                     OR workflow_id = 'uninstall' AND status IN ('pending', 'started')))
             ON CONFLICT (deployment_row_id, subject) DO UPDATE SET fired_at = now() WHERE extract(epoch FROM now() - f.fired_at) >= $3::float8";

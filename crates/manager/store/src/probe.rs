@@ -38,7 +38,8 @@ const EXECUTIONS_SQL: &str = "
     SELECT id, status = 'pending' AS is_pending,
         coalesce((SELECT storage_id FROM events WHERE execution_id = e.id AND reported_timestamp <= now()
             ORDER BY reported_timestamp DESC, storage_id DESC LIMIT 1), 0) AS progress
-    FROM executions e WHERE status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
+    FROM executions e WHERE status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')
+        AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id)";
 
 /// The state of the database server that affects the cluster's health.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

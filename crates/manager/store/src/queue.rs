@@ -20,6 +20,7 @@ const SELECT_STARTABLE: &str = "WITH room AS (
         FROM executions e LEFT JOIN room ON room.id = e.execution_group_id
         WHERE (e.status = 'queued' OR e.status = 'scheduled' AND e.scheduled_for <= now())
             AND (e.execution_group_id IS NULL OR room.places > 0)
+            AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id)
             AND (e.is_forced OR NOT EXISTS (SELECT FROM executions a WHERE a.deployment_row_id = e.deployment_row_id
                 AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')))
         ORDER BY CASE WHEN e.is_forced THEN e.id::text ELSE e.deployment_row_id::text END,

@@ -6,6 +6,7 @@ use serde_json::Value;
 use tokio_postgres::types::ToSql;
 
 use crate::execution_ownership::fence;
+use crate::hold::HELD_EXECUTIONS;
 use crate::{ClaimedExecution, Store, StoreError};
 
 /// A task that the owner of an execution offers to a worker.
@@ -83,13 +84,17 @@ impl Store {
             .pop())
     }
 
-    /// Returns the tasks that an agent or manager has not replied to, except those that have a lease.
+    /// Returns the tasks that an agent or manager has not replied to, except those that have a lease, and the
+    /// offers of held executions.
     ///
     /// # Errors
     /// When the database cannot be read.
     pub async fn remote_tasks_open(&self, worker: &str) -> Result<Vec<RemoteTask>, StoreError> {
-        self.remote_tasks("worker = $1 AND reply IS NULL AND renewals IS NULL", &worker)
-            .await
+        let condition = format!(
+            "worker = $1 AND reply IS NULL AND renewals IS NULL
+            AND (taken_by IS NOT NULL OR execution_id NOT IN {HELD_EXECUTIONS})"
+        );
+        self.remote_tasks(&condition, &worker).await
     }
 
     /// Runs a statement under the owner's fence, and returns whether it changed a row.

@@ -9,6 +9,7 @@ use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
 use crate::evaluation::TenantUser;
 use crate::executions::{insert_execution, status};
+use crate::hold::NO_HOLD;
 use crate::{NewExecution, Store, StoreError};
 
 /// Maximum number of due schedules that are fetched per query.
@@ -176,7 +177,7 @@ impl Store {
         let client = self.client().await?;
         let sql = format!(
             "{SELECT_SCHEDULES} WHERE s.enabled AND s.next_occurrence <= now() AND NOT EXISTS (SELECT FROM maintenance)
-                ORDER BY s.next_occurrence LIMIT {DUE_BATCH_SIZE}"
+                AND {NO_HOLD} ORDER BY s.next_occurrence LIMIT {DUE_BATCH_SIZE}"
         );
         let rows = client.read(&sql, &[]).await?;
         rows.iter()

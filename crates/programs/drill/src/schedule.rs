@@ -59,8 +59,10 @@ impl DrillSchedule {
             .await;
             let is_due = (SignedDuration::ZERO..MAX_SLEEP).contains(&clock::now().duration_since(next));
             let is_leader = consensus.leadership().borrow().is_leader;
+            let is_held = consensus.state().borrow().is_held();
             if is_due
                 && is_leader
+                && !is_held
                 && let Err(error) = progress::allow(progress::LONG_ROUND, run_once(&runner)).await
             {
                 tracing::warn!("failed to start the scheduled drill: {error:#}");

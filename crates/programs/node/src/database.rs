@@ -14,7 +14,7 @@ use conclave_status::{CauseCode, Problem};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::archive;
+use crate::backup;
 
 /// A managed or an external database.
 #[derive(Clone)]
@@ -79,7 +79,7 @@ impl DatabaseBackend {
             bin_dir: config.postgres_bin_dir.clone(),
             account: Account::for_children(&config.accounts.postgres)?,
             identity: identity.clone(),
-            archive_timeout: archive::max_segment_age(config),
+            archive_timeout: backup::max_segment_age(config),
             verify_interval: Some(Duration::from_secs(config.database.verify_interval)).filter(|time| !time.is_zero()),
             disk_wait,
             proxy,

@@ -41,14 +41,27 @@ impl DiskSpace {
     /// A disk is low below 2 % of its size, but at 192 MiB at least and 1 GiB at most. It stays low until half as much
     /// again is free, so that the cluster's roles do not move back and forth.
     fn new(free: u64, total: u64, was_low: bool) -> Self {
-        let threshold = (total / 50).clamp(192 << 20, 1 << 30);
-        let threshold = if was_low { threshold + threshold / 2 } else { threshold };
+        let threshold = Self::threshold(total, was_low);
         Self {
             free,
             total,
             is_low: free < threshold,
         }
     }
+
+    fn threshold(total: u64, was_low: bool) -> u64 {
+        let threshold = (total / 50).clamp(192 << 20, 1 << 30);
+        if was_low { threshold + threshold / 2 } else { threshold }
+    }
+}
+
+/// Returns the free space with which the disk of `dir` is safely above the limit for a low disk.
+pub(crate) fn comfortable_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = nix::sys::statvfs::statvfs(dir)?;
+    Ok(DiskSpace::threshold(
+        disk.blocks().saturating_mul(disk.fragment_size()),
+        true,
+    ))
 }
 
 #[derive(Debug, Clone, Default)]

@@ -4,8 +4,8 @@
 //! components from the control plane upwards, and stops them in reverse order.
 
 mod api_probe;
-mod archive;
 mod backlog;
+mod backup;
 mod bootstrap;
 mod condition;
 mod data_dir;
@@ -24,6 +24,7 @@ mod loopback;
 mod messaging;
 mod monitors;
 mod operations;
+mod operator_store;
 mod password_reset;
 mod plugin_source;
 mod preflight;
@@ -45,11 +46,14 @@ mod view;
 use conclave_cluster_state::NodePorts;
 use conclave_config::NodeConfig;
 
-pub use archive::{backup_options, postgres_programs};
+pub use backup::{
+    Trial, TrialOptions, backup_options, describe_missing_files, describe_undecryptable, programs_for, trial_restore,
+};
 pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_known_address, check_name, running_manager};
 pub use lifecycle::{ExitReason, run, run_embedded};
 pub use log_bundles::support_bundle;
 pub use operations::{init_logging, run_worker};
+pub use operator_store::open_store;
 pub use password_reset::reset_password;
 pub use preflight::{check_config, check_settings};
 pub use standalone::serve_standalone_api;

@@ -1,16 +1,12 @@
 //! Sets a user's password with a node's own keys, for an operator who has lost it.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use conclave_auth::{Ldap, hash_password};
 use conclave_config::NodeConfig;
 use conclave_net::NodeIdentity;
-use conclave_store::{Store, StoreOptions, UserChange};
+use conclave_store::UserChange;
 
-use crate::database::DatabaseLogin;
-
-const TIMEOUT: Duration = Duration::from_secs(15);
+use crate::open_store;
 
 /// Sets the password of a local user, ends the user's console sessions, and unlocks and activates the user.
 ///
@@ -22,18 +18,7 @@ pub async fn reset_password(
     username: &str,
     password: &str,
 ) -> Result<()> {
-    let login = DatabaseLogin::new(config, identity)?;
-    let (_never_paused, pause) = tokio::sync::watch::channel(false);
-    let store = Store::open(&StoreOptions {
-        host: config.proxy_address().to_string(),
-        port: config.ports.database_proxy,
-        user: login.user,
-        password: login.password,
-        database: login.database,
-        connections: 1,
-        timeout: TIMEOUT,
-        pause,
-    })?;
+    let store = open_store(config, identity)?;
     let user = store
         .user_find(username)
         .await

@@ -10,7 +10,7 @@ use conclave_net::{NodeIdentity, PublicCertificate};
 use conclave_status_api::Webhook;
 
 use crate::listeners::bind_advice;
-use crate::{archive, check_name};
+use crate::{backup, check_name};
 
 pub(crate) struct Preflight {
     /// The configuration file, unless the node runs inside another process.
@@ -22,7 +22,12 @@ pub(crate) struct Preflight {
 
 impl Preflight {
     pub(crate) fn check(config: &NodeConfig, config_file: Option<&Path>) -> Result<Self> {
-        config.backup.as_ref().map(archive::schedule).transpose()?;
+        config.backup.as_ref().map(backup::schedules).transpose()?;
+        config
+            .backup
+            .as_ref()
+            .map(conclave_backup::BackupTarget::new)
+            .transpose()?;
         if let Some(file) = &config.workflows.hooks_file {
             let invalid = |reason| anyhow::anyhow!("workflows.hooks_file: {}: {reason}", file.display());
             conclave_executor::check_hooks_file(file).map_err(invalid)?;

@@ -14,9 +14,11 @@ use serde_json::Value;
 pub(crate) const ROTATION_TASK: &str = "secrets";
 /// The maximum time between two successes of this module's tasks.
 pub(crate) const MAX_AGE: Duration = Duration::from_secs(900);
-/// Interval for checking again whether secrets need re-encryption. A node that has not seen the new key yet may encrypt
-/// a value with the old one after a rotation has finished.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval for checking again whether secrets need re-encryption or are unreadable. A node that has not seen the new
+/// key yet may encrypt a value with the old one after a rotation has finished, and a snapshot may bring foreign values.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The same interval while the status reports unreadable values.
+const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval for checking whether a Vault token is due for renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -63,6 +65,9 @@ pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, 
                 Some(Ok(())) => {
                     backoff.reset();
                     reconciled = Some(settings);
+                    if secrets.rotation().unreadable > 0 {
+                        pause = UNREADABLE_RECHECK_INTERVAL;
+                    }
                 }
                 Some(Err(error)) => {
                     tracing::debug!(%error, "failed to re-encrypt secrets; retrying");
@@ -97,7 +102,8 @@ pub(crate) async fn renew_tokens_while_leader(secrets: Secrets, consensus: Conse
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
             let is_leader = leadership.borrow().is_leader;
-            let renewed = if is_leader {
+            // The tokens of a held copy are those of the original cluster.
+            let renewed = if is_leader && !consensus.state().borrow().is_held() {
                 secrets.renew_tokens(&mut schedule).await
             } else {
                 Ok(())

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// The number of characters of a digest. A collision only hides a warning.
 const DIGEST_LENGTH: usize = 12;
 
-fn shared_values(config: &NodeConfig) -> [(&'static str, Value); 17] {
+fn shared_values(config: &NodeConfig) -> [(&'static str, Value); 18] {
     let backup = config.backup.as_ref();
     let external = config.external_database.as_ref();
     let webhooks: Vec<&String> = config.status_api.webhooks.iter().map(|webhook| &webhook.url).collect();
@@ -23,6 +23,10 @@ fn shared_values(config: &NodeConfig) -> [(&'static str, Value); 17] {
         (
             "backup.target",
             json!(backup.map(|backup| backup.target.trim_end_matches('/'))),
+        ),
+        (
+            "backup.verify_schedule",
+            json!(backup.and_then(|backup| backup.verify_schedule.as_ref())),
         ),
         ("consul.session_ttl_min", json!(config.consul.session_ttl_min)),
         ("drills.schedule", json!(config.drills.schedule)),

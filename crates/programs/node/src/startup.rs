@@ -32,7 +32,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::api_probe::ApiProbe;
-use crate::archive::Archive;
+use crate::backup::{BackupParts, Backups};
 use crate::condition::ConditionReporter;
 use crate::database::DatabaseBackend;
 use crate::disk::DiskProbe;
@@ -162,7 +162,6 @@ pub(crate) async fn start_node(
         listener: listeners.files,
     };
     let files = FileSync::start(file_options, Arc::new(consensus.clone()), stores)?;
-    let archive = Archive::start(config, &identity, database.managed(), &consensus, &files, services)?;
     let write_pause = database.holds(services);
     let store_options = StoreOptions {
         host: config.proxy_address().to_string(),
@@ -187,6 +186,17 @@ pub(crate) async fn start_node(
         );
     }
     let schema = bootstrap::start(store.clone(), consensus.clone(), database.managed().cloned(), services);
+    let backup_parts = BackupParts {
+        config,
+        identity: &identity,
+        database: database.managed(),
+        consensus: &consensus,
+        files: &files,
+        store: &store,
+        schema: &schema,
+    };
+    let backups = Backups::start(&backup_parts, services)?;
+    let backup_target = backups.target();
     let settings = Arc::new(secrets::RaftSettings(Arc::new(consensus.clone())));
     let secrets = Secrets::new(store.clone(), settings, identity.cluster_key.clone());
     services.spawn_periodic(
@@ -304,7 +314,7 @@ pub(crate) async fn start_node(
         operator_certificate: certificate.clone(),
         consensus: consensus.clone(),
         database: database.clone(),
-        archive,
+        backups,
         files: files.clone(),
         gossip,
         messaging: messages.clone(),
@@ -392,18 +402,13 @@ pub(crate) async fn start_node(
             admin: Arc::clone(&admin),
             status: status_api.collector(),
             events: status_api.events(),
-            repository: config
-                .backup
-                .as_ref()
-                .map(|backup| conclave_backup::BackupRepository::open(&backup.target, &backup.s3))
-                .transpose()?,
+            backup_target,
             authorities: identity.ca_bundle.clone(),
             tasks: services.clone(),
             is_embedded: preflight.config_file.is_none(),
         }),
         workflows: config.workflows.clone(),
-        plugin_catalog: config.uploads.plugin_catalog.clone(),
-        allowed_addresses: config.uploads.allowed_addresses.clone(),
+        uploads: config.uploads.clone(),
         work_dir,
     };
     let state = Arc::new(RestParts {

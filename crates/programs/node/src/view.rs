@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_backup::{BackupError, CheckedTarget};
 use conclave_cluster_state::{ClusterState, NodeRecord, Rejection};
 use conclave_consensus::{AdminClient, Consensus, ConsensusError, NodeCondition, is_drained};
 use conclave_messaging::BrokerAddress;
@@ -18,6 +19,8 @@ use tokio::sync::watch;
 
 /// Lifetime of a join token. It is the same as for tokens created on the command line.
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// A backup target that has begun to hang must not delay a page of the console for longer.
+const BACKUP_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The REST API's view of the cluster.
 pub(crate) struct RaftView {
@@ -26,7 +29,7 @@ pub(crate) struct RaftView {
     pub(crate) admin: Arc<AdminClient>,
     pub(crate) status: StatusCollector,
     pub(crate) events: ClusterEventFeed,
-    pub(crate) repository: Option<conclave_backup::BackupRepository>,
+    pub(crate) backup_target: Option<CheckedTarget>,
     pub(crate) authorities: CaBundle,
     /// Task group for work that must continue after the requesting client has disconnected.
     pub(crate) tasks: Tasks,
@@ -106,13 +109,17 @@ fn restart_view(restart: rolling_restart::RollingRestart) -> RollingRestart {
 impl ClusterView for RaftView {
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {
         let database = self.consensus.state().borrow().database().system_id.clone();
-        let Some((repository, database)) = self.repository.as_ref().zip(database) else {
+        let unavailable = |error: BackupError| ClusterError::Unavailable(error.to_string());
+        let repository = self.backup_target.as_ref().map(CheckedTarget::current).transpose();
+        let Some((repository, database)) = repository.map_err(unavailable)?.flatten().zip(database) else {
             return Ok(Vec::new());
         };
-        let contents = repository
-            .contents(&database)
-            .await
-            .map_err(|error| ClusterError::Unavailable(error.to_string()))?;
+        let listed = tokio::time::timeout(BACKUP_LIST_TIMEOUT, repository.base_backups(&database)).await;
+        let listed = listed.unwrap_or(Err(BackupError::Timeout("listing the backups")));
+        let contents = listed.map_err(unavailable)?;
+        let status = self.status.status().await;
+        let primary = status.primary().and_then(|primary| primary.report.as_ref());
+        let archived_at = primary.and_then(|report| report.archive()?.wal.archived_at);
         let backups = contents
             .inventory
             .oldest_first()
@@ -122,7 +129,7 @@ impl ClusterView for RaftView {
                 id: backup.id.clone(),
                 created_at: backup.ended_at,
                 bytes: backup.bytes,
-                archived_at: contents.archived_at,
+                archived_at,
                 verified_at: contents.verified.get(&backup.id).map(|verified| verified.at),
             });
         Ok(backups.collect())

@@ -11,8 +11,9 @@ use conclave_status::ClusterStatus;
 use conclave_status::details::ArchiveDetails;
 use serde_json::json;
 
-use super::{describe_pruned, manifest_json, open_repository};
-use crate::cluster::{NodeArgs, fetch_status, identity};
+use super::local_cluster::LocalCluster;
+use super::{configured_target, describe_pruned, manifest_json};
+use crate::cluster::{NodeArgs, fetch_status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long an archive error is tolerated. The error may be stale, for example after a failover or a claim.
@@ -20,13 +21,20 @@ const ERROR_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool: Option<PathBuf>) -> Result<()> {
     let config = node.load()?;
-    let repository = open_repository(&config)?;
-    let inspection = node.connect()?.1.inspect().await?;
-    if let Some(system_id) = &inspection.database.system_id {
-        // A repository that belongs to another cluster is rejected before anything is copied.
-        repository.claim(system_id, &inspection.incarnation).await?;
+    let target = configured_target(&config)?;
+    let mut local = LocalCluster::running(node).await?;
+    if local.target.is_none() {
+        let status = fetch_status(&config).await?;
+        let mut archives = status.reports().filter_map(|report| report.archive());
+        if let Some(error) = archives.find_map(|archive| archive.target_error.as_ref()) {
+            bail!("{error}");
+        }
+        local.remember(target.adopt(local.user()?).await?).await?;
     }
-    let mut options = conclave_node::backup_options(&config, &identity(&config)?, inspection.incarnation.clone())?;
+    let repository = local.open(&target).await?;
+    // A repository that belongs to another cluster is rejected before anything is copied.
+    repository.claim(local.user()?.system_id, &local.incarnation).await?;
+    let mut options = conclave_node::backup_options(&config, &local.identity, local.incarnation.clone())?;
     options.verify = verify;
     if let Some(spool) = spool {
         // A subdirectory is used because it will be emptied, which must not happen to the operator's own directory.
@@ -40,7 +48,7 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
             conclave_backup::prune(
                 &repository,
                 &manifest.system_id,
-                &inspection.incarnation,
+                &local.incarnation,
                 usize::try_from(keep)?,
             )
             .await?,

@@ -4,12 +4,12 @@ use anyhow::Result;
 use conclave_backup::{RepositoryContents, state};
 use serde_json::{Value, json};
 
-use super::{manifest_json, open_repository};
+use super::{configured_target, manifest_json};
 use crate::cluster::NodeArgs;
 
 pub(super) async fn run(node: &NodeArgs) -> Result<()> {
     let config = node.load()?;
-    let repository = open_repository(&config)?;
+    let repository = configured_target(&config)?.open().await?;
     let mut databases = Vec::new();
     let mut lines = Vec::new();
     for system_id in repository.databases().await? {
@@ -53,10 +53,14 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
         }));
     }
     if databases.is_empty() {
-        lines.push("there are no backups yet: create one with `conclave backup create`".to_owned());
+        lines.push("the target has no backups: check that it is mounted, or run `conclave backup create`".to_owned());
+    } else {
+        let negation = if repository.is_encrypted() { "" } else { "not " };
+        lines.push(format!("the target is {negation}encrypted"));
     }
     let target = config.backup.as_ref().map(|backup| backup.target.as_str());
-    node.print_result(&json!({"target": target, "databases": databases}), &lines.join("\n"));
+    let value = json!({"target": target, "encrypted": repository.is_encrypted(), "databases": databases});
+    node.print_result(&value, &lines.join("\n"));
     Ok(())
 }
 

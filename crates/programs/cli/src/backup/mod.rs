@@ -4,8 +4,14 @@
 //! the remedy), and 2 for incorrect usage.
 
 mod create;
+mod hold;
 mod list;
+mod local_cluster;
+mod progress;
 mod restore;
+mod restore_files;
+mod restore_keys;
+mod target;
 mod verify;
 
 use std::path::PathBuf;
@@ -13,12 +19,12 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
-use conclave_backup::{BackupRepository, Manifest, Pruned};
+use conclave_backup::{BackupRepository, BackupTarget, Manifest, Pruned};
 use conclave_config::NodeConfig;
-use conclave_consensus::{StoppedNode, cluster_incarnation};
 use serde_json::{Value, json};
 
-use crate::cluster::{NodeArgs, lock_stopped_data_dir};
+use crate::cluster::NodeArgs;
+use local_cluster::LocalCluster;
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
@@ -45,7 +51,7 @@ pub(crate) enum BackupCommand {
     /// Prove that a backup can be restored, with a trial restore that changes nothing.
     ///
     /// It recovers the database to the latest archived point in a temporary directory, checks the contents of all
-    /// files, and decrypts the keys. The node may be running.
+    /// files, and decrypts the secrets. The node may be running.
     #[command(after_help = "Example:\n  conclave backup verify")]
     Verify(verify::VerifyCommand),
     /// Delete all but the newest backups, with the WAL and files that only they need.
@@ -60,7 +66,7 @@ pub(crate) enum BackupCommand {
         #[arg(long)]
         database: Option<String>,
     },
-    /// Take ownership of the backup target from a cluster that is permanently gone.
+    /// Take ownership of the backup target from a cluster that is permanently gone, and release the held work.
     Claim {
         #[command(flatten)]
         node: NodeArgs,
@@ -75,6 +81,22 @@ pub(crate) enum BackupCommand {
     #[command(after_help = "Examples:\n  conclave backup restore\n  \
         conclave backup restore --to-time 2026-11-27T12:00:00Z --replace-database --give-up-other-nodes")]
     Restore(restore::RestoreCommand),
+    /// List, release or cancel the work that a restored cluster holds back.
+    #[command(subcommand)]
+    Hold(hold::HoldCommand),
+    /// Check that this node can use its backup target, and name the features that the target lacks.
+    Check(NodeArgs),
+    /// Make the target in this node's configuration the cluster's target.
+    ///
+    /// Change `backup.target` on all nodes first. Afterwards, run `conclave cluster restart --rolling` and
+    /// `conclave backup create`. The previous target is not changed.
+    ChangeTarget(NodeArgs),
+    /// Make the content of this node's `backup.passphrase_file` the passphrase of all backups in the target.
+    ///
+    /// Change the file on all nodes first. The previous passphrase is not needed.
+    ChangePassphrase(NodeArgs),
+    /// Make the cluster forget its backup target, after the `backup` section has been removed from all nodes.
+    Disable(NodeArgs),
 }
 
 pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
@@ -87,21 +109,26 @@ pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
         } => create::run(&node, keep, !no_verify, spool).await?,
         BackupCommand::List(node) => list::run(&node).await?,
         BackupCommand::Prune { node, keep, database } => prune(&node, keep, database).await?,
-        BackupCommand::Claim { node, database } => claim(&node, database).await?,
+        BackupCommand::Claim { node, database } => target::claim(&node, database).await?,
         BackupCommand::Verify(command) => verify::run(command).await?,
         BackupCommand::Restore(command) => restore::run(command).await?,
+        BackupCommand::Hold(command) => hold::run(command).await?,
+        BackupCommand::Check(node) => target::check(&node).await?,
+        BackupCommand::ChangeTarget(node) => target::change_target(&node).await?,
+        BackupCommand::ChangePassphrase(node) => target::change_passphrase(&node).await?,
+        BackupCommand::Disable(node) => target::disable(&node).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn open_repository(config: &NodeConfig) -> Result<BackupRepository> {
+fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
     let Some(backup) = &config.backup else {
         bail!(
             "no backup target is configured: set `backup.target` to the same value on all nodes \
              (docs/configuration.md)"
         );
     };
-    Ok(BackupRepository::open(&backup.target, &backup.s3)?)
+    Ok(BackupTarget::new(backup)?)
 }
 
 fn manifest_json(manifest: &Manifest) -> Value {
@@ -115,60 +142,13 @@ fn manifest_json(manifest: &Manifest) -> Value {
 
 async fn prune(node: &NodeArgs, keep: u64, database: Option<String>) -> Result<()> {
     let config = node.load()?;
-    let repository = open_repository(&config)?;
-    let local = local_cluster_ids(node, &config).await?;
+    let target = configured_target(&config)?;
+    let local = LocalCluster::read(node, &config).await?;
+    let repository = local.open(&target).await?;
     let system_id = choose_database(&repository, database, local.system_id.as_deref()).await?;
     let pruned = conclave_backup::prune(&repository, &system_id, &local.incarnation, usize::try_from(keep)?).await?;
     node.print_result(&serde_json::to_value(&pruned)?, &describe_pruned(&pruned));
     Ok(())
-}
-
-async fn claim(node: &NodeArgs, database: Option<String>) -> Result<()> {
-    let config = node.load()?;
-    let repository = open_repository(&config)?;
-    let local = local_cluster_ids(node, &config).await?;
-    let system_id = choose_database(&repository, database, local.system_id.as_deref()).await?;
-    let previous_owner = repository.owner(&system_id).await?;
-    repository.take_over(&system_id, &local.incarnation).await?;
-    let text = format!(
-        "this cluster now owns the backups of database {system_id}; {}",
-        match &previous_owner {
-            Some(previous_owner) if *previous_owner != local.incarnation =>
-                format!("cluster {previous_owner} can only read them"),
-            _ => "they had no other owner".to_owned(),
-        }
-    );
-    let value = json!({"system_id": system_id, "owner": local.incarnation, "former_owner": previous_owner});
-    node.print_result(&value, &text);
-    Ok(())
-}
-
-/// The identifiers by which a backup repository knows this cluster.
-struct LocalClusterIds {
-    incarnation: String,
-    system_id: Option<String>,
-}
-
-/// Reads the cluster's identifiers from the running node, or from its data directory if the node is stopped.
-async fn local_cluster_ids(node: &NodeArgs, config: &NodeConfig) -> Result<LocalClusterIds> {
-    let unavailable = match node.connect()?.1.inspect().await {
-        Ok(inspection) => {
-            return Ok(LocalClusterIds {
-                incarnation: inspection.incarnation,
-                system_id: inspection.database.system_id,
-            });
-        }
-        Err(error) => error,
-    };
-    // This fails if the manager is running but unresponsive, because it still holds the directory lock.
-    let Ok(_dir) = lock_stopped_data_dir(config).await else {
-        return Err(unavailable.into());
-    };
-    let stopped = StoppedNode::open(&config.data_dir).await?;
-    Ok(LocalClusterIds {
-        incarnation: cluster_incarnation(stopped.state()),
-        system_id: stopped.state().database().system_id.clone(),
-    })
 }
 
 fn describe_pruned(pruned: &Pruned) -> String {
@@ -201,7 +181,7 @@ async fn choose_database(
         return Ok(current.to_owned());
     }
     match stored.as_slice() {
-        [] => bail!("the backup target is empty: create a backup with `conclave backup create`"),
+        [] => bail!("the backup target is empty: check that it is mounted, or run `conclave backup create`"),
         [only] => Ok(only.clone()),
         several => bail!(
             "the backup target holds several databases: use --database to choose one of {}",

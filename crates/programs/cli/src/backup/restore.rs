@@ -7,26 +7,29 @@
 use std::io::ErrorKind;
 
 use anyhow::{Context, Result, bail};
-use conclave_backup::plan::{Inventory, RestorePlan, Target};
-use conclave_backup::state::{self, ArchivedState, RestorePoint};
-use conclave_backup::{BackupRepository, Manifest, Programs, RestoreOptions, RestoredDatabase};
+use conclave_backup::plan::Target;
+use conclave_backup::{RecoveredServer, RestoreOptions, RestoreSource, RestoredDatabase, state};
+use conclave_cluster_state::backup::RestoreHold;
 use conclave_cluster_state::database::Lsn;
+use conclave_cluster_state::settings::{BACKUP_PROGRESS, BACKUP_PRUNE_ERROR, RESTORE_HOLD};
 use conclave_config::NodeConfig;
 use conclave_consensus::{StoppedNode, cluster_incarnation};
-use conclave_filesync::{FilePath, PACKS_DIR, StoppedChunkStore};
 use conclave_net::{NetError, NodeIdentity};
-use conclave_node::DataDirectoryLock;
+use conclave_node::{DataDirectoryLock, describe_missing_files, describe_undecryptable};
 use conclave_postgres::{REPLICATION_USER, SUPERUSER, StoppedDatabase};
 use conclave_runtime::account::Account;
+use conclave_runtime::clock;
+use conclave_store::RecoveredStore;
 use serde_json::json;
 
-use super::{choose_database, open_repository};
+use super::restore_files::RestoredFiles;
+use super::{choose_database, configured_target, progress, restore_keys};
 use crate::cluster::{NodeArgs, identity, lock_new_data_dir, lock_stopped_data_dir};
 
 #[derive(clap::Args)]
 pub(crate) struct RestoreCommand {
     #[command(flatten)]
-    node: NodeArgs,
+    pub(super) node: NodeArgs,
     /// Restore up to this time by the primary's clock, such as 2026-11-27T12:00:00Z [default: the latest point].
     #[arg(long, conflicts_with = "to_lsn")]
     to_time: Option<jiff::Timestamp>,
@@ -50,110 +53,21 @@ pub(crate) struct RestoreCommand {
     give_up_other_nodes: bool,
     /// Restore only the database, and leave the files and Consul keys as they are.
     #[arg(long)]
-    database_only: bool,
+    pub(super) database_only: bool,
     /// Restore even if some files are missing or damaged in the backup target. They are left out.
     #[arg(long)]
-    allow_missing_files: bool,
+    pub(super) allow_missing_files: bool,
+    /// Restore even if the keys cannot decrypt some secrets. Their values must be set again.
+    #[arg(long)]
+    allow_missing_keys: bool,
 }
 
-/// The backup and the WAL that a restore uses.
-pub(super) struct RestoreSource {
-    pub(super) repository: BackupRepository,
-    pub(super) system_id: String,
-    pub(super) plan: RestorePlan,
-    inventory: Inventory,
-    target: Target,
-}
-
-impl RestoreSource {
-    pub(super) async fn plan(
-        repository: BackupRepository,
-        system_id: String,
-        target: Target,
-        backup: Option<&str>,
-        timeline: Option<u32>,
-    ) -> Result<Self> {
-        let contents = repository.contents(&system_id).await?;
-        if let Some((id, reason)) = backup.and_then(|id| contents.unusable.get_key_value(id)) {
-            bail!("backup {id} cannot be used: {reason}");
-        }
-        let (plan, inventory) = (contents.inventory.plan(target, backup, timeline)?, contents.inventory);
-        Ok(Self {
-            repository,
-            system_id,
-            plan,
-            inventory,
-            target,
-        })
-    }
-
-    pub(super) fn manifest(&self) -> Result<&Manifest> {
-        self.inventory
-            .backups
-            .get(&self.plan.backup)
-            .context("the planned backup is not listed")
-    }
-
-    /// Recovers the database in a separate directory.
-    pub(super) async fn recover(&self, node: &NodeArgs, options: &RestoreOptions) -> Result<RestoredDatabase> {
-        if !node.is_json() {
-            let (backup, segments) = (&self.plan.backup, self.plan.segments.len());
-            eprintln!(
-                "recovering backup {backup} and {segments} WAL segments in {} …",
-                options.work.display()
-            );
-        }
-        Ok(conclave_backup::restore(&self.repository, self.manifest()?, &self.plan, options).await?)
-    }
-
-    /// Returns the files and Consul keys for the point in time that the restored database has reached.
-    pub(super) async fn state(&self, restored: &RestoredDatabase) -> Result<Option<ArchivedState>> {
-        let time = if let Target::Time(time) = self.target {
-            Some(time)
-        } else {
-            None
-        };
-        let point = RestorePoint {
-            lsn: restored.reached,
-            time,
-        };
-        Ok(state::state_at(
-            &self.repository,
-            &self.inventory,
-            &self.system_id,
-            self.plan.timeline,
-            point,
-        )
-        .await?)
-    }
-}
-
-fn is_pack(path: &FilePath) -> bool {
-    path.first_component() == PACKS_DIR.as_bytes()
-}
-
-pub(super) fn describe_missing(missing: &[FilePath]) -> String {
-    const MAX_LISTED: usize = 5;
-    let names: Vec<String> = missing.iter().take(MAX_LISTED).map(ToString::to_string).collect();
-    let more = if missing.len() > MAX_LISTED { ", …" } else { "" };
-    let note = match missing.iter().any(is_pack) {
-        true => " (a pack holds files of deployments, whose operations fail without it)",
-        false => "",
-    };
-    format!(
-        "the contents of {} files are missing or damaged in the backup target: {}{more}{note}",
-        missing.len(),
-        names.join(", ")
-    )
-}
-
-/// The result of restoring the files.
-#[derive(Default)]
-struct RestoredFiles {
-    /// Number of restored files, or `None` if the files were left unchanged.
-    restored: Option<usize>,
-    missing: Vec<FilePath>,
-    ends_early_at: Option<Lsn>,
+/// A restore that is complete in the working directory and in memory, and has not changed the node yet.
+struct Prepared {
+    database: RestoredDatabase,
+    files: RestoredFiles,
+    /// Descriptions of the values that the keys cannot decrypt.
+    lost_values: Vec<String>,
 }
 
 impl RestoreCommand {
@@ -163,28 +77,30 @@ impl RestoreCommand {
             (None, Some(lsn)) => Target::Lsn(lsn),
             (None, None) => Target::Latest,
         };
-        let repository = open_repository(config)?;
+        let repository = configured_target(config)?.open().await?;
         let system_id = choose_database(&repository, self.database.clone(), own_database).await?;
-        RestoreSource::plan(repository, system_id, target, self.backup.as_deref(), self.timeline).await
+        Ok(RestoreSource::plan(repository, &system_id, target, self.backup.as_deref(), self.timeline).await?)
     }
 
-    /// Makes a new node the only member of the archived cluster. It does not start until the restore has finished.
-    async fn initialize(&self, config: &NodeConfig) -> Result<DataDirectoryLock> {
+    /// Makes a new node the only member of the archived cluster. It does not start until the restore has finished. Also
+    /// returns the number of newer versions of the keys that could not be used.
+    async fn initialize(&self, config: &NodeConfig) -> Result<(DataDirectoryLock, usize)> {
         let passphrase_file = config
             .backup
             .as_ref()
             .and_then(|backup| backup.passphrase_file.as_ref());
-        let passphrase_file = passphrase_file.filter(|_| !self.database_only).context(
+        passphrase_file.filter(|_| !self.database_only).context(
             "this node must be initialized before it is restored: set `backup.passphrase_file` to restore the archived \
              keys, or run `conclave cluster restore` or `conclave cluster init` first, and do not start the node yet",
         )?;
         let source = self.source(config, None).await?;
-        let backup = state::read_keys(&source.repository, &source.system_id, passphrase_file).await?;
+        conclave_node::programs_for(config, &source.manifest)?;
+        let keys = state::read_keys(&source.repository, source.system_id()).await?;
         let dir = lock_new_data_dir(config).await?;
         open_database(config)?.begin_replacing()?;
         let (address, ports) = (config.node.address.to_string(), conclave_node::advertised_ports(config));
-        conclave_consensus::restore(&config.data_dir, &config.node.name, &address, ports, backup).await?;
-        Ok(dir)
+        conclave_consensus::restore(&config.data_dir, &config.node.name, &address, ports, keys.backup).await?;
+        Ok((dir, keys.skipped))
     }
 
     fn check_confirmed(&self, config: &NodeConfig, stopped: &StoppedNode, database: &StoppedDatabase) -> Result<()> {
@@ -211,70 +127,69 @@ impl RestoreCommand {
         Ok(())
     }
 
-    /// Downloads the files' contents, and changes the state of `stopped` in memory.
-    async fn restore_files(
+    /// Checks the secrets of the recovered database, and keeps it from acting by itself.
+    async fn adapt_database(
+        &self,
+        server: &RecoveredServer,
+        source: &RestoreSource,
+        stopped: &mut StoppedNode,
+        identity: &NodeIdentity,
+    ) -> Result<Vec<String>> {
+        let client = server.connect(conclave_postgres::DATABASE).await?;
+        let store = RecoveredStore(client.context("the backup has no database of a manager")?);
+        let lost = restore_keys::check(&store, source, stopped, &identity.cluster_key).await?;
+        // A node from `conclave cluster init` is known to lack the keys.
+        let should_have_keys = identity.cluster_id == source.manifest.cluster_id;
+        if !lost.is_empty() && should_have_keys && !self.allow_missing_keys {
+            bail!(
+                "{}. Wipe data_dir, and start again with a newer state backup or with the right passphrase. To restore \
+                 everything else, add --allow-missing-keys",
+                describe_undecryptable(&lost)
+            );
+        }
+        store.mark_agents_restored().await?;
+        if stopped.state().is_held() {
+            store.hold(conclave_postgres::USER).await?;
+        }
+        Ok(lost)
+    }
+
+    async fn prepare(
         &self,
         config: &NodeConfig,
         source: &RestoreSource,
-        restored: &RestoredDatabase,
         stopped: &mut StoppedNode,
-        is_new: bool,
-    ) -> Result<RestoredFiles> {
-        let archived = match source.state(restored).await {
-            Err(error) if self.database_only && self.allow_missing_files => {
-                eprintln!("warning: the directories of deployments may be incomplete: {error:#}");
-                None
-            }
-            archived => archived?,
+        database: &StoppedDatabase,
+    ) -> Result<Prepared> {
+        let identity = identity(config)?;
+        let options = RestoreOptions {
+            programs: conclave_node::programs_for(config, &source.manifest)?,
+            work: database.work_dir(),
+            socket_dir: database.socket_dir().to_owned(),
+            passwords: vec![
+                (SUPERUSER.into(), conclave_postgres::superuser_password(&identity)),
+                (
+                    REPLICATION_USER.into(),
+                    conclave_postgres::replication_password(&identity),
+                ),
+            ],
+            above_timeline: stopped.state().database().last_timeline,
+            reserved_bytes: 0,
+            report: progress::printer(&self.node),
         };
-        let Some(ArchivedState {
-            mut snapshot,
-            ends_early_at,
-        }) = archived
-        else {
-            return Ok(RestoredFiles::default());
-        };
-        if self.database_only {
-            // The restored database refers to the packs of its own time, which may have been collected since.
-            snapshot.retain_files(is_pack);
-        } else if let Some(end) = ends_early_at.filter(|_| !self.allow_missing_files) {
-            bail!(
-                "the database reaches {}, but files are archived only up to {end}: restore to that position with \
-                 `--to-lsn {end}`, or add --allow-missing-files",
-                restored.reached
-            );
-        }
-        if !self.node.is_json() {
-            eprintln!("restoring {} files …", snapshot.files().count());
-        }
-        let store = StoppedChunkStore::open(&config.data_dir)?;
-        let missing = state::fetch_files(&source.repository, &source.system_id, &snapshot, Some(store)).await?;
-        if !missing.is_empty() && !self.allow_missing_files {
-            bail!(
-                "{}. To restore everything else, add --allow-missing-files",
-                describe_missing(&missing)
-            );
-        }
-        snapshot.remove_files(&missing);
-        if self.database_only {
-            stopped.apply(snapshot.into_additions())?;
-            return Ok(RestoredFiles {
-                missing,
-                ..RestoredFiles::default()
-            });
-        }
-        if is_new {
-            // A state from `conclave cluster restore` refers to file contents that this node does not have.
-            stopped.forget_files();
-        }
-        for command in snapshot.commands(stopped.state()) {
-            stopped.apply(command)?;
-        }
-        let restored = Some(snapshot.files().count());
-        Ok(RestoredFiles {
-            restored,
-            missing,
-            ends_early_at,
+        let server = conclave_backup::recover(source, &options).await?;
+        let lost_values = self.adapt_database(&server, source, stopped, &identity).await;
+        let restored = server.finish().await?;
+        let lost_values = lost_values?;
+        let files = self
+            .restore_files(config, source, &restored, stopped, !database.has_data())
+            .await?;
+        let data = std::fs::File::open(&restored.data)?;
+        nix::unistd::syncfs(data).context("write the restored database to disk")?;
+        Ok(Prepared {
+            database: restored,
+            files,
+            lost_values,
         })
     }
 }
@@ -292,94 +207,83 @@ pub(super) async fn run(command: RestoreCommand) -> Result<()> {
     let node = &command.node;
     let config = node.load()?;
     // Only a missing identity means a new node. An unreadable or damaged one is reported below.
-    let _dir = match NodeIdentity::load(&conclave_consensus::identity_dir(&config.data_dir)) {
+    let (_dir, skipped_keys) = match NodeIdentity::load(&conclave_consensus::identity_dir(&config.data_dir)) {
         Err(NetError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
             command.initialize(&config).await?
         }
-        _ => lock_stopped_data_dir(&config).await?,
+        _ => (lock_stopped_data_dir(&config).await?, 0),
     };
-    let identity = identity(&config)?;
     let mut stopped = StoppedNode::open(&config.data_dir).await?;
     let database = open_database(&config)?;
     command.check_confirmed(&config, &stopped, &database)?;
-    let current = stopped.state().database().clone();
-    let source = command.source(&config, current.system_id.as_deref()).await?;
-    let (system_id, incarnation) = (source.system_id.clone(), cluster_incarnation(stopped.state()));
-    let owner = source
-        .repository
-        .owner(&system_id)
-        .await?
-        .filter(|owner| *owner != incarnation);
-    let options = RestoreOptions {
-        programs: Programs {
-            bin: database.bin().to_owned(),
-            account: Account::for_children(&config.accounts.postgres)?,
-        },
-        work: database.work_dir(),
-        socket_dir: database.socket_dir().to_owned(),
-        target: source.target,
-        passwords: vec![
-            (SUPERUSER.into(), conclave_postgres::superuser_password(&identity)),
-            (
-                REPLICATION_USER.into(),
-                conclave_postgres::replication_password(&identity),
-            ),
-        ],
-        above_timeline: current.last_timeline,
-    };
-    let restored = source.recover(node, &options).await?;
-    let files = command
-        .restore_files(&config, &source, &restored, &mut stopped, !database.has_data())
-        .await;
-    let files = files.or_else(|error| {
-        conclave_backup::clear(&options.work)
-            .map_err(Into::into)
-            .and(Err(error))
+    let own_database = stopped.state().database().system_id.clone();
+    let source = command.source(&config, own_database.as_deref()).await?;
+    let owner = source.repository.owner(source.system_id()).await?;
+    let other_owner = owner.filter(|owner| *owner != cluster_incarnation(stopped.state()));
+    if other_owner.is_some() {
+        let id = uuid::Uuid::new_v4().to_string();
+        let since = clock::now();
+        stopped.apply(RESTORE_HOLD.put(&RestoreHold { id, since }))?;
+    }
+    stopped.apply(BACKUP_PROGRESS.clear())?;
+    stopped.apply(BACKUP_PRUNE_ERROR.clear())?;
+    let is_held = stopped.state().is_held();
+    let prepared = command.prepare(&config, &source, &mut stopped, &database).await;
+    let prepared = prepared.inspect_err(|_| {
+        if let Err(error) = conclave_backup::clear(&database.work_dir()) {
+            eprintln!("warning: {error}");
+        }
     })?;
 
+    let restored = &prepared.database;
     database.begin_replacing()?;
     conclave_worker::discard_results(&config.data_dir).context("remove the undelivered results of operations")?;
     let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     let recovered = stopped
-        .recover_with_database(&peer_address, system_id.clone(), restored.timeline)
+        .recover_with_database(&peer_address, source.system_id().to_owned(), restored.timeline)
         .await?;
     database.replace(&restored.data)?;
-    conclave_backup::clear(&options.work)?;
+    conclave_backup::clear(&database.work_dir())?;
 
+    let files = &prepared.files;
     let missing: Vec<String> = files.missing.iter().map(ToString::to_string).collect();
     let value = json!({
-        "system_id": system_id, "backup": source.plan.backup, "node_id": recovered.node, "given_up": recovered.removed_nodes,
-        "timeline": restored.timeline, "reached_lsn": restored.reached.to_string(), "last_commit": restored.last_commit,
-        "backups_belong_to": owner, "files": files.restored, "missing_files": missing,
-        "files_end_at": files.ends_early_at.map(|end| end.to_string()),
+        "system_id": source.system_id(), "backup": source.plan.backup, "node_id": recovered.node,
+        "given_up": recovered.removed_nodes, "timeline": restored.timeline, "reached_lsn": restored.reached.to_string(),
+        "last_commit": restored.last_commit, "backups_belong_to": other_owner, "held": is_held,
+        "files": files.restored, "missing_files": missing, "files_end_at": files.ends_early_at.map(|end| end.to_string()),
+        "undecryptable_values": prepared.lost_values, "skipped_keys": skipped_keys,
     });
-    let mut lines = report(&command, &source, &restored, &files);
+    let mut lines = report(&command, &source, &prepared);
+    if skipped_keys > 0 {
+        lines.push(format!("warning: {}", restore_keys::describe_skipped(skipped_keys)));
+    }
     if !recovered.removed_nodes.is_empty() {
         lines.push(format!(
-            "this node is now a single-node cluster; {} must never start again with their old data: wipe them and join them again",
+            "this node is now a single-node cluster; {} must never start again with their old data: wipe them and \
+             join them again",
             recovered.removed_nodes.join(", ")
         ));
     }
     lines.push(format!(
-        "start this node with `conclave manager --config {}`, check the data, and create a new backup",
+        "start this node with `conclave manager --config {}`, and check the data",
         node.config_file().display()
     ));
-    if let Some(owner) = owner {
-        lines.push(format!(
-            "the backups belong to cluster {owner}, so this cluster can only read them. If that cluster is permanently \
-             gone, run `conclave backup claim`; otherwise give this cluster its own backup.target"
-        ));
-    }
+    lines.push(match other_owner {
+        Some(owner) => format!(
+            "the backups belong to cluster {owner}, so this cluster only reads them, and is held: it resumes and \
+             starts nothing automatically. If that cluster is permanently gone, run `conclave backup claim`. \
+             `conclave backup hold list` shows the held work"
+        ),
+        None => "then create a new backup".to_owned(),
+    });
     node.print_result(&value, &lines.join("\n"));
     Ok(())
 }
 
-fn report(
-    command: &RestoreCommand,
-    source: &RestoreSource,
-    restored: &RestoredDatabase,
-    files: &RestoredFiles,
-) -> Vec<String> {
+fn report(command: &RestoreCommand, source: &RestoreSource, prepared: &Prepared) -> Vec<String> {
+    let restored = &prepared.database;
+    let files = &prepared.files;
     let last = match restored.last_commit {
         Some(at) => format!("its last commit is from {at}"),
         None => "it has no commit after the backup".to_owned(),
@@ -398,7 +302,13 @@ fn report(
         }
     });
     if !files.missing.is_empty() {
-        lines.push(format!("warning: {}", describe_missing(&files.missing)));
+        lines.push(format!("warning: {}", describe_missing_files(&files.missing)));
+    }
+    if !prepared.lost_values.is_empty() {
+        lines.push(format!(
+            "warning: {}. Set them again",
+            describe_undecryptable(&prepared.lost_values)
+        ));
     }
     lines
 }

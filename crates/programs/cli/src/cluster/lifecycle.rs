@@ -10,7 +10,7 @@ use conclave_auth::{hash_password, new_secret};
 use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, EXTRA_CERTIFICATE_NAMES};
 use conclave_cluster_state::{Command, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
-use conclave_consensus::{BootstrapOptions, JoinOptions, bootstrap_cluster, identity_dir, join};
+use conclave_consensus::{BootstrapOptions, JoinOptions, bootstrap_cluster_with_key, identity_dir, join};
 use serde_json::json;
 
 use super::NodeArgs;
@@ -44,14 +44,20 @@ pub(super) fn init(node: &NodeArgs) -> Result<()> {
     let config = node.load()?;
     prepare_data_dir(&config)?;
     let password = new_secret(crate::admin::PASSWORD_LENGTH);
-    let settings = BTreeMap::from([ADMIN_PASSWORD_HASH.entry(&hash_password(&password))]);
-    let created = bootstrap_cluster(&BootstrapOptions {
+    let cluster_key = conclave_net::ClusterKey::generate()?;
+    // The key exists from the start, so that the earliest state backup can decrypt later secrets.
+    let settings = BTreeMap::from([
+        ADMIN_PASSWORD_HASH.entry(&hash_password(&password)),
+        conclave_secrets::first_key(&cluster_key)?,
+    ]);
+    let options = BootstrapOptions {
         data_dir: config.data_dir.clone(),
         node_name: config.node.name.clone(),
         address: config.node.address.to_string(),
         ports: conclave_node::advertised_ports(&config),
         settings,
-    })?;
+    };
+    let created = bootstrap_cluster_with_key(&options, cluster_key)?;
     let value = json!({
         "cluster_id": created.cluster_id, "ca_certificate": created.ca_certificate,
         "admin": {"username": "admin", "password": password},

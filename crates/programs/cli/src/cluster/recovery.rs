@@ -4,6 +4,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use conclave_cluster_state::settings::STATE_BACKUP_KEYS;
 use conclave_config::NodeConfig;
 use conclave_consensus::{Backup, read_backup, recover_single_node, restore as restore_state};
 use conclave_node::DataDirectoryLock;
@@ -43,8 +44,13 @@ pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
             return Err(error);
         }
     };
+    let recorded = admin
+        .propose(STATE_BACKUP_KEYS.put(&backup.state.secrets_key_names()))
+        .await;
+    recorded.with_context(|| format!("{} is complete, but the cluster has not recorded it", file.display()))?;
     let text = format!(
-        "{} contains {}\nthis file includes the cluster's keys: protect it like a password",
+        "{} contains {}\nthis file includes the cluster's keys: protect it like a password, and repeat this command \
+         after each key rotation",
         file.display(),
         summary(&backup)
     );

@@ -173,6 +173,11 @@ fn format_status(status: &ClusterStatus) -> String {
             .reports()
             .filter_map(|report| newest_backup(&report.archive()?.backup)),
     );
+    lines.extend(
+        status
+            .recovery_point
+            .map(|point| format!("the backups can be restored up to {point}")),
+    );
     for report in status.reports() {
         let reasons = report
             .executor()

@@ -127,9 +127,7 @@ pub(super) async fn peer(config: &NodeConfig, host: &str, is_member: bool) -> Ve
 async fn clock_difference(host: &str, port: u16) -> Result<i64> {
     let request =
         axum::http::Request::get(format!("http://{}/", host_port(host, port))).body(bytes::Bytes::new().into())?;
-    let response = HttpsClient::for_external(None, true)?
-        .send(request, CONNECT_TIMEOUT)
-        .await?;
+    let response = HttpsClient::without_proxy()?.send(request, CONNECT_TIMEOUT).await?;
     let date = response
         .headers
         .get("date")

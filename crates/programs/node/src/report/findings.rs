@@ -26,10 +26,18 @@ const EXPIRY_NOTICE: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 impl HealthReporter {
     pub(super) fn archive(&self) -> Finding<ArchiveDetails> {
-        let Some((cause, details)) = self.archive.health() else {
+        let Some((problem, details)) = self.backups.health() else {
             return Finding::disabled(None);
         };
-        Finding::new("WAL archiver", cause.map(with_code(CauseCode::ArchiveFailing)), details)
+        let evidence = match details.files {
+            Some(_) => Evidence::Task("WAL archiver"),
+            None => Evidence::Disabled,
+        };
+        Finding {
+            evidence,
+            problem,
+            details: Some(details),
+        }
     }
 
     pub(super) fn broker(&self) -> Finding<Optional<BrokerDetails>> {
@@ -261,7 +269,18 @@ impl HealthReporter {
 
     /// Only the leader's details are authoritative, because only the leader rotates keys.
     pub(super) fn secrets(&self) -> Finding<SecretsDetails> {
-        Finding::new(secrets::ROTATION_TASK, None, self.secrets.rotation())
+        let details = SecretsDetails {
+            key_without_backup: self.backups.lacks_keys(),
+            ..self.secrets.rotation()
+        };
+        let is_leader = self.consensus.leadership().borrow().is_leader;
+        let cause = (is_leader && details.unreadable > 0)
+            .then(|| format!("no key of this cluster can decrypt {} values", details.unreadable));
+        Finding::new(
+            secrets::ROTATION_TASK,
+            cause.map(with_code(CauseCode::SecretsUnreadable)),
+            details,
+        )
     }
 
     pub(super) fn servers(&self) -> Finding<BTreeMap<String, ServerDetails>> {

@@ -21,8 +21,8 @@ use conclave_status::{Components, NodeReport};
 use conclave_status_api::WebhookStatus;
 use tokio::sync::watch;
 
-use crate::archive::Archive;
 use crate::backlog::Backlog;
+use crate::backup::Backups;
 use crate::database::DatabaseBackend;
 use crate::elections::Elections;
 use crate::load_shedding::LoadShedder;
@@ -45,7 +45,7 @@ pub(crate) struct HealthReporter {
     pub(crate) operator_certificate: Option<PublicCertificate>,
     pub(crate) consensus: Consensus,
     pub(crate) database: DatabaseBackend,
-    pub(crate) archive: Archive,
+    pub(crate) backups: Backups,
     pub(crate) files: FileSync,
     pub(crate) gossip: Gossip,
     pub(crate) messaging: Messaging,

@@ -155,8 +155,7 @@ impl StandaloneNode<'_> {
             snapshots: Snapshots::start(snapshot_options, tasks),
             cluster: Arc::new(SingleNode::new(config, identity)),
             workflows: config.workflows.clone(),
-            plugin_catalog: config.uploads.plugin_catalog.clone(),
-            allowed_addresses: config.uploads.allowed_addresses.clone(),
+            uploads: config.uploads.clone(),
             work_dir,
         })
     }

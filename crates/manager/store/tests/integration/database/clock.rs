@@ -19,7 +19,7 @@ const TOLERATED: &str = "execution_schedules.since execution_schedules.until exe
 const HISTORY: &str = "created_at updated_at uploaded_at started_at ended_at timestamp reported_timestamp at
     last_used_at first_login_at last_login_at requested_at activated_at";
 
-async fn connect(server: &TestDatabase) -> Client {
+pub(super) async fn connect(server: &TestDatabase) -> Client {
     let (client, connection) = tokio_postgres::connect(&server.connection_string(), tokio_postgres::NoTls)
         .await
         .unwrap();

@@ -1,6 +1,7 @@
 //! Tests the store against a real PostgreSQL server.
 
 mod clock;
+mod hold;
 mod plugins;
 mod safeguards;
 

@@ -1,63 +1,26 @@
-//! Access to an S3-compatible object store through Conclave's HTTP client.
+//! Lets `object_store` send its requests through Conclave's HTTP client.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use conclave_config::S3Section;
 use conclave_net::{HttpsClient, NetError};
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body, Frame};
-use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum, S3ConditionalPut};
 use object_store::client::{
     ClientOptions, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
 
-use crate::BackupError;
+use super::transfer_time;
 
-/// Timeout for the response headers. It includes the time to upload a backup part.
+/// Timeout for the response headers, in addition to the time that a slow link needs for the request body.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for each frame of a response body.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-const MAX_RETRIES: usize = 5;
-
-/// Creates the client for a bucket. The secret key file is read once, here.
-pub(crate) fn open(target: &str, bucket: &str, options: &S3Section) -> Result<AmazonS3, BackupError> {
-    let invalid_target = |reason: String| BackupError::Target {
-        target: target.to_owned(),
-        reason,
-    };
-    let file = &options.secret_access_key_file;
-    let secret = std::fs::read_to_string(file).map_err(BackupError::file("read", file))?;
-    let client = HttpsClient::for_external(options.ca_file.as_deref(), options.allow_http)
-        .map_err(|error| invalid_target(format!("backup.s3.ca_file: {error}")))?;
-    let retries = object_store::RetryConfig {
-        max_retries: MAX_RETRIES,
-        retry_timeout: RETRY_TIMEOUT,
-        ..object_store::RetryConfig::default()
-    };
-    let mut builder = AmazonS3Builder::new()
-        .with_bucket_name(bucket)
-        .with_region(&options.region)
-        .with_access_key_id(&options.access_key_id)
-        .with_secret_access_key(secret.trim())
-        .with_allow_http(options.allow_http)
-        .with_conditional_put(S3ConditionalPut::ETagMatch)
-        // Buckets with Object Lock reject uploads that have no checksum.
-        .with_checksum_algorithm(Checksum::SHA256)
-        .with_retry(retries)
-        .with_http_connector(Connector(client));
-    if let Some(endpoint) = &options.endpoint {
-        builder = builder.with_endpoint(endpoint);
-    }
-    builder.build().map_err(|error| invalid_target(error.to_string()))
-}
 
 #[derive(Clone)]
-struct Connector(HttpsClient);
+pub(super) struct Connector(pub(super) HttpsClient);
 
 impl std::fmt::Debug for Connector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -77,8 +40,9 @@ impl HttpService for Connector {
         let (parts, body) = request.into_parts();
         // Request bodies are already in memory, so collecting them is cheap.
         let body = body.collect().await?.to_bytes();
+        let timeout = RESPONSE_TIMEOUT + transfer_time(body.len());
         let request = http::Request::from_parts(parts, Full::new(body));
-        let response = self.0.send_streaming(request, RESPONSE_TIMEOUT).await;
+        let response = self.0.send_streaming(request, timeout).await;
         let response = response.map_err(to_http_error)?;
         Ok(response.map(|incoming| HttpResponseBody::new(StreamBody::new(Box::pin(frames_with_timeout(incoming))))))
     }
@@ -105,10 +69,9 @@ where
         };
         Some((frame, body))
     })
+    // `object_store` polls an empty body twice.
+    .fuse()
 }
-
-/// Shared handle to the object store.
-pub(crate) type Store = Arc<dyn object_store::ObjectStore>;
 
 #[cfg(test)]
 mod tests {

@@ -1,127 +1,24 @@
-//! Backs up a real PostgreSQL server to a directory and to an S3 server, and restores it to several points in time.
-
-#![allow(clippy::unwrap_used, reason = "tests may panic on unexpected errors")]
+//! Backs up a real PostgreSQL server, and restores it to several points in time.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_backup::plan::Target;
 use conclave_backup::wal::{SEGMENT_BYTES, Segment};
 use conclave_backup::{
-    BackupError, BackupRepository, CreateOptions, Manifest, Programs, RestoreOptions, UnusableReason, create, prune,
-    restore,
+    BackupError, BackupRepository, CreateOptions, Manifest, Programs, RestoreOptions, RestoreSource, UnusableReason,
+    create, prune, recover,
 };
 use conclave_cluster_state::database::Lsn;
-use conclave_config::S3Section;
-use conclave_net::{CertificateAuthority, HttpsClient, new_key_and_request};
+use conclave_config::BackupSection;
 use conclave_runtime::account::Account;
-use conclave_testkit::{TestPostgres, TestServer, free_port, wait_until};
+use conclave_testkit::{TestPostgres, wait_until};
 use tokio_postgres::{Client, NoTls};
 
-const BUCKET: &str = "backups";
-const TARGET: &str = "s3://backups/conclave/one";
-
-/// A moto S3 server, which `deploy/test` installs. The process is killed on drop.
-struct TestS3 {
-    _server: TestServer,
-    port: u16,
-    dir: tempfile::TempDir,
-    /// The CA that signed the server's certificate, if the server uses TLS.
-    ca_file: Option<PathBuf>,
-}
-
-impl TestS3 {
-    async fn start() -> Self {
-        Self::launch(tempfile::tempdir().unwrap(), None).await
-    }
-
-    /// Starts the server with TLS and a certificate from a private CA.
-    async fn start_tls() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let ca = CertificateAuthority::create("elsewhere").unwrap();
-        let (key, request) = new_key_and_request("s3").unwrap();
-        let certificate = ca.sign(&request, "elsewhere", 1, "s3", "127.0.0.1").unwrap();
-        let ca_file = dir.path().join("ca.pem");
-        std::fs::write(&ca_file, ca.certificate_pem()).unwrap();
-        std::fs::write(dir.path().join("key.pem"), key).unwrap();
-        std::fs::write(dir.path().join("certificate.pem"), certificate).unwrap();
-        Self::launch(dir, Some(ca_file)).await
-    }
-
-    async fn launch(dir: tempfile::TempDir, ca_file: Option<PathBuf>) -> Self {
-        let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(
-            || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".cache"),
-            PathBuf::from,
-        );
-        let program = cache.join("conclave/moto-5.2.5/bin/moto_server");
-        assert!(
-            program.exists(),
-            "{} is missing: `deploy/test` installs it",
-            program.display()
-        );
-        let port = free_port();
-        let mut command = std::process::Command::new(program);
-        command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
-        if ca_file.is_some() {
-            command.arg("--ssl-cert").arg(dir.path().join("certificate.pem"));
-            command.arg("--ssl-key").arg(dir.path().join("key.pem"));
-        }
-        let started = Self {
-            _server: TestServer::listening(command.stderr(Stdio::null()), port),
-            port,
-            dir,
-            ca_file,
-        };
-        started.create_bucket().await;
-        started
-    }
-
-    fn endpoint(&self) -> String {
-        let scheme = if self.ca_file.is_some() { "https" } else { "http" };
-        format!("{scheme}://127.0.0.1:{}", self.port)
-    }
-
-    /// Creates the bucket. The server accepts any signature.
-    async fn create_bucket(&self) {
-        let client = HttpsClient::for_external(self.ca_file.as_deref(), self.ca_file.is_none()).unwrap();
-        let request = http::Request::put(format!("{}/{BUCKET}", self.endpoint()))
-            .header(
-                "Authorization",
-                "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/s3/aws4_request, SignedHeaders=host, Signature=0",
-            )
-            .body(http_body_util::Full::default())
-            .unwrap();
-        let response = client.send(request, Duration::from_secs(20)).await.unwrap();
-        assert_eq!(response.status, 200);
-    }
-
-    fn section(&self) -> S3Section {
-        let secret = self.dir.path().join("secret");
-        std::fs::write(&secret, "secret\n").unwrap();
-        S3Section {
-            endpoint: Some(self.endpoint()),
-            access_key_id: "key".into(),
-            secret_access_key_file: secret,
-            ca_file: self.ca_file.clone(),
-            allow_http: self.ca_file.is_none(),
-            ..S3Section::default()
-        }
-    }
-
-    fn repository(&self) -> BackupRepository {
-        BackupRepository::open(TARGET, &self.section()).unwrap()
-    }
-}
-
-fn temp_dir() -> tempfile::TempDir {
-    let dir = tempfile::Builder::new().prefix("cbk").tempdir().unwrap();
-    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    dir
-}
+use crate::{adopt, directory_section, temp_dir, tree};
 
 fn programs() -> Programs {
     Programs {
@@ -130,7 +27,7 @@ fn programs() -> Programs {
     }
 }
 
-async fn client(port: u16) -> Client {
+pub(crate) async fn client(port: u16) -> Client {
     let mut config = tokio_postgres::Config::new();
     config
         .host("127.0.0.1")
@@ -154,12 +51,13 @@ async fn insert_row(client: &Client, n: i32) -> (Lsn, jiff::Timestamp) {
     (lsn.parse().unwrap(), jiff::Timestamp::from_microsecond(micros).unwrap())
 }
 
-/// Archives all complete segments, as the WAL archiver of a node does.
-async fn archive(
+/// Archives the complete segments from number `first` on, as the WAL archiver of a node does.
+pub(crate) async fn archive(
     client: &Client,
     repository: &BackupRepository,
     postgres: &TestPostgres,
     system_id: &str,
+    first: u64,
 ) -> BTreeSet<Segment> {
     let sql = "SELECT pg_walfile_name(pg_switch_wal())";
     let row = client.query_one(sql, &[]).await.unwrap();
@@ -170,7 +68,7 @@ async fn archive(
         let Some(segment) = entry.file_name().to_str().and_then(Segment::parse) else {
             continue;
         };
-        if segment.number <= last.number {
+        if (first..=last.number).contains(&segment.number) {
             // The server may have recycled an old segment in the meantime.
             let Ok(content) = std::fs::read(entry.path()) else {
                 continue;
@@ -183,7 +81,7 @@ async fn archive(
     archived
 }
 
-fn create_options(postgres: &TestPostgres, dir: &Path) -> CreateOptions {
+pub(crate) fn create_options(postgres: &TestPostgres, dir: &Path) -> CreateOptions {
     CreateOptions {
         programs: programs(),
         host: "127.0.0.1".into(),
@@ -198,6 +96,21 @@ fn create_options(postgres: &TestPostgres, dir: &Path) -> CreateOptions {
     }
 }
 
+pub(crate) fn restore_options(dir: &Path) -> RestoreOptions {
+    let socket_dir = dir.join("socket");
+    std::fs::create_dir_all(&socket_dir).unwrap();
+    programs().account.chown(&socket_dir).unwrap();
+    RestoreOptions {
+        programs: programs(),
+        work: dir.join("restore"),
+        socket_dir,
+        passwords: vec![(TestPostgres::USER.into(), "another".into())],
+        above_timeline: 6,
+        reserved_bytes: 0,
+        report: Arc::new(|_| {}),
+    }
+}
+
 /// Restores to `target`, starts the restored database and returns its rows.
 async fn rows_at(
     repository: &BackupRepository,
@@ -205,21 +118,12 @@ async fn rows_at(
     target: Target,
     dir: &Path,
 ) -> Result<Vec<i32>, BackupError> {
-    let contents = repository.contents(&manifest.system_id).await?;
-    let plan = contents.inventory.plan(target, None, None)?;
-    let socket_dir = dir.join("socket");
-    std::fs::create_dir_all(&socket_dir).unwrap();
-    let programs = programs();
-    programs.account.chown(&socket_dir).unwrap();
-    let options = RestoreOptions {
-        programs: programs.clone(),
-        work: dir.join("restore"),
-        socket_dir: socket_dir.clone(),
-        target,
-        passwords: vec![(TestPostgres::USER.into(), "another".into())],
-        above_timeline: 6,
-    };
-    let restored = restore(repository, &contents.inventory.backups[&plan.backup], &plan, &options).await?;
+    let source = RestoreSource::plan(repository.clone(), &manifest.system_id, target, None, None).await?;
+    let options = restore_options(dir);
+    let RestoreOptions {
+        programs, socket_dir, ..
+    } = &options;
+    let restored = recover(&source, &options).await?.finish().await?;
     assert_eq!(restored.timeline, 7, "the new timeline is higher than all used ones");
     let mut server = tokio::process::Command::new(programs.bin.join("postgres"));
     programs.account.apply(&mut server);
@@ -239,7 +143,7 @@ async fn rows_at(
     });
     let mut config = tokio_postgres::Config::new();
     config
-        .host_path(&socket_dir)
+        .host_path(socket_dir)
         .user(TestPostgres::USER)
         .password("another")
         .dbname("postgres");
@@ -254,16 +158,25 @@ async fn rows_at(
     Ok(found.iter().map(|row| row.get(0)).collect())
 }
 
-fn repository_in(dir: &Path) -> BackupRepository {
-    BackupRepository::open(&dir.display().to_string(), &S3Section::default()).unwrap()
+pub(crate) async fn system_id(client: &Client) -> String {
+    let sql = "SELECT system_identifier::text FROM pg_control_system()";
+    client.query_one(sql, &[]).await.unwrap().get(0)
+}
+
+/// Starts a server, and sets up its target in `dir`.
+async fn start_with_target(dir: &Path) -> (TestPostgres, BackupRepository, PathBuf) {
+    let postgres = TestPostgres::start().await;
+    let section = directory_section(dir);
+    let repository = adopt(&section, &system_id(&client(postgres.port).await).await).await;
+    (postgres, repository, section.target.into())
 }
 
 /// Tests backup, archiving, restore and retention against one repository.
-async fn round_trip(repository: BackupRepository) {
+pub(crate) async fn round_trip(section: &BackupSection) {
     let dir = temp_dir();
-    assert_eq!(repository.databases().await.unwrap(), Vec::<String>::new());
     let postgres = TestPostgres::start().await;
     let client = client(postgres.port).await;
+    let repository = adopt(section, &system_id(&client).await).await;
     client
         .batch_execute("CREATE TABLE t (n int PRIMARY KEY)")
         .await
@@ -274,11 +187,11 @@ async fn round_trip(repository: BackupRepository) {
         .unwrap();
     let (second, at_second) = insert_row(&client, 2).await;
     insert_row(&client, 3).await;
-    archive(&client, &repository, &postgres, &manifest.system_id).await;
+    archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
     let (fourth, at_fourth) = insert_row(&client, 4).await;
     // Recovery needs a later commit to confirm that it has reached a target time.
     client.batch_execute("CREATE TABLE later ()").await.unwrap();
-    archive(&client, &repository, &postgres, &manifest.system_id).await;
+    archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
 
     assert_eq!(
         repository.databases().await.unwrap(),
@@ -302,7 +215,7 @@ async fn round_trip(repository: BackupRepository) {
     assert!(matches!(far, BackupError::MissingWal { .. }), "{far}");
 
     // Archiving identical content again succeeds. Different content is rejected, and the stored object is unchanged.
-    let archived = archive(&client, &repository, &postgres, &manifest.system_id).await;
+    let archived = archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
     let segment = *archived.first().unwrap();
     let other = Bytes::from(vec![7; usize::try_from(SEGMENT_BYTES).unwrap()]);
     let conflict = repository
@@ -331,7 +244,7 @@ async fn round_trip(repository: BackupRepository) {
         .await
         .unwrap();
     insert_row(&client, 5).await;
-    archive(&client, &repository, &postgres, &manifest.system_id).await;
+    archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
     let pruned = prune(&repository, &manifest.system_id, "test", 1).await.unwrap();
     assert_eq!(pruned.backups, std::slice::from_ref(&manifest.id));
     assert!(pruned.segments > 0, "{pruned:?}");
@@ -343,32 +256,17 @@ async fn round_trip(repository: BackupRepository) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn database_is_restored_from_a_directory() {
+async fn database_is_restored_from_a_private_directory() {
     let dir = temp_dir();
-    let target = dir.path().join("backups");
-    round_trip(repository_in(&target)).await;
-    let mode = std::fs::metadata(&target).unwrap().permissions().mode();
-    assert_eq!(
-        mode & 0o777,
-        0o700,
-        "the repository must be private because it contains the database"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn database_is_restored_from_s3() {
-    conclave_net::install_crypto_provider();
-    let s3 = TestS3::start().await;
-    round_trip(s3.repository()).await;
+    round_trip(&directory_section(dir.path())).await;
+    crate::encryption::assert_private(&tree(&dir.path().join("backups")));
 }
 
 /// Corrupts and truncates a backup part, then removes the manifest. None of the results may be accepted as a backup.
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_or_damaged_backup_is_rejected() {
     let dir = temp_dir();
-    let target = dir.path().join("backups");
-    let repository = repository_in(&target);
-    let postgres = TestPostgres::start().await;
+    let (postgres, repository, target) = start_with_target(dir.path()).await;
     let client = client(postgres.port).await;
     client
         .batch_execute("CREATE TABLE t (n int PRIMARY KEY)")
@@ -398,6 +296,34 @@ async fn incomplete_or_damaged_backup_is_rejected() {
         Vec::<i32>::new(),
         "a backup can be restored without archived WAL"
     );
+
+    // Damaged WAL must fail the restore, and not end it early. PostgreSQL itself takes zeros for the end of the WAL.
+    for row in 1..=3 {
+        insert_row(&client, row).await;
+        archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
+    }
+    let segments = repository
+        .contents(&manifest.system_id)
+        .await
+        .unwrap()
+        .inventory
+        .segments;
+    let damaged = *segments.iter().nth_back(1).unwrap();
+    let object = target.join(format!("{}/wal/{}.gz", manifest.system_id, damaged.name()));
+    std::fs::remove_file(&object).unwrap();
+    let zeros = Bytes::from(vec![0; usize::try_from(SEGMENT_BYTES).unwrap()]);
+    repository
+        .put_segment(&manifest.system_id, damaged, zeros)
+        .await
+        .unwrap();
+    for content in [std::fs::read(&object).unwrap(), b"not gzip".to_vec()] {
+        std::fs::write(&object, content).unwrap();
+        let error = rows_at(&repository, &manifest, Target::Latest, dir.path())
+            .await
+            .unwrap_err();
+        assert!(matches!(error, BackupError::Damaged { .. }), "{error}");
+    }
+
     std::fs::remove_file(base.join("manifest.json")).unwrap();
     let contents = repository.contents(&manifest.system_id).await.unwrap();
     assert_eq!(contents.inventory.backups.len(), 0);
@@ -406,45 +332,12 @@ async fn incomplete_or_damaged_backup_is_rejected() {
     assert!(error.to_string().contains("there is no complete backup"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn s3_client_uses_tls_and_verifies_the_certificate() {
-    conclave_net::install_crypto_provider();
-    let s3 = TestS3::start_tls().await;
-    let repository = s3.repository();
-    let text = Bytes::from_static(b"1\t0/3000000\tno recovery target specified\n");
-    repository.put_history("7", 2, text).await.unwrap();
-    assert_eq!(repository.databases().await.unwrap(), ["7"]);
-
-    // Verification fails with a different CA and with the system's CAs.
-    let other = s3.dir.path().join("other.pem");
-    let ca = CertificateAuthority::create("another").unwrap();
-    std::fs::write(&other, ca.certificate_pem()).unwrap();
-    let assert_rejected = async |ca_file: Option<PathBuf>| {
-        let section = S3Section {
-            ca_file,
-            ..s3.section()
-        };
-        let repository = BackupRepository::open(TARGET, &section).unwrap();
-        let error = repository.databases().await.unwrap_err().to_string();
-        assert!(error.contains("certificate"), "{error}");
-    };
-    tokio::join!(assert_rejected(Some(other)), assert_rejected(None));
-    let section = S3Section {
-        ca_file: Some(s3.dir.path().join("secret")),
-        ..s3.section()
-    };
-    let error = BackupRepository::open(TARGET, &section).unwrap_err().to_string();
-    assert!(error.contains("certificate"), "{error}");
-}
-
 /// A second cluster has read-only access until it takes over the repository. A newer version's backup is listed as
 /// unusable and only blocks pruning.
 #[tokio::test(flavor = "multi_thread")]
 async fn repository_is_owned_by_one_cluster() {
     let dir = temp_dir();
-    let target = dir.path().join("backups");
-    let repository = repository_in(&target);
-    let postgres = TestPostgres::start().await;
+    let (postgres, repository, target) = start_with_target(dir.path()).await;
     let options = create_options(&postgres, dir.path());
     let manifest = create(&repository, &options).await.unwrap();
     let system_id = &manifest.system_id;
@@ -465,7 +358,7 @@ async fn repository_is_owned_by_one_cluster() {
     std::fs::remove_file(target.join(system_id).join("owner.json")).unwrap();
     assert!(repository.claim(system_id, "drill").await.is_err());
     repository.claim(system_id, "test").await.unwrap();
-    repository.take_over(system_id, "drill").await.unwrap();
+    repository.take_over(system_id, "drill", None).await.unwrap();
     repository.claim(system_id, "drill").await.unwrap();
     assert!(repository.claim(system_id, "test").await.is_err());
 
@@ -488,5 +381,11 @@ async fn repository_is_owned_by_one_cluster() {
         "{rejected}"
     );
     std::fs::remove_dir_all(base.join("20990101T000000Z")).unwrap();
-    prune(&repository, system_id, "drill", 1).await.unwrap();
+    let pruned = prune(&repository, system_id, "drill", 1).await.unwrap();
+    assert_eq!(pruned.backups, ["20200101T000000Z"]);
+
+    std::fs::remove_file(base.join(&manifest.id).join("data.0000")).unwrap();
+    let contents = repository.contents(system_id).await.unwrap();
+    let missing = UnusableReason::Damaged("data.0000 is missing".into());
+    assert_eq!(contents.unusable[&manifest.id], missing);
 }

@@ -1,0 +1,68 @@
+//! The backup and the WAL that a restore uses.
+
+use crate::plan::{Inventory, RestorePlan, Target};
+use crate::state::{self, ArchivedState, RestorePoint};
+use crate::{BackupError, BackupRepository, Manifest, RestoredDatabase};
+
+/// What a restore reads from a repository.
+pub struct RestoreSource {
+    pub repository: BackupRepository,
+    pub manifest: Manifest,
+    pub plan: RestorePlan,
+    pub target: Target,
+    inventory: Inventory,
+}
+
+impl RestoreSource {
+    /// Chooses the backup and the WAL as [`Inventory::plan`] does.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read, or cannot be restored to the target.
+    pub async fn plan(
+        repository: BackupRepository,
+        system_id: &str,
+        target: Target,
+        backup: Option<&str>,
+        timeline: Option<u32>,
+    ) -> Result<Self, BackupError> {
+        let contents = repository.contents(system_id).await?;
+        if let Some((id, reason)) = backup.and_then(|id| contents.unusable.get_key_value(id)) {
+            return Err(BackupError::Other(format!("backup {id} cannot be used: {reason}")));
+        }
+        let inventory = contents.inventory;
+        let plan = inventory.plan(target, backup, timeline)?;
+        Ok(Self {
+            manifest: inventory.backups[&plan.backup].clone(),
+            repository,
+            plan,
+            target,
+            inventory,
+        })
+    }
+
+    pub fn system_id(&self) -> &str {
+        &self.manifest.system_id
+    }
+
+    /// Returns the files and Consul keys for the point in time that the restored database has reached, or `None` if
+    /// files were not being archived yet at that time.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read or a record is damaged.
+    pub async fn state(&self, restored: &RestoredDatabase) -> Result<Option<ArchivedState>, BackupError> {
+        let time = match self.target {
+            Target::Time(time) => Some(time),
+            Target::Latest | Target::Lsn(_) => None,
+        };
+        let lsn = restored.reached;
+        let point = RestorePoint { lsn, time };
+        state::state_at(
+            &self.repository,
+            &self.inventory,
+            self.system_id(),
+            self.plan.timeline,
+            point,
+        )
+        .await
+    }
+}

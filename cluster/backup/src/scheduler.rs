@@ -1,0 +1,178 @@
+//! Creates, prunes and verifies backups on their schedules, while this node has the primary.
+
+use std::time::Duration;
+
+use conclave_cluster_state::backup::BackupVerification;
+use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_VERIFICATION};
+use conclave_runtime::{Tasks, clock, progress};
+use jiff::SignedDuration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::target_check::CheckedTarget;
+use crate::{ArchiveOptions, BackupError, BackupRepository, create, prune};
+
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which a node checks whether it has become the primary.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A failed trial restore is repeated after this time, because the target may only have been unreachable.
+const VERIFY_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(1);
+
+/// Starts the task. The returned value is the error of the last scheduled backup.
+pub(crate) fn start(options: &ArchiveOptions, target: CheckedTarget, tasks: &Tasks) -> watch::Receiver<Option<String>> {
+    let (backup_error, receiver) = watch::channel(None);
+    let scheduler = Scheduler {
+        options: options.clone(),
+        target,
+        backup_error,
+        backup_failed_at: None,
+        prune_failed_at: None,
+    };
+    tasks.spawn_periodic(
+        "backup schedule",
+        crate::MAX_UPLOAD_AGE,
+        tasks.until_shutdown(scheduler.run()),
+    );
+    receiver
+}
+
+struct Scheduler {
+    options: ArchiveOptions,
+    target: CheckedTarget,
+    backup_error: watch::Sender<Option<String>>,
+    backup_failed_at: Option<Instant>,
+    prune_failed_at: Option<Instant>,
+}
+
+impl Scheduler {
+    async fn run(mut self) {
+        loop {
+            let system_id = self.options.consensus.state().borrow().database().system_id.clone();
+            let system_id = system_id.filter(|_| self.options.database.serving_epoch().is_some());
+            // The target check reports a target that cannot be used.
+            let repository = self.target.current().ok().flatten();
+            let Some((system_id, repository)) = system_id.zip(repository) else {
+                self.set_backup_error(None);
+                progress::record_success();
+                tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
+                continue;
+            };
+            if let Err(error) = progress::record(self.round(&repository, &system_id).await) {
+                tracing::debug!(%error, "failed to check whether a backup is due; retrying");
+            }
+            self.target
+                .changed_or(self.options.interval.min(MAX_POLL_INTERVAL))
+                .await;
+        }
+    }
+
+    fn set_backup_error(&mut self, error: Option<String>) {
+        self.backup_failed_at = error.as_ref().map(|_| Instant::now());
+        self.backup_error.send_replace(error);
+    }
+
+    fn may_retry(&self, failed_at: Option<Instant>) -> bool {
+        failed_at.is_none_or(|at| at.elapsed() >= self.options.retry_delay())
+    }
+
+    async fn round(&mut self, repository: &BackupRepository, system_id: &str) -> Result<(), BackupError> {
+        match repository.check_owner(system_id, &(self.options.owner)()).await {
+            // The WAL archiver reports this.
+            Err(BackupError::Claimed { .. }) => return Ok(()),
+            checked => checked?,
+        }
+        let is_created = self.back_up_if_due(repository, system_id).await?;
+        let state = self.options.consensus.state().borrow().clone();
+        let prune_error = state.setting(&BACKUP_PRUNE_ERROR).map_err(BackupError::other)?;
+        if is_created || prune_error.is_some() && self.may_retry(self.prune_failed_at) {
+            self.prune(repository, system_id, prune_error).await?;
+        }
+        self.verify_if_due(repository).await
+    }
+
+    /// Returns whether a backup was created.
+    async fn back_up_if_due(&mut self, repository: &BackupRepository, system_id: &str) -> Result<bool, BackupError> {
+        let Some(schedule) = &self.options.schedule else {
+            return Ok(false);
+        };
+        let contents = repository.base_backups(system_id).await?;
+        let newest = contents.inventory.oldest_first().pop();
+        if !schedule.is_due(newest.map(|backup| backup.began_at), clock::now()) {
+            self.set_backup_error(None);
+            return Ok(false);
+        }
+        if !self.may_retry(self.backup_failed_at) {
+            return Ok(false);
+        }
+        let creating = async { create(repository, &(self.options.create_options)()?).await };
+        let created = progress::allow(progress::LONG_ROUND, creating).await;
+        match &created {
+            Ok(manifest) => tracing::info!(backup = manifest.id, "created the scheduled backup"),
+            Err(error) => tracing::warn!(%error, "failed to create the scheduled backup; retrying"),
+        }
+        let error = created.as_ref().err();
+        self.set_backup_error(error.map(|error| format!("failed to create the scheduled backup: {error}")));
+        Ok(created.is_ok())
+    }
+
+    /// Prunes, and records a failure in the cluster state, so that the next primary reports and retries it too.
+    async fn prune(
+        &mut self,
+        repository: &BackupRepository,
+        system_id: &str,
+        previous_error: Option<String>,
+    ) -> Result<(), BackupError> {
+        let mut error = None;
+        // Without a schedule, an operator decides which backups are kept.
+        if self.options.schedule.is_some() {
+            let owner = (self.options.owner)();
+            let pruning = prune(repository, system_id, &owner, self.options.keep);
+            let pruned = progress::allow(progress::LONG_ROUND, pruning).await;
+            error = pruned.err().map(|error| error.to_string());
+        }
+        self.prune_failed_at = error.as_ref().map(|_| Instant::now());
+        if let Some(error) = &error {
+            tracing::warn!(error, "failed to remove old backups; retrying");
+        }
+        if error != previous_error {
+            let command = error.map_or_else(|| BACKUP_PRUNE_ERROR.clear(), |error| BACKUP_PRUNE_ERROR.put(&error));
+            self.options.consensus.propose(command).await?;
+        }
+        Ok(())
+    }
+
+    async fn verify_if_due(&self, repository: &BackupRepository) -> Result<(), BackupError> {
+        let Some(schedule) = &self.options.verify_schedule else {
+            return Ok(());
+        };
+        let state = self.options.consensus.state().borrow().clone();
+        let progress = state.backup_progress();
+        // Until there is a recovery point, the status already says that nothing can be restored.
+        let Some(progress) = progress.filter(|progress| progress.recovery_point.is_some()) else {
+            return Ok(());
+        };
+        let last = state.backup_verification();
+        let now = clock::now();
+        let needs_retry = |last: &BackupVerification| !last.passed && now.duration_since(last.at) >= VERIFY_RETRY_DELAY;
+        if !schedule.is_due(last.as_ref().map(|last| last.at), now) && !last.as_ref().is_some_and(needs_retry) {
+            return Ok(());
+        }
+        let verifying = (self.options.verify)(repository.clone(), progress.system_id);
+        let verified = progress::allow(progress::LONG_ROUND, verifying).await;
+        match &verified {
+            Ok(()) => tracing::info!("the scheduled trial restore has passed"),
+            Err(error) => tracing::warn!(%error, "the scheduled trial restore has failed"),
+        }
+        let verification = BackupVerification {
+            target_id: progress.target_id,
+            at: clock::now(),
+            node: self.options.identity.name.clone(),
+            passed: verified.is_ok(),
+        };
+        self.options
+            .consensus
+            .propose(BACKUP_VERIFICATION.put(&verification))
+            .await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! The archive's sessions with this node's PostgreSQL.
+
+use std::time::Duration;
+
+use conclave_cluster_state::backup::RecoveryPoint;
+use conclave_cluster_state::database::Lsn;
+use conclave_postgres::LocalServer;
+use conclave_runtime::Tasks;
+use jiff::Timestamp;
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
+
+use crate::BackupError;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn parse_lsn(text: &str) -> Result<Lsn, BackupError> {
+    text.parse()
+        .map_err(|error: conclave_cluster_state::database::MalformedLsn| BackupError::Other(error.to_string()))
+}
+
+pub(crate) async fn connect(server: &LocalServer) -> Result<Client, BackupError> {
+    let mut config = tokio_postgres::Config::new();
+    config
+        .host_path(&server.socket_dir)
+        .port(server.port)
+        .user(conclave_postgres::SUPERUSER)
+        .password(&server.password)
+        .dbname("postgres")
+        .application_name("conclave archiver")
+        .options("-c statement_timeout=0")
+        .connect_timeout(CONNECT_TIMEOUT);
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, config.connect(NoTls));
+    let (client, connection) = connecting
+        .await
+        .map_err(|_| BackupError::Timeout("connecting to the server"))?
+        .map_err(BackupError::query("connect"))?;
+    Tasks::new("WAL archiver").spawn("archiver session", async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "the archiver's session has ended");
+        }
+    });
+    Ok(client)
+}
+
+/// Commits an empty transaction. Returns a time before the commit and a position after it. A restore can reach that
+/// time once the WAL is archived up to that position, because PostgreSQL stops at the first later commit.
+pub(crate) async fn commit_marker(database: &Client) -> Result<RecoveryPoint, BackupError> {
+    const ACTION: &str = "mark the WAL";
+    let sql = "BEGIN; SET LOCAL synchronous_commit = local;
+        SELECT ceil(extract(epoch FROM clock_timestamp()))::bigint - 1, txid_current();
+        COMMIT; SELECT pg_current_wal_flush_lsn()";
+    let messages = tokio::time::timeout(QUERY_TIMEOUT, database.simple_query(sql)).await;
+    let messages = messages.map_err(|_| BackupError::Timeout(ACTION))?;
+    let messages = messages.map_err(BackupError::query(ACTION))?;
+    let mut values = messages.iter().filter_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get(0),
+        _ => None,
+    });
+    let second = values.next().unwrap_or_default().parse().map_err(BackupError::other)?;
+    Ok(RecoveryPoint {
+        time: Timestamp::from_second(second).map_err(BackupError::other)?,
+        lsn: parse_lsn(values.next().unwrap_or_default())?,
+    })
+}

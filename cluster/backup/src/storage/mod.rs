@@ -1,0 +1,148 @@
+//! The objects of a backup target, in a directory or an S3 bucket. This layer neither interprets nor encrypts them.
+
+mod directory;
+mod features;
+mod s3;
+mod s3_credentials;
+mod s3_http;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use conclave_config::BackupSection;
+
+use crate::BackupError;
+pub use features::MissingFeature;
+
+/// The slowest transfer of one object that does not time out.
+const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
+
+pub(crate) type StoreError = Box<dyn std::error::Error + Send + Sync>;
+
+/// An entry of a listing.
+pub(crate) struct Object {
+    /// The name, relative to the listed directory.
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+    pub(crate) modified: jiff::Timestamp,
+}
+
+/// A kind of target. Every method has a timeout, and a write is atomic and durable.
+#[async_trait]
+trait Store: std::fmt::Debug + Send + Sync {
+    /// Writes an object unless it exists. Returns `false` if it exists.
+    async fn create(&self, name: &str, content: Bytes) -> Result<bool, StoreError>;
+    async fn overwrite(&self, name: &str, content: Bytes) -> Result<(), StoreError>;
+    async fn get(&self, name: &str) -> Result<Option<Bytes>, StoreError>;
+    /// Removes an object if it exists.
+    async fn remove(&self, name: &str) -> Result<(), StoreError>;
+    /// Removes a directory with everything in it.
+    async fn remove_directory(&self, name: &str) -> Result<(), StoreError>;
+    /// Lists the objects below a directory whose relative names sort after `after`.
+    async fn list(&self, directory: &str, after: &str) -> Result<Vec<Object>, StoreError>;
+    /// Lists the top-level directories that are named like a system identifier.
+    async fn databases(&self) -> Result<Vec<String>, StoreError>;
+    /// Prepares a new target, and removes other accounts' access to an existing one.
+    async fn prepare(&self) -> Result<(), StoreError>;
+    /// Returns a store whose operations fail while the target's ID file is absent, if that can happen suddenly.
+    fn requiring(&self, file: &'static str) -> Option<Arc<dyn Store>>;
+}
+
+/// The storage of one target. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Storage {
+    store: Arc<dyn Store>,
+    location: Arc<str>,
+}
+
+impl Storage {
+    /// Prepares the access to an absolute path or `s3://bucket/prefix`, without contacting it.
+    pub(crate) fn new(section: &BackupSection) -> Result<Self, BackupError> {
+        let target = section.target.as_str();
+        let invalid = |reason: String| BackupError::Target {
+            target: target.to_owned(),
+            reason,
+        };
+        let store: Arc<dyn Store> = match target.strip_prefix("s3://") {
+            Some(rest) => {
+                let store = s3::S3Store::new(rest, &section.s3);
+                Arc::new(store.map_err(|error| invalid(error.to_string()))?)
+            }
+            None if target.starts_with('/') => Arc::new(directory::DirectoryStore::new(target.into())),
+            None => return Err(invalid("it is neither an absolute path nor s3://bucket/prefix".into())),
+        };
+        let location = target.into();
+        Ok(Self { store, location })
+    }
+
+    /// Returns the location as it was configured.
+    pub(crate) fn location(&self) -> &str {
+        &self.location
+    }
+
+    /// Returns a storage that does not use an empty mount point in place of the share that has `file`.
+    pub(crate) fn requiring(&self, file: &'static str) -> Self {
+        let store = self.store.requiring(file).unwrap_or_else(|| Arc::clone(&self.store));
+        let location = Arc::clone(&self.location);
+        Self { store, location }
+    }
+
+    fn failed(&self, action: &str, name: &str) -> impl FnOnce(StoreError) -> BackupError {
+        let what = format!("{action} {name}");
+        let place = self.location.to_string();
+        move |reason| BackupError::Repository {
+            what,
+            place,
+            reason: reason.to_string(),
+        }
+    }
+
+    /// Writes an object unless it exists. Returns `false` if it exists.
+    pub(crate) async fn create(&self, name: &str, content: Bytes) -> Result<bool, BackupError> {
+        let created = self.store.create(name, content).await;
+        created.map_err(self.failed("write", name))
+    }
+
+    pub(crate) async fn overwrite(&self, name: &str, content: Bytes) -> Result<(), BackupError> {
+        let written = self.store.overwrite(name, content).await;
+        written.map_err(self.failed("write", name))
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
+        self.store.get(name).await.map_err(self.failed("read", name))
+    }
+
+    pub(crate) async fn remove(&self, name: &str) -> Result<(), BackupError> {
+        self.store.remove(name).await.map_err(self.failed("remove", name))
+    }
+
+    pub(crate) async fn remove_directory(&self, name: &str) -> Result<(), BackupError> {
+        let removed = self.store.remove_directory(name).await;
+        removed.map_err(self.failed("remove", name))
+    }
+
+    /// Lists the objects below a directory whose relative names sort after `after`.
+    pub(crate) async fn list(&self, directory: &str, after: &str) -> Result<Vec<Object>, BackupError> {
+        let listed = self.store.list(directory, after).await;
+        listed.map_err(self.failed("list", directory))
+    }
+
+    pub(crate) async fn databases(&self) -> Result<Vec<String>, BackupError> {
+        self.store.databases().await.map_err(self.failed("list", "databases"))
+    }
+
+    pub(crate) async fn prepare(&self) -> Result<(), BackupError> {
+        self.store.prepare().await.map_err(self.failed("prepare", "the target"))
+    }
+}
+
+/// Returns the time that a slow link may need for an object.
+fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND)
+}
+
+fn is_system_id(name: &str) -> bool {
+    name.parse::<i128>().is_ok()
+}

@@ -1,0 +1,65 @@
+//! Tests with a real PostgreSQL server, directories and S3 servers.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic on unexpected errors")]
+
+mod encryption;
+mod roundtrip;
+mod s3;
+mod s3_mock;
+mod space;
+mod target;
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use conclave_backup::{BackupRepository, BackupTarget, TargetUser};
+use conclave_config::BackupSection;
+use conclave_net::ClusterKey;
+
+const PASSPHRASE: &str = "correct horse battery";
+/// The owner name of the tests' cluster.
+const OWNER: &str = "test";
+
+fn temp_dir() -> tempfile::TempDir {
+    let dir = tempfile::Builder::new().prefix("cbk").tempdir().unwrap();
+    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+    dir
+}
+
+/// Returns the section for the target `backups` in a directory.
+fn directory_section(dir: &Path) -> BackupSection {
+    BackupSection::new(dir.join("backups").display().to_string())
+}
+
+fn with_passphrase(section: BackupSection, dir: &Path) -> BackupSection {
+    let file = dir.join("passphrase");
+    std::fs::write(&file, PASSPHRASE).unwrap();
+    BackupSection {
+        passphrase_file: Some(file),
+        ..section
+    }
+}
+
+fn user<'a>(cluster_key: &'a ClusterKey, system_id: &'a str) -> TargetUser<'a> {
+    TargetUser {
+        cluster_key,
+        system_id,
+        owner: OWNER,
+    }
+}
+
+/// Sets a target up as the primary's node does.
+async fn adopt(section: &BackupSection, system_id: &str) -> BackupRepository {
+    conclave_net::install_crypto_provider();
+    let target = BackupTarget::new(section).unwrap();
+    let cluster_key = ClusterKey::generate().unwrap();
+    let known = target.adopt(user(&cluster_key, system_id)).await.unwrap();
+    target.open_known(&known, &cluster_key).await.unwrap()
+}
+
+/// Returns a path and everything below it.
+fn tree(path: &Path) -> Vec<PathBuf> {
+    let entries = path.read_dir().into_iter().flatten().flatten();
+    let below = entries.flat_map(|entry| tree(&entry.path()));
+    below.chain([path.to_owned()]).collect()
+}

@@ -1,0 +1,160 @@
+//! Credentials and missing features, with a mock of S3 and of the instance metadata service on loopback.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::extract::State;
+use axum::routing::{get, put};
+use bytes::Bytes;
+use conclave_backup::BackupTarget;
+use conclave_config::{BackupSection, S3Section};
+use conclave_net::ClusterKey;
+use conclave_runtime::Tasks;
+use http::{HeaderMap, Method, StatusCode, Uri};
+
+use crate::user;
+
+/// A store that can only read and write objects.
+#[derive(Default)]
+struct Store {
+    /// The response to a conditional write. By default, the condition is ignored.
+    conditional_status: Option<StatusCode>,
+    objects: BTreeMap<String, Bytes>,
+    last_headers: HeaderMap,
+}
+
+type Shared = Arc<Mutex<Store>>;
+
+async fn respond(
+    State(store): State<Shared>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> (StatusCode, [(&'static str, &'static str); 2], Bytes) {
+    let mut store = store.lock().unwrap();
+    let conditional_status = store
+        .conditional_status
+        .filter(|_| headers.contains_key("if-none-match"));
+    store.last_headers = headers;
+    let (status, body) = match (method, conditional_status) {
+        (_, Some(status)) => (status, Bytes::new()),
+        (Method::PUT, None) => {
+            store.objects.insert(uri.path().into(), body);
+            (StatusCode::OK, Bytes::new())
+        }
+        _ if uri.query().is_some() => (StatusCode::OK, "<ListBucketResult></ListBucketResult>".into()),
+        _ => match store.objects.get(uri.path()) {
+            Some(content) => (StatusCode::OK, content.clone()),
+            None => (StatusCode::NOT_FOUND, Bytes::new()),
+        },
+    };
+    (
+        status,
+        [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")],
+        body,
+    )
+}
+
+struct Mock {
+    store: Shared,
+    section: BackupSection,
+    dir: tempfile::TempDir,
+}
+
+impl Mock {
+    async fn start() -> Self {
+        conclave_net::install_crypto_provider();
+        let role = r#"{"AccessKeyId": "ROLEKEY", "SecretAccessKey": "s", "Token": "role token",
+            "Expiration": "2999-01-01T00:00:00Z"}"#;
+        let store = Shared::default();
+        let router = Router::new()
+            .route("/latest/api/token", put(async || "metadata token"))
+            .route("/latest/meta-data/iam/security-credentials/", get(async || "manager"))
+            .route(
+                "/latest/meta-data/iam/security-credentials/manager",
+                get(async move || role),
+            )
+            .fallback(respond)
+            .with_state(Arc::clone(&store));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let section = crate::s3::section(format!("http://{}", listener.local_addr().unwrap()), dir.path());
+        Tasks::new("test").spawn("mock", async move { axum::serve(listener, router).await });
+        Self { store, section, dir }
+    }
+
+    fn assert_signed_with(&self, key: &str, token: &str) {
+        let headers = &self.store.lock().unwrap().last_headers;
+        let authorization = headers["authorization"].to_str().unwrap();
+        assert!(authorization.contains(&format!("Credential={key}/")), "{authorization}");
+        assert_eq!(headers["x-amz-security-token"], token);
+    }
+}
+
+#[tokio::test]
+async fn rotated_temporary_credentials_are_used_without_a_restart() {
+    let mut mock = Mock::start().await;
+    let key_file = mock.dir.path().join("key");
+    let token_file = mock.dir.path().join("token");
+    mock.section.s3.access_key_id_file = Some(key_file.clone());
+    mock.section.s3.session_token_file = Some(token_file.clone());
+    let target = BackupTarget::new(&mock.section).unwrap();
+    let error = target.open().await.unwrap_err().to_string();
+    assert!(error.contains("backup.s3.access_key_id_file"), "{error}");
+    for (key, token) in [("FIRST", "first token"), ("SECOND", "second token")] {
+        std::fs::write(&key_file, key).unwrap();
+        std::fs::write(&token_file, format!("{token}\n")).unwrap();
+        target.open().await.unwrap();
+        mock.assert_signed_with(key, token);
+    }
+}
+
+#[tokio::test]
+async fn role_credentials_come_from_the_metadata_service() {
+    let mut mock = Mock::start().await;
+    // These variables would send the request somewhere else than to the mock.
+    let variables = [
+        "AWS_ROLE_ARN",
+        "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    ];
+    assert!(
+        variables.iter().all(|name| std::env::var_os(name).is_none()),
+        "unset {variables:?}"
+    );
+    let endpoint = mock.section.s3.endpoint.clone();
+    mock.section.s3 = S3Section {
+        endpoint: endpoint.clone(),
+        allow_http: true,
+        use_role: true,
+        metadata_endpoint: endpoint,
+        ..S3Section::default()
+    };
+    BackupTarget::new(&mock.section).unwrap().open().await.unwrap();
+    mock.assert_signed_with("ROLEKEY", "role token");
+}
+
+#[tokio::test]
+async fn a_store_that_lacks_features_is_rejected_with_their_names() {
+    let mock = Mock::start().await;
+    let target = BackupTarget::new(&mock.section).unwrap();
+    let cluster_key = ClusterKey::generate().unwrap();
+    for (status, reason) in [
+        (None, "overwrote an existing object"),
+        (Some(StatusCode::NOT_IMPLEMENTED), "501"),
+    ] {
+        mock.store.lock().unwrap().conditional_status = status;
+        let error = target.adopt(user(&cluster_key, "7")).await.unwrap_err().to_string();
+        for expected in [
+            "does not support conditional writes",
+            reason,
+            "does not support listing",
+        ] {
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+    let objects = &mock.store.lock().unwrap().objects;
+    assert!(objects.keys().all(|name| name.contains("target.check-")), "{objects:?}");
+}

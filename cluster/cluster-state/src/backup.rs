@@ -1,0 +1,102 @@
+//! What the cluster remembers about its backups. Each of these types is the value of a setting.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::ClusterState;
+use crate::database::Lsn;
+use crate::settings::{
+    BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, RESTORE_HOLD, STATE_BACKUP_KEYS, secrets_key,
+};
+
+/// The cluster's backup target. A node writes only to a target that matches this.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownTarget {
+    /// The random ID that is stored in the target.
+    pub id: String,
+    /// A digest of the passphrase that is keyed with the cluster key, if there is a passphrase.
+    pub passphrase_fingerprint: Option<String>,
+    /// The key of an encrypted target, encrypted with the cluster key and encoded as hex. With it, an operator can
+    /// replace a lost passphrase.
+    pub sealed_key: Option<String>,
+}
+
+/// An instant to which the database, the files and the keys can all be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryPoint {
+    pub time: Timestamp,
+    /// The end of the WAL that a restore to `time` needs.
+    pub lsn: Lsn,
+}
+
+/// How far the backups reach. The primary's node records it, so that every node can report it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupProgress {
+    pub target_id: String,
+    pub system_id: String,
+    /// The completion time of the newest base backup.
+    pub backup_created_at: Option<Timestamp>,
+    pub recovery_point: Option<RecoveryPoint>,
+    /// The age from which the recovery point counts as late.
+    pub max_lag_seconds: i64,
+}
+
+/// The result of a trial restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupVerification {
+    pub target_id: String,
+    pub at: Timestamp,
+    /// The name of the node that ran it.
+    pub node: String,
+    pub passed: bool,
+}
+
+/// Keeps a cluster that was restored from another cluster's backups from starting anything automatically.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreHold {
+    /// A random ID, which differs for each restore.
+    pub id: String,
+    pub since: Timestamp,
+}
+
+impl ClusterState {
+    /// Returns the progress of the backups of the current database in the current target.
+    pub fn backup_progress(&self) -> Option<BackupProgress> {
+        let progress = self.setting(&BACKUP_PROGRESS).ok()??;
+        let is_current_database = self.database().system_id.as_ref() == Some(&progress.system_id);
+        (is_current_database && self.is_backup_target(&progress.target_id)).then_some(progress)
+    }
+
+    /// Returns the last trial restore from the current target.
+    pub fn backup_verification(&self) -> Option<BackupVerification> {
+        let verification = self.setting(&BACKUP_VERIFICATION).ok()??;
+        self.is_backup_target(&verification.target_id).then_some(verification)
+    }
+
+    fn is_backup_target(&self, id: &str) -> bool {
+        matches!(self.setting(&BACKUP_TARGET), Ok(Some(target)) if target.id == id)
+    }
+
+    /// Returns whether the cluster is held after a restore. A hold that cannot be decoded counts.
+    pub fn is_held(&self) -> bool {
+        self.setting(&RESTORE_HOLD) != Ok(None)
+    }
+
+    /// Returns the names of the settings that hold the encryption keys of secrets.
+    pub fn secrets_key_names(&self) -> Vec<String> {
+        let prefix = secrets_key::<()>().prefix();
+        let names = self.settings().range(prefix.to_owned()..).map(|(name, _)| name);
+        names.take_while(|name| name.starts_with(prefix)).cloned().collect()
+    }
+
+    /// Returns whether the operator makes backups, but none of them contains one of the encryption keys of secrets.
+    pub fn has_key_without_backup(&self) -> bool {
+        let target = self.setting(&BACKUP_TARGET).ok().flatten();
+        let in_state_backup = self.setting(&STATE_BACKUP_KEYS).ok().flatten();
+        let makes_backups = target.is_some() || in_state_backup.is_some();
+        let archives_keys = target.is_some_and(|target| target.passphrase_fingerprint.is_some());
+        let in_state_backup = in_state_backup.unwrap_or_default();
+        let is_missing = |name: &String| !in_state_backup.contains(name);
+        makes_backups && !archives_keys && self.secrets_key_names().iter().any(is_missing)
+    }
+}

@@ -1,0 +1,71 @@
+//! The problems of the cluster's backups. They concern no single node.
+
+use crate::details::ArchiveDetails;
+use crate::{Cause, CauseCode, ClusterStatus, NodeReport};
+
+type Check = fn(&ArchiveDetails) -> Option<String>;
+
+const CHECKS: [(CauseCode, Check); 5] = [
+    (CauseCode::NoBaseBackup, no_base_backup),
+    (CauseCode::BackupFromFuture, backups_from_future),
+    (CauseCode::RecoveryPointLate, late_recovery_point),
+    (CauseCode::PruningFailing, failed_pruning),
+    (CauseCode::VerificationFailed, failed_verification),
+];
+
+pub(crate) fn backup_problems(status: &ClusterStatus) -> Vec<Cause> {
+    let mut problems = Vec::new();
+    if status.held {
+        let why = "this cluster is held after a restore: it resumes no executions, and runs no schedules, policies, \
+            hooks, webhooks or drills";
+        problems.push(Cause::new(CauseCode::RestoreHeld, "cluster/restore", why, None));
+    }
+    for (code, check) in CHECKS {
+        // A node that is cut off from the others has outdated facts.
+        let reports = status
+            .reports()
+            .filter(|report| report.ready || report.name == status.answered_by);
+        let why = reports.filter_map(NodeReport::archive).find_map(check);
+        problems.extend(why.map(|why| Cause::new(code, "cluster/backup", why, None)));
+    }
+    let mut secrets = status.reports().filter_map(NodeReport::secrets);
+    if secrets.any(|secrets| secrets.key_without_backup) {
+        let why = "no backup contains the current encryption key, so a restore would lose the values of secrets";
+        problems.push(Cause::new(CauseCode::KeyWithoutBackup, "cluster/backup", why, None));
+    }
+    problems
+}
+
+fn no_base_backup(archive: &ArchiveDetails) -> Option<String> {
+    (archive.backup.count == Some(0)).then(|| "there is no base backup, so the archive cannot be restored".into())
+}
+
+fn backups_from_future(archive: &ArchiveDetails) -> Option<String> {
+    let ids = &archive.backup.from_future;
+    (!ids.is_empty()).then(|| format!("backups are dated in the future: {}", ids.join(", ")))
+}
+
+fn late_recovery_point(archive: &ArchiveDetails) -> Option<String> {
+    let max_lag = archive.max_lag_seconds?;
+    match archive.recovery_point {
+        Some(point) => {
+            (archive.lag_seconds? > max_lag).then(|| format!("the backups can be restored only up to {point}"))
+        }
+        None => (archive.backup.age_seconds? > max_lag)
+            .then(|| "there is no time to which the database, the files and the keys can all be restored".into()),
+    }
+}
+
+fn failed_pruning(archive: &ArchiveDetails) -> Option<String> {
+    let of_files = archive.files.as_ref().and_then(|files| files.prune_error.as_ref());
+    let error = archive.prune_error.as_ref().or(of_files)?;
+    Some(format!("failed to remove old backups: {error}"))
+}
+
+fn failed_verification(archive: &ArchiveDetails) -> Option<String> {
+    let failed = archive.verification.as_ref().filter(|last| !last.passed)?;
+    Some(format!(
+        "the trial restore on {} failed at {:.0}",
+        failed.node, failed.at
+    ))
+}

@@ -1,0 +1,165 @@
+//! The `backup` section.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// The backup target. It must be the same on all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BackupSection {
+    /// Where backups, WAL and files are stored: an absolute path that all nodes share, or `s3://bucket/prefix`.
+    pub target: String,
+    /// Settings for an S3 target.
+    #[serde(default)]
+    pub s3: S3Section,
+    /// A WAL segment that contains changes is archived after this many seconds. This bounds the data lost if all
+    /// nodes are lost.
+    #[serde(default = "default_segment_seconds")]
+    pub segment_seconds: u64,
+    /// Absolute path of a file with a passphrase or a random key of at least 12 bytes. If it is set, backups include
+    /// the cluster's keys and settings, and a new target is encrypted. A restore on a new machine needs the same file.
+    #[serde(default)]
+    pub passphrase_file: Option<PathBuf>,
+    /// Whether everything in a new target is encrypted with the passphrase, if there is one. Otherwise only the
+    /// cluster's keys are. A target that is already in use does not change.
+    #[serde(default = "default_encrypt")]
+    pub encrypt: bool,
+    /// A cron expression in UTC, such as `0 3 * * *`, for automatic backups. By default, there are none.
+    #[serde(default)]
+    pub schedule: Option<String>,
+    /// The number of backups that remain after each automatic one.
+    #[serde(default = "default_keep")]
+    pub keep: usize,
+    /// A cron expression in UTC for automatic trial restores on the primary's node. By default, there are none.
+    #[serde(default)]
+    pub verify_schedule: Option<String>,
+}
+
+/// An S3-compatible store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct S3Section {
+    /// URL of an S3-compatible store, such as `https://host:port`. By default, Amazon S3 is used.
+    pub endpoint: Option<String>,
+    /// The region that requests are signed for.
+    pub region: String,
+    /// The access key ID.
+    pub access_key_id: String,
+    /// Absolute path of a file with the access key ID, instead of `access_key_id`, for keys that are rotated.
+    pub access_key_id_file: Option<PathBuf>,
+    /// Absolute path of a file with the secret access key. Only the manager should be able to read it.
+    pub secret_access_key_file: PathBuf,
+    /// Absolute path of a file with the session token of temporary credentials. The files are read for each request.
+    pub session_token_file: Option<PathBuf>,
+    /// Uses the role of the machine or container instead of an access key: a web identity or container credentials if
+    /// the `AWS_` variables name them, and otherwise the instance metadata service.
+    pub use_role: bool,
+    /// URL of the instance metadata service for `use_role`. By default, Amazon EC2's is used.
+    pub metadata_endpoint: Option<String>,
+    /// CA certificates (PEM) for verifying the endpoint. By default, the system's are used.
+    pub ca_file: Option<PathBuf>,
+    /// Allows an endpoint without TLS, which exposes the database's contents to the network.
+    pub allow_http: bool,
+}
+
+impl Default for S3Section {
+    fn default() -> Self {
+        Self {
+            endpoint: None,
+            region: "us-east-1".into(),
+            access_key_id: String::new(),
+            access_key_id_file: None,
+            secret_access_key_file: PathBuf::new(),
+            session_token_file: None,
+            use_role: false,
+            metadata_endpoint: None,
+            ca_file: None,
+            allow_http: false,
+        }
+    }
+}
+
+fn default_keep() -> usize {
+    7
+}
+
+fn default_segment_seconds() -> u64 {
+    60
+}
+
+fn default_encrypt() -> bool {
+    true
+}
+
+impl BackupSection {
+    /// Returns a section with the default values.
+    pub fn new(target: impl Into<String>) -> Self {
+        Self {
+            target: target.into(),
+            s3: S3Section::default(),
+            segment_seconds: default_segment_seconds(),
+            passphrase_file: None,
+            encrypt: default_encrypt(),
+            schedule: None,
+            keep: default_keep(),
+            verify_schedule: None,
+        }
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        let target = &self.target;
+        if self.segment_seconds == 0 {
+            return Err("backup.segment_seconds: must be at least 1".into());
+        }
+        if self.keep == 0 {
+            return Err("backup.keep: must be at least 1".into());
+        }
+        check_absolute("backup.passphrase_file", self.passphrase_file.as_ref())?;
+        match target.strip_prefix("s3://") {
+            Some(rest) if rest.is_empty() || rest.starts_with('/') => {
+                Err(format!("backup.target: {target:?} has no bucket name"))
+            }
+            Some(_) => self.s3.validate(),
+            None if target.starts_with('/') => Ok(()),
+            None => Err(format!(
+                "backup.target: {target:?} is neither an absolute path nor s3://bucket/prefix"
+            )),
+        }
+    }
+}
+
+impl S3Section {
+    fn validate(&self) -> Result<(), String> {
+        let has_id = !self.access_key_id.is_empty();
+        let has_id_file = self.access_key_id_file.is_some();
+        let has_secret = !self.secret_access_key_file.as_os_str().is_empty();
+        if self.use_role {
+            if has_id || has_id_file || has_secret || self.session_token_file.is_some() {
+                return Err("backup.s3.use_role: cannot be combined with an access key or a session token".into());
+            }
+            return Ok(());
+        }
+        if self.metadata_endpoint.is_some() {
+            return Err("backup.s3.metadata_endpoint: needs use_role".into());
+        }
+        if has_id && has_id_file {
+            return Err("backup.s3.access_key_id_file: cannot be combined with access_key_id".into());
+        }
+        if !has_id && !has_id_file {
+            return Err("backup.s3.access_key_id: is required for an S3 target, unless use_role is set".into());
+        }
+        check_absolute("backup.s3.access_key_id_file", self.access_key_id_file.as_ref())?;
+        check_absolute("backup.s3.secret_access_key_file", Some(&self.secret_access_key_file))?;
+        check_absolute("backup.s3.session_token_file", self.session_token_file.as_ref())
+    }
+}
+
+fn check_absolute(key: &str, file: Option<&PathBuf>) -> Result<(), String> {
+    if file.is_some_and(|file| !file.is_absolute()) {
+        return Err(format!("{key}: must be an absolute path"));
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Access to a database that has just been recovered from a backup, before any manager uses it. It may have the schema
+//! of any release.
+
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+
+use crate::encrypted_values::EncryptedValue;
+use crate::{EncryptedValueKind, EncryptedValueLocation, StoreError};
+
+const HOLD_SCHEMA_SQL: &str = include_str!("../migrations/V53__restore_hold.sql");
+/// Snapshots and log bundles affect only this cluster, and a snapshot's restore must finish. They are not held.
+const HOLD_EXECUTIONS_SQL: &str = "INSERT INTO recovery.held_executions SELECT id FROM executions
+    WHERE status NOT IN ('terminated', 'failed', 'cancelled') AND (NOT is_system_workflow OR workflow_id = 'update_plugin')
+    ON CONFLICT DO NOTHING";
+
+/// A superuser's connection to the manager's database in a recovered server.
+pub struct RecoveredStore(pub Client);
+
+/// Treats a table or column that the database's release did not have yet as empty.
+fn or_empty<T: Default>(result: Result<T, tokio_postgres::Error>) -> Result<T, StoreError> {
+    let is_absent = |code: &SqlState| [SqlState::UNDEFINED_TABLE, SqlState::UNDEFINED_COLUMN].contains(code);
+    match result {
+        Err(error) if error.code().is_some_and(is_absent) => Ok(T::default()),
+        result => result.map_err(StoreError::from_read),
+    }
+}
+
+impl RecoveredStore {
+    /// Returns at most `limit` encrypted values of one kind, sorted by tenant and name and starting after `after`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn encrypted_values(
+        &self,
+        kind: EncryptedValueKind,
+        after: Option<&EncryptedValueLocation>,
+        limit: i64,
+    ) -> Result<Vec<EncryptedValue>, StoreError> {
+        let no_key: &[u8] = &[];
+        let (tenant, name) = after.map(|location| (&location.tenant, &location.name)).unzip();
+        let rows = self
+            .0
+            .query(&kind.other_keys_sql(), &[&no_key, &tenant, &name, &limit])
+            .await;
+        Ok(or_empty(rows)?.iter().map(|row| kind.value_in(row)).collect())
+    }
+
+    /// Makes policies ignore each host until its agent has connected to this cluster.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn mark_agents_restored(&self) -> Result<(), StoreError> {
+        let sql = "UPDATE agents SET state = 'restored' WHERE state = 'started'";
+        or_empty(self.0.batch_execute(sql).await)
+    }
+
+    /// Holds the cluster and all executions that have not ended. `role` is the managers' database role.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn hold(&self, role: &'static str) -> Result<(), StoreError> {
+        let sql = format!(
+            "{HOLD_SCHEMA_SQL}
+            DO $$ BEGIN CREATE ROLE {role} LOGIN; EXCEPTION WHEN duplicate_object THEN NULL; END $$;
+            ALTER SCHEMA recovery OWNER TO {role};
+            ALTER TABLE recovery.hold OWNER TO {role};
+            ALTER TABLE recovery.held_executions OWNER TO {role};
+            INSERT INTO recovery.hold DEFAULT VALUES ON CONFLICT DO NOTHING"
+        );
+        self.0.batch_execute(&sql).await.map_err(StoreError::from_write)?;
+        or_empty(self.0.batch_execute(HOLD_EXECUTIONS_SQL).await)
+    }
+}

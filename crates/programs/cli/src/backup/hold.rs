@@ -1,0 +1,164 @@
+//! `conclave backup hold`.
+
+use anyhow::{Result, bail, ensure};
+use clap::Subcommand;
+use conclave_cluster_state::settings::RESTORE_HOLD;
+use conclave_config::NodeConfig;
+use conclave_store::{HeldWork, Store};
+use conclave_types::ExecutionId;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::local_cluster::LocalCluster;
+use crate::cluster::NodeArgs;
+
+#[derive(Subcommand)]
+pub(crate) enum HoldCommand {
+    /// List the executions, schedules and policies that are held.
+    List(NodeArgs),
+    /// Let held executions run. With --all, end the hold, without claiming the backup target.
+    ///
+    /// The work acts on the original cluster's resources, with its secrets.
+    #[command(after_help = "Example:\n  conclave backup hold release --all")]
+    Release(Selection),
+    /// Cancel held executions without running anything. With --all, also disable the schedules. The hold continues.
+    #[command(after_help = "Example:\n  conclave backup hold cancel --all")]
+    Cancel(Selection),
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Selection {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// IDs of held executions.
+    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    executions: Vec<Uuid>,
+    /// Select all held work.
+    #[arg(long)]
+    all: bool,
+}
+
+/// The held work of the running cluster.
+struct Hold {
+    config: NodeConfig,
+    local: LocalCluster,
+    store: Store,
+    work: HeldWork,
+}
+
+impl Hold {
+    async fn read(node: &NodeArgs) -> Result<Self> {
+        let config = node.load()?;
+        let local = LocalCluster::running(node).await?;
+        let store = conclave_node::open_store(&config, &local.identity)?;
+        let work = store.held_work().await?;
+        Ok(Self {
+            config,
+            local,
+            store,
+            work,
+        })
+    }
+
+    fn select(&self, selection: &Selection) -> Result<Vec<ExecutionId>> {
+        let held: Vec<Uuid> = self.work.executions.iter().map(|execution| execution.id).collect();
+        if let Some(unknown) = selection.executions.iter().find(|id| !held.contains(id)) {
+            bail!("execution {unknown} is not held: `conclave backup hold list` shows the held ones");
+        }
+        let selected = if selection.all { &held } else { &selection.executions };
+        Ok(selected.iter().copied().map(ExecutionId).collect())
+    }
+}
+
+pub(super) async fn run(command: HoldCommand) -> Result<()> {
+    match command {
+        HoldCommand::List(node) => list(&node).await,
+        HoldCommand::Release(selection) => release(&selection).await,
+        HoldCommand::Cancel(selection) => cancel(&selection).await,
+    }
+}
+
+/// Ends the hold of a running cluster. If this is interrupted after its first step, the nodes complete it.
+pub(super) async fn end(config: &NodeConfig, local: &LocalCluster) -> Result<()> {
+    local.admin()?.propose(RESTORE_HOLD.clear()).await?;
+    if let Err(error) = conclave_node::open_store(config, &local.identity)?.hold_end().await {
+        eprintln!("warning: the held work is released when the database is available: {error}");
+    }
+    Ok(())
+}
+
+async fn list(node: &NodeArgs) -> Result<()> {
+    let Hold { local, work, .. } = Hold::read(node).await?;
+    let since = local.hold.map(|hold| hold.since);
+    let text = match since {
+        Some(since) => format!("this cluster has been held since {since:.0}\n{}", describe(&work)),
+        None => "this cluster is not held".to_owned(),
+    };
+    let value = json!({
+        "held": since.is_some(), "since": since,
+        "executions": work.executions, "schedules": work.schedules, "policies": work.policies,
+    });
+    node.print_result(&value, &text);
+    Ok(())
+}
+
+fn describe(work: &HeldWork) -> String {
+    let mut lines = vec![format!("executions: {}", work.executions.len())];
+    for execution in &work.executions {
+        let deployment = execution.deployment.as_deref().unwrap_or("-");
+        lines.push(format!(
+            "  {}  {:<10} {} of {}/{deployment}",
+            execution.id, execution.status, execution.workflow, execution.tenant
+        ));
+    }
+    lines.push(format!("schedules: {}", work.schedules.len()));
+    for schedule in &work.schedules {
+        lines.push(format!(
+            "  {}: {} of {}/{}",
+            schedule.id, schedule.workflow, schedule.tenant, schedule.deployment
+        ));
+    }
+    lines.push(format!("deployments with policies: {}", work.policies.len()));
+    for policies in &work.policies {
+        lines.push(format!("  {}/{}", policies.tenant, policies.deployment));
+    }
+    lines.push("hooks, webhooks, scheduled drills and the renewal of Vault tokens are held too".to_owned());
+    lines.join("\n")
+}
+
+async fn release(selection: &Selection) -> Result<()> {
+    let hold = Hold::read(&selection.node).await?;
+    let ids = hold.select(selection)?;
+    let text = if selection.all {
+        end(&hold.config, &hold.local).await?;
+        format!("released {} executions; this cluster is no longer held", ids.len())
+    } else {
+        hold.store.held_executions_release(&ids).await?;
+        format!("released {} executions; the rest of the work is still held", ids.len())
+    };
+    selection
+        .node
+        .print_result(&json!({"released": ids, "held": !selection.all}), &text);
+    Ok(())
+}
+
+async fn cancel(selection: &Selection) -> Result<()> {
+    let hold = Hold::read(&selection.node).await?;
+    ensure!(hold.local.hold.is_some(), "this cluster is not held");
+    let ids = hold.select(selection)?;
+    hold.store.held_executions_cancel(&ids).await?;
+    let mut schedules = Vec::new();
+    if selection.all {
+        hold.store.held_schedules_disable().await?;
+        schedules = hold.work.schedules;
+    }
+    let text = format!(
+        "cancelled {} executions, and disabled {} schedules; this cluster is still held",
+        ids.len(),
+        schedules.len()
+    );
+    selection
+        .node
+        .print_result(&json!({"cancelled": ids, "disabled_schedules": schedules}), &text);
+    Ok(())
+}

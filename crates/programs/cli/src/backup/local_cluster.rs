@@ -1,0 +1,88 @@
+//! What the backup commands need to know about this node's cluster.
+
+use anyhow::{Context, Result};
+use conclave_backup::{BackupRepository, BackupTarget, TargetUser};
+use conclave_cluster_state::backup::{KnownTarget, RestoreHold};
+use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD};
+use conclave_config::NodeConfig;
+use conclave_consensus::{AdminClient, StoppedNode, cluster_incarnation};
+use conclave_net::NodeIdentity;
+
+use crate::cluster::{NodeArgs, identity, lock_stopped_data_dir};
+
+pub(super) struct LocalCluster {
+    pub(super) identity: NodeIdentity,
+    /// The name under which the cluster owns backups.
+    pub(super) incarnation: String,
+    pub(super) system_id: Option<String>,
+    pub(super) target: Option<KnownTarget>,
+    pub(super) hold: Option<RestoreHold>,
+    /// The connection to the node, unless it is stopped.
+    pub(super) admin: Option<AdminClient>,
+}
+
+impl LocalCluster {
+    /// Queries the running node.
+    pub(super) async fn running(node: &NodeArgs) -> Result<Self> {
+        let (config, admin) = node.connect()?;
+        let inspection = admin.inspect().await?;
+        Ok(Self {
+            identity: identity(&config)?,
+            incarnation: inspection.incarnation,
+            system_id: inspection.database.system_id,
+            target: inspection.backup_target,
+            hold: inspection.restore_hold,
+            admin: Some(admin),
+        })
+    }
+
+    /// Queries the running node, or reads its data directory if it is stopped.
+    pub(super) async fn read(node: &NodeArgs, config: &NodeConfig) -> Result<Self> {
+        let unavailable = match Self::running(node).await {
+            Ok(running) => return Ok(running),
+            Err(error) => error,
+        };
+        // This fails if the manager is running but unresponsive, because it still holds the directory lock.
+        let Ok(_dir) = lock_stopped_data_dir(config).await else {
+            return Err(unavailable);
+        };
+        let stopped = StoppedNode::open(&config.data_dir).await?;
+        let state = stopped.state();
+        Ok(Self {
+            identity: identity(config)?,
+            incarnation: cluster_incarnation(state),
+            system_id: state.database().system_id.clone(),
+            target: state.setting(&BACKUP_TARGET)?,
+            hold: state.setting(&RESTORE_HOLD)?,
+            admin: None,
+        })
+    }
+
+    pub(super) fn admin(&self) -> Result<&AdminClient> {
+        self.admin.as_ref().context("this node is not running")
+    }
+
+    pub(super) fn user(&self) -> Result<TargetUser<'_>> {
+        let system_id = self.system_id.as_deref();
+        Ok(TargetUser {
+            cluster_key: &self.identity.cluster_key,
+            system_id: system_id.context("the cluster has no database yet: wait until it has started")?,
+            owner: &self.incarnation,
+        })
+    }
+
+    /// Opens a target if it is the cluster's, or if the cluster has none.
+    pub(super) async fn open(&self, target: &BackupTarget) -> Result<BackupRepository> {
+        Ok(match &self.target {
+            Some(known) => target.open_known(known, &self.identity.cluster_key).await?,
+            None => target.open().await?,
+        })
+    }
+
+    /// Makes the cluster remember a target.
+    pub(super) async fn remember(&mut self, target: KnownTarget) -> Result<()> {
+        self.admin()?.propose(BACKUP_TARGET.put(&target)).await?;
+        self.target = Some(target);
+        Ok(())
+    }
+}

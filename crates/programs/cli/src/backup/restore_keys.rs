@@ -1,0 +1,45 @@
+//! The part of `conclave backup restore` that checks whether the restored cluster can decrypt its secrets.
+
+use anyhow::Result;
+use conclave_backup::{BackupError, RestoreSource, state};
+use conclave_cluster_state::Command;
+use conclave_consensus::StoppedNode;
+use conclave_net::ClusterKey;
+use conclave_secrets::undecryptable_values;
+use conclave_store::RecoveredStore;
+
+pub(super) fn describe_skipped(count: usize) -> String {
+    format!(
+        "{count} newer versions of the cluster's keys are damaged or have another passphrase, so an older one was used"
+    )
+}
+
+/// Describes the values that the node's keys cannot decrypt. If the target has further keys of the same cluster, they
+/// are added to `stopped` first.
+pub(super) async fn check(
+    store: &RecoveredStore,
+    source: &RestoreSource,
+    stopped: &mut StoppedNode,
+    cluster_key: &ClusterKey,
+) -> Result<Vec<String>> {
+    let lost = undecryptable_values(store, stopped.state().settings(), cluster_key).await?;
+    let repository = &source.repository;
+    if lost.is_empty() || !repository.has_passphrase() || !state::has_keys(repository, source.system_id()).await? {
+        return Ok(lost);
+    }
+    let archived = match state::read_keys(repository, source.system_id()).await {
+        Err(error @ (BackupError::Passphrase { .. } | BackupError::Damaged { .. })) => {
+            eprintln!("warning: failed to read the archived keys: {error}");
+            return Ok(lost);
+        }
+        keys => keys?.backup,
+    };
+    if archived.cluster_key()? != *cluster_key {
+        return Ok(lost);
+    }
+    for key in archived.state.secrets_key_names() {
+        let value = archived.state.settings()[&key].clone();
+        stopped.apply(Command::PutSetting { key, value })?;
+    }
+    Ok(undecryptable_values(store, stopped.state().settings(), cluster_key).await?)
+}

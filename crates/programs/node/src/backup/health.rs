@@ -1,0 +1,67 @@
+//! The `archive` component: what this node knows itself, and what the primary's node has recorded for all nodes.
+
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_TARGET};
+use conclave_postgres::Database;
+use conclave_runtime::clock;
+use conclave_status::details::{ArchiveDetails, VerificationDetails};
+use conclave_status::{CauseCode, Problem};
+use jiff::Timestamp;
+
+use super::Backups;
+
+const NO_SECTION: &str = "the cluster has a backup target, but this node's configuration has no `backup` section. Copy \
+    it from another node, or run `conclave backup disable` if you have removed it from all nodes";
+
+impl Backups {
+    /// Returns the most important problem and the details, or `None` if neither this node nor the cluster has a target.
+    pub(crate) fn health(&self) -> Option<(Option<Problem>, ArchiveDetails)> {
+        let state = self.consensus.state().borrow().clone();
+        let mut details = match &self.archive {
+            Some(archive) => archive.details(),
+            // The `configuration` component reports a setting that cannot be decoded.
+            None if state.setting(&BACKUP_TARGET) == Ok(None) => return None,
+            None => ArchiveDetails {
+                target_error: Some(NO_SECTION.into()),
+                ..ArchiveDetails::default()
+            },
+        };
+        add_records(&mut details, &state, clock::now());
+        let is_primary = self.database.as_ref().and_then(Database::serving_epoch).is_some();
+        Some((problem(&details, is_primary), details))
+    }
+}
+
+fn add_records(details: &mut ArchiveDetails, state: &ClusterState, now: Timestamp) {
+    let age = |time: Timestamp| now.duration_since(time).as_secs().max(0);
+    if let Some(progress) = state.backup_progress() {
+        details.recovery_point = progress.recovery_point.map(|point| point.time);
+        details.max_lag_seconds = Some(progress.max_lag_seconds);
+        if details.backup.count.is_none() {
+            details.backup.created_at = progress.backup_created_at;
+        }
+    }
+    details.lag_seconds = details.recovery_point.map(age);
+    details.backup.age_seconds = details.backup.created_at.map(age);
+    details.prune_error = state.setting(&BACKUP_PRUNE_ERROR).ok().flatten();
+    details.verification = state.backup_verification().map(|last| VerificationDetails {
+        at: last.at,
+        node: last.node,
+        passed: last.passed,
+    });
+}
+
+fn problem(details: &ArchiveDetails, is_primary: bool) -> Option<Problem> {
+    let target_error = details.target_error.as_deref();
+    if !is_primary && let Some(error) = target_error {
+        return Some((CauseCode::BackupTargetUnusable, error.to_owned()));
+    }
+    let error = target_error
+        .or(details.archiving_error())
+        .or(details.backup.error.as_deref());
+    let describe_gap = |gap| {
+        format!("the archive lacks WAL ({gap}), and there is no later backup: create one with `conclave backup create`")
+    };
+    let cause = error.map(str::to_owned).or(details.wal.gaps.last().map(describe_gap))?;
+    Some((CauseCode::ArchiveFailing, cause))
+}

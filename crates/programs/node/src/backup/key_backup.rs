@@ -1,0 +1,38 @@
+//! Finds out whether a restore would lose the values of secrets, because no backup contains their key.
+
+use std::time::Duration;
+
+use conclave_consensus::Consensus;
+use conclave_runtime::{Tasks, progress};
+use conclave_store::{Store, StoreError};
+use tokio::sync::watch;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(super) struct KeyBackup {
+    pub(super) consensus: Consensus,
+    pub(super) store: Store,
+}
+
+impl KeyBackup {
+    /// A key that encrypts nothing yet does not count.
+    pub(super) async fn is_lacking(&self) -> Result<bool, StoreError> {
+        let has_key_without_backup = self.consensus.state().borrow().has_key_without_backup();
+        Ok(has_key_without_backup && self.store.encrypted_values_exist().await?)
+    }
+
+    pub(super) fn watch(self, tasks: &Tasks) -> watch::Receiver<bool> {
+        let (publish, is_lacking) = watch::channel(false);
+        let checking = async move {
+            loop {
+                if let Ok(is_lacking) = progress::record(self.is_lacking().await) {
+                    publish.send_replace(is_lacking);
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tasks.spawn_periodic("key backup check", progress::MAX_AGE, tasks.until_shutdown(checking));
+        is_lacking
+    }
+}

@@ -1,0 +1,191 @@
+//! Connects the backup tasks to this node.
+
+mod health;
+mod hold;
+mod key_backup;
+mod trial;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use conclave_backup::{
+    ArchiveOptions, BackupError, BackupTarget, CheckedTarget, CreateOptions, Manifest, OwnerNameFn, Programs, Schedule,
+};
+use conclave_config::{BackupSection, NodeConfig};
+use conclave_consensus::{Consensus, cluster_incarnation};
+use conclave_filesync::FileSync;
+use conclave_net::NodeIdentity;
+use conclave_postgres::{Database, REPLICATION_USER};
+use conclave_runtime::Tasks;
+use conclave_runtime::account::Account;
+use conclave_store::Store;
+use futures::FutureExt;
+use tokio::sync::watch;
+
+use key_backup::KeyBackup;
+pub use trial::{Trial, TrialOptions, describe_missing_files, describe_undecryptable, trial_restore};
+
+/// Returns the maximum age of a WAL segment before it is switched so that it can be archived. Returns `None` if backups
+/// are not configured.
+pub(crate) fn max_segment_age(config: &NodeConfig) -> Option<Duration> {
+    let backup = config.backup.as_ref()?;
+    Some(Duration::from_secs(backup.segment_seconds))
+}
+
+/// Returns the options for a verified base backup through this node. `owner` is the cluster's owner name in the
+/// repository.
+///
+/// # Errors
+/// Fails if PostgreSQL or its account is missing.
+pub fn backup_options(
+    config: &NodeConfig,
+    identity: &NodeIdentity,
+    owner: String,
+) -> Result<CreateOptions, BackupError> {
+    let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref());
+    let programs = Programs {
+        bin: bin.map_err(|error| BackupError::Other(error.to_string()))?,
+        account: Account::for_children(&config.accounts.postgres)?,
+    };
+    Ok(CreateOptions {
+        programs,
+        host: config.proxy_address().to_string(),
+        port: config.ports.database_proxy,
+        user: REPLICATION_USER.into(),
+        password: conclave_postgres::replication_password(identity),
+        spool: config.data_dir.join("postgres/backup"),
+        cluster_id: identity.cluster_id.clone(),
+        owner,
+        node_name: config.node.name.clone(),
+        verify: true,
+    })
+}
+
+/// Finds the programs of the PostgreSQL version that a backup needs.
+///
+/// # Errors
+/// Fails if that version or PostgreSQL's account is missing. The message names the package.
+pub fn programs_for(config: &NodeConfig, backup: &Manifest) -> Result<Programs> {
+    let version = backup.postgres_version.as_str();
+    let bin = conclave_postgres::programs_dir_of(version.parse()?, config.postgres_bin_dir.as_deref())?;
+    let Some(bin) = bin else {
+        anyhow::bail!(
+            "backup {} needs PostgreSQL {version}, which is not installed. Install the package postgresql-{version} \
+             (postgresql{version}-server on Red Hat) from your distribution or from postgresql.org, or add its \
+             programs to postgres_bin_dir",
+            backup.id
+        );
+    };
+    let account = Account::for_children(&config.accounts.postgres)?;
+    Ok(Programs { bin, account })
+}
+
+/// Parses `backup.schedule` and `backup.verify_schedule`.
+pub(crate) fn schedules(backup: &BackupSection) -> Result<(Option<Schedule>, Option<Schedule>), BackupError> {
+    let parse = |key, expression: &Option<String>| expression.as_ref().map(|cron| Schedule::new(key, cron)).transpose();
+    let backups = parse("backup.schedule", &backup.schedule)?;
+    let verifications = parse("backup.verify_schedule", &backup.verify_schedule)?;
+    Ok((backups, verifications))
+}
+
+/// The components that the backup tasks use.
+pub(crate) struct BackupParts<'a> {
+    pub(crate) config: &'a NodeConfig,
+    pub(crate) identity: &'a NodeIdentity,
+    /// This node's PostgreSQL, unless the database is external.
+    pub(crate) database: Option<&'a Database>,
+    pub(crate) consensus: &'a Consensus,
+    pub(crate) files: &'a FileSync,
+    pub(crate) store: &'a Store,
+    pub(crate) schema: &'a watch::Receiver<bool>,
+}
+
+/// This node's backup tasks.
+pub(crate) struct Backups {
+    /// `None` if the configuration has no `backup` section.
+    archive: Option<conclave_backup::Archive>,
+    consensus: Consensus,
+    database: Option<Database>,
+    lacks_keys: watch::Receiver<bool>,
+}
+
+impl Backups {
+    pub(crate) fn start(parts: &BackupParts<'_>, tasks: &Tasks) -> Result<Self> {
+        hold::follow_release(
+            parts.consensus.clone(),
+            parts.store.clone(),
+            parts.schema.clone(),
+            tasks,
+        );
+        let keys = KeyBackup {
+            consensus: parts.consensus.clone(),
+            store: parts.store.clone(),
+        };
+        let options = match parts.config.backup.as_ref().zip(parts.database) {
+            Some((section, database)) => Some(archive_options(parts, section, database, keys.clone())?),
+            None => None,
+        };
+        Ok(Self {
+            archive: options.map(|options| conclave_backup::Archive::start(&options, tasks)),
+            consensus: parts.consensus.clone(),
+            database: parts.database.cloned(),
+            lacks_keys: keys.watch(tasks),
+        })
+    }
+
+    pub(crate) fn target(&self) -> Option<CheckedTarget> {
+        self.archive.as_ref().map(conclave_backup::Archive::target)
+    }
+
+    /// Returns whether values are encrypted with a key that no backup contains.
+    pub(crate) fn lacks_keys(&self) -> bool {
+        *self.lacks_keys.borrow()
+    }
+}
+
+fn archive_options(
+    parts: &BackupParts<'_>,
+    section: &BackupSection,
+    database: &Database,
+    keys: KeyBackup,
+) -> Result<ArchiveOptions> {
+    let state = parts.consensus.state();
+    let owner: OwnerNameFn = Arc::new(move || cluster_incarnation(&state.borrow()));
+    let create_options = {
+        let config = parts.config.clone();
+        let identity = parts.identity.clone();
+        let owner = Arc::clone(&owner);
+        move || backup_options(&config, &identity, owner())
+    };
+    let verify = {
+        let config = parts.config.clone();
+        let owner = Arc::clone(&owner);
+        move |repository, system_id| trial::run_scheduled(config.clone(), repository, system_id, owner()).boxed()
+    };
+    let lacks_keys = move || {
+        let keys = keys.clone();
+        async move {
+            keys.is_lacking()
+                .await
+                .map_err(|error| BackupError::Other(error.to_string()))
+        }
+        .boxed()
+    };
+    let (schedule, verify_schedule) = schedules(section)?;
+    Ok(ArchiveOptions {
+        target: BackupTarget::new(section)?,
+        owner,
+        database: database.clone(),
+        consensus: parts.consensus.clone(),
+        files: parts.files.clone(),
+        identity: parts.identity.clone(),
+        interval: Duration::from_secs(section.segment_seconds),
+        schedule,
+        keep: section.keep,
+        verify_schedule,
+        create_options: Arc::new(create_options),
+        verify: Arc::new(verify),
+        lacks_keys: Arc::new(lacks_keys),
+    })
+}

@@ -1,0 +1,200 @@
+//! A trial restore, which proves that a backup can be restored and changes nothing.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use conclave_backup::plan::Target;
+use conclave_backup::state::{self, ArchivedKeys};
+use conclave_backup::{
+    BackupError, BackupRepository, ProgressFn, RecoveredServer, RestoreOptions, RestoreSource, RestoredDatabase,
+    ScratchDirectory, Verified,
+};
+use conclave_config::NodeConfig;
+use conclave_consensus::identity_dir;
+use conclave_filesync::{FilePath, PACKS_DIR};
+use conclave_net::NodeIdentity;
+use conclave_runtime::{allow_blocking, clock};
+use conclave_store::RecoveredStore;
+
+/// The maximum number of files or values that a message names.
+const MAX_LISTED: usize = 5;
+
+/// The options of a trial restore.
+pub struct TrialOptions {
+    pub system_id: String,
+    /// The ID of the base backup. By default, the latest one is used.
+    pub backup: Option<String>,
+    /// The directory for the temporary copy, which is emptied. By default, it is below `data_dir`.
+    pub spool: Option<PathBuf>,
+    /// This cluster's owner name. Only the owner records the verification in the target.
+    pub owner: Option<String>,
+    pub report: Arc<ProgressFn>,
+}
+
+/// The result of a trial restore that has passed.
+pub struct Trial {
+    /// The ID of the base backup.
+    pub backup: String,
+    pub database: RestoredDatabase,
+    /// The number of files.
+    pub files: usize,
+    /// Whether the archived keys were used to decrypt every secret. That needs the passphrase.
+    pub has_keys: bool,
+    /// The number of newer versions of the keys that the passphrase does not decrypt.
+    pub skipped_keys: usize,
+}
+
+/// Recovers the database to the latest archived point, decrypts its secrets and reads all files.
+///
+/// # Errors
+/// Fails if a real restore would fail or lose something.
+pub async fn trial_restore(config: &NodeConfig, repository: BackupRepository, options: TrialOptions) -> Result<Trial> {
+    let system_id = &options.system_id;
+    let source = RestoreSource::plan(repository, system_id, Target::Latest, options.backup.as_deref(), None).await?;
+    let repository = &source.repository;
+    let keys = match repository.has_passphrase() {
+        true => Some(state::read_keys(repository, system_id).await?),
+        false => None,
+    };
+    let database = recover_database(config, &source, keys.as_ref(), &options).await?;
+
+    let backup = source.manifest.id.clone();
+    let archived = source.state(&database).await?;
+    let archived = archived
+        .with_context(|| format!("the database of backup {backup} can be restored, but no files are archived"))?;
+    if let Some(end) = archived.ends_early_at {
+        bail!(
+            "the database can be restored up to {}, but files are archived only up to {end}",
+            database.reached
+        );
+    }
+    let missing = state::fetch_files(repository, system_id, &archived.snapshot, None, &*options.report).await?;
+    ensure!(
+        missing.is_empty(),
+        "{}. Delete the damaged objects below `chunks` and restart the primary's node, which uploads missing ones again",
+        describe_missing_files(&missing)
+    );
+    if repository.owner(system_id).await? == options.owner {
+        repository
+            .set_verified(&source.manifest, &Verified { at: clock::now() })
+            .await?;
+    }
+    Ok(Trial {
+        backup,
+        database,
+        files: archived.snapshot.files().count(),
+        has_keys: keys.is_some(),
+        skipped_keys: keys.map_or(0, |keys| keys.skipped),
+    })
+}
+
+pub(super) async fn run_scheduled(
+    config: NodeConfig,
+    repository: BackupRepository,
+    system_id: String,
+    owner: String,
+) -> Result<(), BackupError> {
+    let options = TrialOptions {
+        system_id,
+        backup: None,
+        spool: None,
+        owner: Some(owner),
+        report: Arc::new(|_| {}),
+    };
+    let trial = allow_blocking(trial_restore(&config, repository, options)).await;
+    trial
+        .map(drop)
+        .map_err(|error| BackupError::Other(format!("{error:#}")))
+}
+
+async fn recover_database(
+    config: &NodeConfig,
+    source: &RestoreSource,
+    keys: Option<&ArchivedKeys>,
+    trial: &TrialOptions,
+) -> Result<RestoredDatabase> {
+    let programs = super::programs_for(config, &source.manifest)?;
+    let spool = trial
+        .spool
+        .clone()
+        .unwrap_or_else(|| config.data_dir.join("postgres/verify"));
+    let scratch = ScratchDirectory::lock(&spool, &programs.account).await?;
+    // The socket is placed in /tmp because socket paths have a short length limit.
+    let socket_dir = tempfile::Builder::new()
+        .prefix("conclave-verify")
+        .permissions(std::fs::Permissions::from_mode(0o700))
+        .tempdir_in("/tmp")?;
+    programs.account.chown(socket_dir.path())?;
+    let options = RestoreOptions {
+        programs,
+        work: scratch.path().join("restore"),
+        socket_dir: socket_dir.path().to_owned(),
+        passwords: Vec::new(),
+        above_timeline: 0,
+        reserved_bytes: reserved_bytes(&config.data_dir, &spool)?,
+        report: Arc::clone(&trial.report),
+    };
+    let recovering = async {
+        let server = conclave_backup::recover(source, &options).await?;
+        let checked = check_secrets(&server, keys).await;
+        let database = server.finish().await?;
+        checked.map(|()| database)
+    };
+    let recovered = recovering.await;
+    let removed = scratch.remove();
+    let database = recovered?;
+    removed?;
+    Ok(database)
+}
+
+/// Returns the space that a node on the disk of `spool` needs, so that it does not hand over its roles.
+fn reserved_bytes(data_dir: &Path, spool: &Path) -> std::io::Result<u64> {
+    let has_node = NodeIdentity::exists(&identity_dir(data_dir));
+    if !has_node || data_dir.metadata()?.dev() != spool.metadata()?.dev() {
+        return Ok(0);
+    }
+    crate::disk::comfortable_bytes(data_dir)
+}
+
+async fn check_secrets(server: &RecoveredServer, keys: Option<&ArchivedKeys>) -> Result<()> {
+    let client = server.connect(conclave_postgres::DATABASE).await?;
+    let Some((client, keys)) = client.zip(keys) else {
+        return Ok(());
+    };
+    let store = RecoveredStore(client);
+    let cluster_key = keys.backup.cluster_key()?;
+    let lost = conclave_secrets::undecryptable_values(&store, keys.backup.state.settings(), &cluster_key).await?;
+    ensure!(lost.is_empty(), describe_undecryptable(&lost));
+    Ok(())
+}
+
+fn list_some(items: &[impl ToString]) -> String {
+    let listed: Vec<String> = items.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let more = if items.len() > MAX_LISTED { ", …" } else { "" };
+    format!("{}{more}", listed.join(", "))
+}
+
+/// Describes the values that a restore cannot decrypt.
+pub fn describe_undecryptable(values: &[String]) -> String {
+    format!(
+        "the keys cannot decrypt {} values in the database: {}",
+        values.len(),
+        list_some(values)
+    )
+}
+
+/// Describes the files whose contents a restore cannot read.
+pub fn describe_missing_files(missing: &[FilePath]) -> String {
+    let is_pack = |path: &FilePath| path.first_component() == PACKS_DIR.as_bytes();
+    let note = match missing.iter().any(is_pack) {
+        true => " (a pack holds files of deployments, whose operations fail without it)",
+        false => "",
+    };
+    format!(
+        "the contents of {} files are missing or damaged in the backup target: {}{note}",
+        missing.len(),
+        list_some(missing)
+    )
+}
