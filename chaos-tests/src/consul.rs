@@ -61,6 +61,19 @@ impl ConsulClient {
         (response.status == 200 && &*response.body == b"true").then_some(())
     }
 
+    /// Sends a PUT request. Returns `None` unless the response is a 200.
+    ///
+    /// # Panics
+    /// If the path is not valid in a URL.
+    pub async fn put_path(&self, path: &str, body: &'static str) -> Option<()> {
+        let request = Request::put(format!("{}{path}", self.base))
+            .header("x-consul-token", &self.token)
+            .body(Full::from(body))
+            .expect("the request path is invalid");
+        let response = self.https.send(request, TIMEOUT).await.ok()?;
+        (response.status == 200).then_some(())
+    }
+
     /// Returns the KV entry for a key.
     pub async fn entry(&self, key: &str) -> Option<Value> {
         Some(self.json(&format!("/v1/kv/{key}")).await?[0].clone())

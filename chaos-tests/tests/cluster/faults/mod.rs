@@ -1,7 +1,7 @@
 //! Tests that kill, suspend, cut off or replace the nodes of their own cluster.
 
 mod agents;
-mod backup;
+pub(crate) mod backup;
 pub(crate) mod clients;
 mod database;
 mod executions;

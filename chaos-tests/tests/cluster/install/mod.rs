@@ -4,6 +4,7 @@ mod access;
 mod administration;
 mod local_cluster;
 mod packaging;
+mod proxy;
 mod released;
 mod tracing;
 mod upgrades;

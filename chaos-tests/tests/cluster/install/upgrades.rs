@@ -9,6 +9,8 @@ use conclave_chaos_tests::{Quiet, Scripted, TestCluster, cached, call, package_d
 use conclave_localcluster::run_demo;
 use serde_json::{Value, json};
 
+use crate::faults::backup::set_section;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn tenant_request(test: &TestCluster, number: u8, method: &str, name: &str) -> Result<Value, String> {
@@ -42,36 +44,25 @@ async fn wait_healthy(test: &TestCluster) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of release 1: deploy/test --extended"]
 async fn release_1_is_upgraded_node_by_node_while_clients_write() {
-    // Release 1 supports neither the `operations` key that local clusters set nor a join token in the environment.
-    let wrapper_script = format!(
-        r#"#!/bin/sh
-for word; do case $word in *.yaml) sed -i '/^operations:/,+1d' "$word";; esac; done
-exec '{}' "$@" ${{CONCLAVE_JOIN_TOKEN:+--token "$CONCLAVE_JOIN_TOKEN"}}
-"#,
-        cached("release-1/conclave").display()
-    );
-    upgrade_node_by_node(&wrapper_script).await;
+    upgrade_node_by_node(&release_script(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of release 2: deploy/test --extended"]
 async fn release_2_is_upgraded_node_by_node_while_clients_write() {
-    let old = cached("release-2/conclave");
-    upgrade_node_by_node(&format!("#!/bin/sh\nexec '{}' \"$@\"\n", old.display())).await;
+    upgrade_node_by_node(&release_script(2)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of release 3: deploy/test --extended"]
 async fn release_3_is_upgraded_node_by_node_while_clients_write() {
-    let old = cached("release-3/conclave");
-    upgrade_node_by_node(&format!("#!/bin/sh\nexec '{}' \"$@\"\n", old.display())).await;
+    upgrade_node_by_node(&release_script(3)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of release 3: deploy/test --extended"]
 async fn release_3_shares_its_directories_with_upgraded_nodes() {
-    let old = cached("release-3/conclave");
-    let (test, _program) = start_old_release(&format!("#!/bin/sh\nexec '{}' \"$@\"\n", old.display())).await;
+    let (test, _program) = start_old_release(&release_script(3)).await;
     let client = test.client(1);
     let signals = test.dir().display();
     let stack = Scripted::create(&client, "stack").await;
@@ -123,15 +114,82 @@ async fn release_3_shares_its_directories_with_upgraded_nodes() {
     .await;
 }
 
-/// Starts three nodes with a script that runs an old release. A node that restarts runs this build.
-async fn start_old_release(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of release 1: deploy/test --extended"]
+async fn release_1_makes_backups_that_restore() {
+    restore_backup_of(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of release 2: deploy/test --extended"]
+async fn release_2_makes_backups_that_restore() {
+    restore_backup_of(2).await;
+}
+
+/// The regular tests restore a recorded backup of release 3.
+async fn restore_backup_of(release: u8) {
+    let (test, dir) = start_with_script(&release_script(release)).await;
+    let run = |arguments: &[&str]| test.conclave(1, arguments).unwrap_or_else(|error| test.fail(&error));
+    for number in 1..=3 {
+        test.stop(number).await;
+        set_section(
+            &test,
+            number,
+            &json!({"target": test.dir().join("backups"), "segment_seconds": 1}),
+        );
+        start(&test, number).await;
+        wait_healthy(&test).await;
+    }
+    tenant_request(&test, 1, "POST", "kept").await.unwrap();
+    let state = test.dir().join("state").display().to_string();
+    run(&["cluster", "backup", &state]);
+    run(&["backup", "create"]);
+    test.cluster.down(false, &Quiet).await.unwrap();
+    std::fs::remove_dir_all(test.cluster.node(1).data_dir).unwrap();
+
+    install_this_build(&dir);
+    run(&["cluster", "restore", &state]);
+    assert_eq!(run(&["backup", "restore"])["held"], true);
+    start(&test, 1).await;
+    tenant_request(&test, 1, "GET", "kept").await.unwrap();
+    run(&["backup", "claim"]);
+    run(&["backup", "create"]);
+}
+
+/// Returns a script that runs the program of a release.
+fn release_script(release: u8) -> String {
+    let program = cached(&format!("release-{release}/conclave"));
+    let program = program.display();
+    if release > 1 {
+        return format!("#!/bin/sh\nexec '{program}' \"$@\"\n");
+    }
+    // Release 1 supports neither the `operations` key that local clusters set nor a join token in the environment.
+    format!(
+        r#"#!/bin/sh
+for word; do case $word in *.yaml) sed -i '/^operations:/d; /^  python:/d' "$word";; esac; done
+exec '{program}' "$@" ${{CONCLAVE_JOIN_TOKEN:+--token "$CONCLAVE_JOIN_TOKEN"}}
+"#
+    )
+}
+
+async fn start_with_script(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let installed = dir.path().join("conclave");
     std::fs::write(&installed, wrapper_script).unwrap();
     std::fs::set_permissions(&installed, Permissions::from_mode(0o755)).unwrap();
-    let test = TestCluster::three_with_program(&installed).await;
+    (TestCluster::three_with_program(&installed).await, dir)
+}
+
+fn install_this_build(dir: &tempfile::TempDir) {
+    let installed = dir.path().join("conclave");
     std::fs::remove_file(&installed).unwrap();
     std::fs::copy(program(), &installed).unwrap();
+}
+
+/// Starts three nodes with a script that runs an old release. A node that restarts runs this build.
+async fn start_old_release(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
+    let (test, dir) = start_with_script(wrapper_script).await;
+    install_this_build(&dir);
     (test, dir)
 }
 

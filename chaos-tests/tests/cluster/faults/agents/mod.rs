@@ -5,6 +5,7 @@ mod extended;
 mod installing;
 mod interruptions;
 mod metrics;
+mod restored;
 mod restricted_host;
 mod shop;
 

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use conclave_chaos_tests::{Cfy, Scripted, TestCluster, call, install, upload, wait_for};
+use conclave_chaos_tests::{Cfy, Scripted, TestCluster, install, upload, wait_for};
 use conclave_runtime::clock;
 use serde_json::{Value, json};
 
+use super::{TIMEOUT, api, files_below, run, start, wait_for_condition, wipe};
 use crate::faults::files::directories::request_collection;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_5
 imports: [cloudify/types/types.yaml, 'plugin:conclave-test-plugin']
@@ -31,19 +31,6 @@ node_templates:
 const CREATE: &str = "#!/bin/sh -e\nhead -c 3M /dev/urandom > state; sha256sum state > sum; ln -s state link";
 const DELETE: &str = "#!/bin/sh -e\n[ $password = sesame ]; sha256sum -c sum; cmp state link; rm state";
 
-async fn wait_for_condition(description: &str, condition: impl Fn() -> bool) {
-    wait_for(description, TIMEOUT, || async { condition().then_some(()) }).await;
-}
-
-fn run(test: &TestCluster, node: u8, arguments: &[&str]) -> Value {
-    test.conclave(node, arguments).unwrap_or_else(|error| test.fail(&error))
-}
-
-async fn api(test: &TestCluster, node: u8, method: &str, path: &str, body: Value) -> Value {
-    let response = call(&test.client(node), method, &format!("/api/v3.1/{path}"), body).await;
-    response.unwrap_or_else(|error| test.fail(&error))
-}
-
 /// Restarts the nodes with a passphrase and these `backup` keys.
 async fn configure(test: &TestCluster, keys: &str) -> PathBuf {
     let passphrase = test.dir().join("passphrase");
@@ -57,21 +44,6 @@ async fn configure(test: &TestCluster, keys: &str) -> PathBuf {
     }
     run(test, 1, &["cluster", "restart", "--rolling"]);
     passphrase
-}
-
-async fn start(test: &TestCluster, node: u8) {
-    test.cluster.start(node).await.unwrap();
-    test.cluster
-        .wait_serving(node, TIMEOUT)
-        .await
-        .unwrap_or_else(|error| test.fail(&error));
-}
-
-async fn wipe(test: &TestCluster) {
-    test.cluster.down(false, &conclave_chaos_tests::Quiet).await.unwrap();
-    for node in 1..=test.cluster.size() {
-        std::fs::remove_dir_all(test.cluster.layout().node(node).data_dir()).unwrap();
-    }
 }
 
 /// Installs a deployment whose uninstall needs a plugin, a script, a secret and the working directory.
@@ -143,18 +115,6 @@ async fn kill_when(test: &TestCluster, node: u8, arguments: &[&str], file: &Path
     }
     child.kill().unwrap();
     child.wait().unwrap();
-}
-
-fn files_below(directory: &Path) -> Vec<PathBuf> {
-    let entries = directory
-        .read_dir()
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    entries
-        .flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] })
-        .collect()
 }
 
 /// Returns the archived chunks that only the large file of [`CREATE`] has.
@@ -251,8 +211,8 @@ async fn a_new_machine_restores_everything_after_all_nodes_are_lost() {
         "after the rotation"
     );
     uninstall(&test, 2).await;
-    assert!(Scripted::finish(&test.client(2), &running).await.succeeded);
     run(&test, 2, &["backup", "claim"]);
+    assert!(Scripted::finish(&test.client(2), &running).await.succeeded);
     assert_eq!(run(&test, 2, &["backup", "create"])["has_keys"], true);
     wait_for_condition("a healthy cluster", || {
         run(&test, 2, &["status"])["status"] == "healthy"

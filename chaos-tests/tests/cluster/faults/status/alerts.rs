@@ -82,65 +82,88 @@ async fn assert_fire(test: &TestCluster, expected: &[&str]) {
 #[test]
 fn each_fault_fires_its_alert() {
     let target = tempfile::tempdir().unwrap();
-    on_three_hosts(json!({"backup": {"target": target.path()}}), async |test, hosts| {
-        let _prometheus = start_prometheus(test);
-        let without_backup = |firing: &[String]| firing == ["ConclaveAtRisk no_base_backup"];
-        wait_for_alerts(test, "only the missing backup", without_backup).await;
-        let primary = test.wait_for_recovery(1).await;
-        test.conclave(primary, &["backup", "create"])
-            .unwrap_or_else(|error| test.fail(&error));
-        wait_for_alerts(test, "only the backup's age", |firing| {
-            firing == ["ConclaveBackupTooOld"]
-        })
-        .await;
+    on_three_hosts(
+        json!({"backup": {"target": target.path(), "segment_seconds": 3}}),
+        async |test, hosts| {
+            let _prometheus = start_prometheus(test);
+            let expected = [
+                "ConclaveAtRisk no_base_backup",
+                "ConclaveBackupTooOld",
+                "ConclaveRecoveryPointTooOld",
+            ];
+            let without_backup = |firing: &[String]| firing == expected;
+            wait_for_alerts(test, "only the missing backup", without_backup).await;
+            let primary = test.wait_for_recovery(1).await;
+            test.conclave(primary, &["backup", "create"])
+                .unwrap_or_else(|error| test.fail(&error));
+            wait_for_alerts(test, "only the backup's age", |firing| {
+                firing == ["ConclaveBackupTooOld"]
+            })
+            .await;
 
-        let (standby, other) = (primary % 3 + 1, (primary + 1) % 3 + 1);
-        fill_disk(test, standby, 150 << 20);
-        hosts.block(other, "input", "udp dport 8301");
-        hosts.block(other, "output", "tcp dport 22000");
-        test.conclave(primary, &["cluster", "drain", &format!("node{other}")])
-            .unwrap();
-        test.conclave(primary, &["cluster", "failover", "pause"]).unwrap();
-        assert_fire(
-            test,
-            &[
-                "ConclaveDegraded disk_low",
-                "ConclaveDegraded network_link",
-                "ConclaveDegraded file_port_blocked",
-                "ConclaveAtRisk node_drained",
-                "ConclaveAtRisk failover_paused",
-            ],
-        )
-        .await;
+            let (standby, other) = (primary % 3 + 1, (primary + 1) % 3 + 1);
+            fill_disk(test, standby, 150 << 20);
+            hosts.block(other, "input", "udp dport 8301");
+            hosts.block(other, "output", "tcp dport 22000");
+            test.conclave(primary, &["cluster", "drain", &format!("node{other}")])
+                .unwrap();
+            test.conclave(primary, &["cluster", "failover", "pause"]).unwrap();
+            assert_fire(
+                test,
+                &[
+                    "ConclaveDegraded disk_low",
+                    "ConclaveDegraded network_link",
+                    "ConclaveDegraded file_port_blocked",
+                    "ConclaveAtRisk node_drained",
+                    "ConclaveAtRisk failover_paused",
+                ],
+            )
+            .await;
 
-        hosts.block(primary, "input", "tcp dport 15432");
-        assert_fire(
-            test,
-            &[
-                "ConclaveUnavailable commits_blocked",
-                "ConclaveDegraded standby_not_streaming",
-            ],
-        )
-        .await;
-        hosts.unblock(primary);
+            hosts.block(primary, "input", "tcp dport 15432");
+            assert_fire(
+                test,
+                &[
+                    "ConclaveUnavailable commits_blocked",
+                    "ConclaveDegraded standby_not_streaming",
+                ],
+            )
+            .await;
+            hosts.unblock(primary);
 
-        test.cluster.kill(standby);
-        assert_fire(
-            test,
-            &[
-                "ConclaveNodeDown",
-                "ConclaveDegraded node_unreachable",
-                "ConclaveAtRisk no_redundancy",
-            ],
-        )
-        .await;
-        test.cluster.kill(primary);
-        assert_fire(
-            test,
-            &["ConclaveUnavailable no_quorum", "ConclaveUnavailable no_primary"],
-        )
-        .await;
-        test.cluster.kill(other);
-        assert_fire(test, &["ConclaveAllNodesDown"]).await;
-    });
+            test.cluster.kill(standby);
+            assert_fire(
+                test,
+                &[
+                    "ConclaveNodeDown",
+                    "ConclaveDegraded node_unreachable",
+                    "ConclaveAtRisk no_redundancy",
+                ],
+            )
+            .await;
+            test.cluster.kill(primary);
+            assert_fire(
+                test,
+                &["ConclaveUnavailable no_quorum", "ConclaveUnavailable no_primary"],
+            )
+            .await;
+            test.cluster.kill(other);
+            assert_fire(test, &["ConclaveAllNodesDown"]).await;
+        },
+    );
+}
+
+#[test]
+fn alerts_fire_when_their_metrics_are_absent() {
+    let dir = package_dir().join("../deploy/prometheus");
+    let output = Command::new("promtool")
+        .args(["test", "rules", "alerts_test.yml"])
+        .current_dir(dir)
+        .output();
+    let output = output.unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+    );
 }

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, package_dir, wait_for};
+use conclave_chaos_tests::{TestCluster, database_only, package_dir, wait_for};
+use serde_json::json;
+
+use crate::faults::backup::BackupDir;
 
 const HEADER: &str = "| Metric | Type | Description |\n| --- | --- | --- |\n";
 
-/// Returns the table, or `None` while a node or the replication lag is not available.
+/// Returns the table, or `None` while a node or one of the metrics is not available.
 async fn table(test: &TestCluster) -> Option<String> {
     let mut rows = BTreeMap::new();
     for number in 1..=3 {
@@ -22,13 +25,24 @@ async fn table(test: &TestCluster) -> Option<String> {
             rows.insert(name.to_owned(), format!("| `{name}` | {} | {help} |\n", types[name]));
         }
     }
-    (rows.contains_key("conclave_postgres_lag_bytes") && rows.contains_key("conclave_replication_lag_bytes"))
-        .then(|| rows.into_values().collect())
+    let late = [
+        "conclave_postgres_lag_bytes",
+        "conclave_replication_lag_bytes",
+        "conclave_backup_verification_passed",
+    ];
+    let is_complete = late.iter().all(|name| rows.contains_key(*name));
+    is_complete.then(|| rows.into_values().collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_reference_is_up_to_date() {
-    let test = TestCluster::minimal(3).await;
+    let backups = BackupDir::new();
+    let mut config = database_only();
+    config.insert(
+        "backup".into(),
+        backups.section(json!({"schedule": "0 0 29 2 *", "verify_schedule": "0 0 29 2 *"})),
+    );
+    let test = TestCluster::three_with(config).await;
     let table = wait_for("the metrics of all nodes", Duration::from_secs(120), || table(&test)).await;
     let path = package_dir().join("../docs/reference/prometheus.md");
     let page = std::fs::read_to_string(&path).unwrap();

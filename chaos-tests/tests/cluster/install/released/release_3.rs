@@ -1,6 +1,10 @@
 //! Data stored by release 3 (commit 776fbdeb), which added working directories, components, drills and backups.
 
+use conclave_chaos_tests::{Quiet, TestCluster, package_dir, wait_for};
+use serde_json::json;
+
 use super::facts::{open_and_check, run_workflow};
+use crate::faults::backup::set_section;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_data_is_complete_and_usable() {
@@ -22,4 +26,37 @@ async fn stored_data_is_complete_and_usable() {
     }
     let verified = test.conclave(1, &["backup", "verify"]);
     verified.unwrap_or_else(|error| test.fail(&error));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn its_backup_is_restored_on_a_new_machine() {
+    if !super::can_open_releases() {
+        return;
+    }
+    let test = TestCluster::minimal(1).await;
+    let archive = package_dir().join("released/3/cluster.tar.xz");
+    let mut tar = std::process::Command::new("tar");
+    tar.arg("-xf")
+        .arg(archive)
+        .args(["released/backups", "released/passphrase"]);
+    assert!(tar.current_dir(test.dir()).status().unwrap().success());
+    let released = test.dir().join("released");
+    set_section(
+        &test,
+        1,
+        &json!({"target": released.join("backups"), "passphrase_file": released.join("passphrase")}),
+    );
+    test.cluster.down(false, &Quiet).await.unwrap();
+    std::fs::remove_dir_all(test.cluster.node(1).data_dir).unwrap();
+    let run = |arguments: &[&str]| test.conclave(1, arguments).unwrap_or_else(|error| test.fail(&error));
+    assert_eq!(run(&["backup", "restore"])["undecryptable_values"], json!([]));
+    test.cluster.start(1).await.unwrap();
+    let work = wait_for("the migrated database", super::TIMEOUT, || async {
+        test.conclave(1, &["backup", "hold", "list"]).ok()
+    });
+    assert_eq!(work.await["held"], true);
+    assert!(!released.join("backups/target.json").exists());
+    run(&["backup", "claim"]);
+    assert_eq!(run(&["backup", "create"])["has_keys"], true);
+    assert_eq!(run(&["backup", "verify"])["keys_verified"], true);
 }

@@ -1,0 +1,175 @@
+//! A cluster that was restored from another cluster's backups does not act by itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use conclave_chaos_tests::{Scripted, TestCluster, wait_for};
+use conclave_runtime::Tasks;
+use serde_json::{Value, json};
+
+use super::{
+    BackupDir, TIMEOUT, assert_fails, files_below, run, start, wait_for_condition, wait_for_recovery_point, wipe,
+};
+
+/// Starts a webhook receiver. Returns its URL and the number of its requests.
+async fn start_receiver() -> (String, Arc<AtomicUsize>) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    let count = async move || _ = counter.fetch_add(1, Ordering::Relaxed);
+    let router = axum::Router::new().fallback(count);
+    Tasks::new("test").spawn("receiver", async move { axum::serve(listener, router).await });
+    (url, requests)
+}
+
+/// A cluster with every kind of work that starts automatically.
+struct Production {
+    test: TestCluster,
+    backups: BackupDir,
+    webhook_requests: Arc<AtomicUsize>,
+    /// Executions that are running, each in its own deployment.
+    running: [String; 3],
+    queued: Value,
+}
+
+impl Production {
+    async fn start() -> Self {
+        let backups = BackupDir::new();
+        let (url, webhook_requests) = start_receiver().await;
+        let hooks_file = backups.0.path().join("hooks.conf");
+        std::fs::write(&hooks_file, "").unwrap();
+        let mut config = backups.config(json!({}));
+        let webhook = json!({"url": url, "secret_file": backups.passphrase_file()});
+        config.insert("status_api".into(), json!({"webhooks": [webhook]}));
+        config.insert("workflows".into(), json!({"hooks_file": hooks_file}));
+        let test = TestCluster::one_with(config).await;
+        run(&test, 1, &["backup", "create"]);
+
+        let api = test.api(1);
+        let dir = test.dir().display();
+        let mut running = Vec::new();
+        for name in ["claimed", "released", "cancelled"] {
+            let deployment = Scripted::create(&api.0, name).await;
+            let script = format!("echo >> {dir}/{name}; until [ -e {dir}/go ]; do sleep 1; done");
+            running.push(deployment.start(&api.0, &script).await);
+            wait_for_condition(name, || test.dir().join(name).exists()).await;
+        }
+        let queue = json!({"deployment_id": "cancelled", "workflow_id": "install", "queue": true});
+        let queued = api.send("POST /executions", queue).await["id"].take();
+        Scripted::create(&api.0, "scheduled").await;
+        let schedule = json!({"workflow_id": "start", "since": "2026-01-01", "recurrence": "2 seconds"});
+        api.send("PUT /execution-schedules/tick?deployment_id=scheduled", schedule)
+            .await;
+        wait_for_recovery_point(&test, 1).await;
+        wipe(&test).await;
+
+        // The log shows each attempt to run these.
+        std::fs::write(
+            &hooks_file,
+            "hooks: [{event_type: workflow_started, implementation: missing.hook}]",
+        )
+        .unwrap();
+        test.configure(1, "drills: {schedule: '* * * * * *'}\n");
+        std::fs::write(test.dir().join("go"), "").unwrap();
+        Self {
+            test,
+            backups,
+            webhook_requests,
+            running: running.try_into().unwrap(),
+            queued,
+        }
+    }
+
+    fn runs_of(&self, deployment: &str) -> usize {
+        std::fs::read(self.test.dir().join(deployment)).unwrap().len()
+    }
+
+    /// Returns a counter for each kind of automatic work.
+    async fn activity(&self) -> [(&'static str, usize); 5] {
+        let log = self.test.log(1);
+        let scheduled = self.test.api(1).list("/executions?deployment_id=scheduled").await;
+        [
+            ("resumed operation", self.runs_of("claimed")),
+            ("schedule", scheduled.len()),
+            ("hook", log.matches("a hook failed").count()),
+            ("drill", log.matches("scheduled drill").count()),
+            ("webhook", self.webhook_requests.load(Ordering::Relaxed)),
+        ]
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
+    let production = Production::start().await;
+    let test = &production.test;
+    let [claimed, released, cancelled] = &production.running;
+    let objects = files_below(&production.backups.target());
+    let webhooks_before = production.webhook_requests.load(Ordering::Relaxed);
+    assert_eq!(run(test, 1, &["backup", "restore"])["held"], true);
+    start(test, 1).await;
+    let before = production.activity().await;
+    assert_eq!(before.map(|(_, count)| count), [1, before[1].1, 0, 0, webhooks_before]);
+    test.wait_for_cause(1, "restore_held").await;
+    let work = run(test, 1, &["backup", "hold", "list"]);
+    let is_listed = |id: &str| work["executions"].to_string().contains(id);
+    assert!(production.running.iter().all(|id| is_listed(id)), "{work}");
+    assert!(
+        is_listed(production.queued.as_str().unwrap()) && work["schedules"][0]["id"] == "tick",
+        "{work}"
+    );
+
+    let api = test.api(1);
+    let explicit = Scripted::create(&api.0, "explicit").await;
+    explicit.run(&api.0, "true").await;
+    run(test, 1, &["backup", "hold", "release", released]);
+    assert!(Scripted::finish(&api.0, released).await.succeeded);
+    assert_fails(
+        test,
+        1,
+        &["backup", "hold", "cancel", cancelled, released],
+        "is not held",
+    );
+    run(test, 1, &["backup", "hold", "cancel", cancelled]);
+    // The queued execution could start now, and the schedule has been due several times when this script ends.
+    explicit.run(&api.0, "sleep 5").await;
+    let queued = format!("/executions/{}", production.queued.as_str().unwrap());
+    assert_eq!(api.get(&queued).await["status"], "queued");
+    api.send(&format!("POST {queued}"), json!({"action": "cancel"})).await;
+    assert_eq!(api.get(&queued).await["status"], "cancelled");
+    assert_eq!(production.activity().await, before);
+    assert_eq!(files_below(&production.backups.target()), objects);
+
+    // The claim also works while the node is stopped.
+    test.stop(1).await;
+    assert_eq!(run(test, 1, &["backup", "claim"])["released_hold"], true);
+    start(test, 1).await;
+    assert!(Scripted::finish(&api.0, claimed).await.succeeded);
+    for (index, (kind, count)) in before.into_iter().enumerate() {
+        let has_run = || async { (production.activity().await[index].1 > count).then_some(()) };
+        wait_for(kind, TIMEOUT, has_run).await;
+    }
+    assert_eq!(test.status(1).await.unwrap()["held"], false);
+    assert_eq!(production.runs_of("cancelled"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_with_its_own_target_stays_held_until_it_is_released() {
+    let production = Production::start().await;
+    let test = &production.test;
+    run(test, 1, &["backup", "restore"]);
+    let own = BackupDir::new();
+    super::set_section(test, 1, &own.section(json!({})));
+    start(test, 1).await;
+    run(test, 1, &["backup", "change-target"]);
+    run(test, 1, &["backup", "create"]);
+    assert_eq!(run(test, 1, &["backup", "hold", "list"])["held"], true);
+
+    let cancelled = run(test, 1, &["backup", "hold", "cancel", "--all"]);
+    assert_eq!(cancelled["disabled_schedules"][0]["id"], "tick");
+    run(test, 1, &["backup", "hold", "release", "--all"]);
+    super::wait_for_causes(test, 1, &[]).await;
+    let unfinished = "/executions?status=started&status=pending&status=queued";
+    assert!(test.api(1).list(unfinished).await.is_empty());
+    assert_eq!(production.runs_of("claimed"), 1);
+}

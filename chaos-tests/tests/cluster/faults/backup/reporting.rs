@@ -1,0 +1,106 @@
+//! What the status says about pruning, trial restores and the recovery point.
+
+use std::path::Path;
+
+use conclave_chaos_tests::{Scripted, TestCluster};
+use conclave_testkit::{Capability, require};
+use nix::mount::{MsFlags, mount};
+use serde_json::{Value, json};
+
+use super::{BackupDir, assert_fails, files_below, recovery_point, run, set_section, start, wait_for_causes};
+use super::{wait_for_condition, wait_for_recovery_point};
+
+fn objects_in(backups: &BackupDir, directory: &str) -> Vec<std::path::PathBuf> {
+    let mut files = files_below(&backups.target());
+    files.retain(|file| file.iter().any(|component| component == directory));
+    files.sort();
+    files
+}
+
+async fn assert_metric(test: &TestCluster, sample: &str) {
+    let (_, metrics) = test.consul(1).get("/metrics").await.unwrap();
+    assert!(metrics.lines().any(|line| line == sample), "{sample}: {metrics}");
+}
+
+fn mount_read_only(directory: &Path) {
+    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
+    mount(Some(directory), directory, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+    mount(None::<&str>, directory, None::<&str>, flags, None::<&str>).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_pruning_is_reported_across_a_restart_until_a_retry_succeeds() {
+    if !require(Capability::Namespaces) {
+        return;
+    }
+    let backups = BackupDir::new();
+    let test = TestCluster::one_with(backups.config(json!({}))).await;
+    run(&test, 1, &["backup", "create"]);
+    let first = objects_in(&backups, "base")[0].parent().unwrap().to_owned();
+    mount_read_only(&first);
+    test.stop(1).await;
+    set_section(&test, 1, &backups.section(json!({"schedule": "* * * * *", "keep": 1})));
+    start(&test, 1).await;
+    let cause = test.wait_for_cause(1, "pruning_failing").await;
+    assert!(cause["why"].as_str().unwrap().contains("Read-only"), "{cause}");
+    assert_metric(&test, "conclave_backup_pruning_failing 1").await;
+
+    test.stop(1).await;
+    set_section(&test, 1, &backups.section(json!({"schedule": "0 0 29 2 *", "keep": 1})));
+    start(&test, 1).await;
+    wait_for_causes(&test, 1, &["pruning_failing cluster/backup"]).await;
+    conclave_chaos_tests::hosts::unmount(&first);
+    wait_for_causes(&test, 1, &[]).await;
+    assert!(!first.exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_to_the_target_shows_in_the_status() {
+    let backups = BackupDir::new();
+    let never_again = "0 0 29 2 *";
+    let config = backups.config(json!({"schedule": never_again, "verify_schedule": never_again}));
+    let test = TestCluster::one_with(config).await;
+    let has_passed =
+        |status: &Value| status["nodes"][0]["report"]["parts"]["archive"]["details"]["verification"]["passed"] == true;
+    test.wait_for_status(1, "the first scheduled trial restore", has_passed)
+        .await;
+    assert_metric(&test, "conclave_backup_verification_passed 1").await;
+
+    Scripted::create(&test.client(1), "app").await;
+    wait_for_recovery_point(&test, 1).await;
+    let chunks = objects_in(&backups, "chunks");
+    let intact = std::fs::read(&chunks[0]).unwrap();
+    std::fs::write(&chunks[0], "damaged").unwrap();
+    assert_fails(&test, 1, &["backup", "verify"], "missing or damaged");
+    wait_for_causes(&test, 1, &["verification_failed cluster/backup"]).await;
+    assert_metric(&test, "conclave_backup_verification_passed 0").await;
+    std::fs::write(&chunks[0], intact).unwrap();
+    run(&test, 1, &["backup", "verify"]);
+    wait_for_causes(&test, 1, &[]).await;
+
+    // The node archives deleted keys and records again.
+    for object in [objects_in(&backups, "keys"), objects_in(&backups, "state")].concat() {
+        std::fs::remove_file(object).unwrap();
+    }
+    wait_for_condition("new keys", || !objects_in(&backups, "keys").is_empty()).await;
+    run(&test, 1, &["backup", "create"]);
+    run(&test, 1, &["backup", "verify"]);
+
+    // A lifecycle rule deletes a segment. A restarted node finds the gap too.
+    let lost_at = wait_for_recovery_point(&test, 1).await;
+    let segments = objects_in(&backups, "wal");
+    wait_for_condition("later segments", || {
+        objects_in(&backups, "wal").len() > segments.len() + 1
+    })
+    .await;
+    std::fs::remove_file(&segments[segments.len() - 2]).unwrap();
+    test.stop(1).await;
+    start(&test, 1).await;
+    let has_gap = |status: &Value| {
+        status["causes"].to_string().contains("the archive lacks WAL") && recovery_point(status) < Some(lost_at)
+    };
+    test.wait_for_status(1, "the gap", has_gap).await;
+    run(&test, 1, &["backup", "create"]);
+    wait_for_recovery_point(&test, 1).await;
+    wait_for_causes(&test, 1, &[]).await;
+}
