@@ -1,10 +1,10 @@
 //! Backups of the database, the files and the cluster state, with point-in-time restore.
 //!
 //! [`BackupTarget`] is the configured directory or bucket, and [`BackupRepository`] gives access to its contents.
-//! [`create`] creates a base backup of the database. [`Archive`] checks the target on every node. On the primary's node,
-//! it archives the WAL and the changes to the cluster state, and runs the schedules. [`plan`] chooses what to restore
-//! from, [`recover`] recovers the database in a separate directory, and [`state`] provides the files and keys for the
-//! same point in time. This crate never replaces data that is in use.
+//! [`create`] creates a base backup of the database. [`Archive`] checks the target on every node. On the primary's
+//! node, it archives the WAL and the changes to the cluster state, and runs the schedules. [`plan`] chooses what to
+//! restore from, [`recover`] recovers the database in a separate directory, and [`state`] provides the files and keys
+//! for the same point in time. This crate never replaces data that is in use.
 //!
 //! See docs/operations/backup.md for usage, and decisions 20, 65 and 72 for the design.
 

@@ -161,7 +161,8 @@ async fn check(options: &ArchiveOptions) -> Result<Option<BackupRepository>, Bac
     Ok(repository)
 }
 
-/// Releases 1 to 3 did not record their target. An empty one is a share that is not mounted, if this server has archived.
+/// Releases 1 to 3 did not record their target. An empty one is a share that is not mounted, if this server has
+/// archived.
 async fn reject_emptied_target(options: &ArchiveOptions) -> Result<(), BackupError> {
     if !options.target.open().await?.databases().await?.is_empty() {
         return Ok(());

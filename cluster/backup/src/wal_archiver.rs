@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a cluster that does not own the repository checks whether it has become the owner.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the file that exists unless the slot was created by releases 1 to 3, which did so only after claiming a target.
+/// Returns the file that exists unless the slot was created by releases 1 to 3, which did so only after claiming a
+/// target.
 pub(crate) fn own_slot_marker(server: &LocalServer) -> std::path::PathBuf {
     server.data.with_file_name("archive-slot")
 }

@@ -138,8 +138,10 @@ fn configure(data: &Path, control: &str, source: &RestoreSource, options: &Resto
         .filter_map(|(name, key)| Some(format!("{name} = {}\n", control_value(control, key)?)))
         .collect();
     let text = format!(
-        "listen_addresses = ''\nunix_socket_directories = '{socket_dir}'\nunix_socket_permissions = 0700\nport = {PORT}\n\
-         restore_command = '{RESTORE_COMMAND}'\nrecovery_target_timeline = '{timeline}'\nrecovery_target_action = promote\n\
+        "listen_addresses = ''\nunix_socket_directories = '{socket_dir}'\nunix_socket_permissions = 0700\n\
+         port = {PORT}\n\
+         restore_command = '{RESTORE_COMMAND}'\nrecovery_target_timeline = '{timeline}'\n\
+         recovery_target_action = promote\n\
          synchronous_standby_names = ''\nhot_standby = off\narchive_mode = off\nlogging_collector = off\n\
          log_destination = stderr\ntimezone = UTC\npassword_encryption = 'scram-sha-256'\n{minimum_settings}{target}",
         socket_dir = options.socket_dir.display(),
@@ -178,8 +180,8 @@ fn spawn(data: &Path, options: &RestoreOptions) -> Result<Child, BackupError> {
         return Err(BackupError::file("remove", socket_lock)(error));
     }
     let mut command = options.programs.command("postgres", &options.work);
-    // These settings must not reach the node's server, so they are not in the file. An interrupted recovery starts over,
-    // so nothing has to be synced before the end.
+    // These settings must not reach the node's server, so they are not in the file. An interrupted recovery starts
+    // over, so nothing has to be synced before the end.
     command
         .arg("-D")
         .arg(data)

@@ -1,5 +1,5 @@
-//! Gives a recovering server each WAL file when it requests it, and deletes the segments that it has replayed. A restore
-//! therefore needs the same disk space for any amount of WAL.
+//! Gives a recovering server each WAL file when it requests it, and deletes the segments that it has replayed. A
+//! restore therefore needs the same disk space for any amount of WAL.
 //!
 //! The server's `restore_command` writes a request to the server's standard output, and reads the response from its
 //! standard input. If this process dies, the command fails and the server exits.

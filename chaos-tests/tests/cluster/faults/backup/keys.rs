@@ -70,11 +70,17 @@ async fn an_unencrypted_target_restores_with_the_newest_keys_that_the_passphrase
     let test = TestCluster::one_with(backups.config(json!({"encrypt": false}))).await;
     put_secret(&test, "password").await;
     run(&test, 1, &["backup", "create"]);
+    let mut old_keys = files_below(&backups.target());
+    old_keys.retain(|file| file.parent().unwrap().ends_with("keys"));
+    let old_keys = old_keys.into_iter().max().unwrap();
+    let old_content = std::fs::read(&old_keys).unwrap();
     std::fs::write(backups.passphrase_file(), "another passphrase").unwrap();
     run(&test, 1, &["backup", "change-passphrase"]);
     let is_verified = || test.conclave(1, &["backup", "verify"]).is_ok();
     super::wait_for_condition("keys under the new passphrase", is_verified).await;
     wipe(&test).await;
+    // The node may have pruned the keys under the first passphrase by now.
+    std::fs::write(old_keys, old_content).unwrap();
     std::fs::write(backups.passphrase_file(), PASSPHRASE).unwrap();
 
     // A backup of a PostgreSQL version that is not installed is not mistaken for a damaged one.

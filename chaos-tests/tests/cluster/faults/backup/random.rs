@@ -27,7 +27,8 @@ node_templates:
       cloudify.interfaces.lifecycle:
         create: {implementation: create.sh, executor: central_deployment_agent}
         delete:
-          {implementation: delete.sh, executor: central_deployment_agent, max_retries: 0, inputs: {password: {get_secret: NAME}}}
+          {implementation: delete.sh, executor: central_deployment_agent, max_retries: 0,
+           inputs: {password: {get_secret: NAME}}}
 ";
 const CREATE: &str = "#!/bin/sh -e\nhead -c 300K /dev/urandom > state; sha256sum state > sum";
 const DELETE: &str = "#!/bin/sh -e\n[ $password = of-NAME ]; sha256sum -c sum";

@@ -46,6 +46,7 @@ fn required_arguments(help: &str, file: &str, token: &str) -> Vec<String> {
     let confirmation_flag = help.split_whitespace().find(|word| word.starts_with("--i-"));
     required
         .chain(confirmation_flag)
+        .chain(usage.contains("[EXECUTIONS]").then_some("--all"))
         .map(value)
         .map(str::to_owned)
         .collect()

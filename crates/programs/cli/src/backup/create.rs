@@ -26,7 +26,10 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
     if local.target.is_none() {
         let status = fetch_status(&config).await?;
         let mut archives = status.reports().filter_map(|report| report.archive());
-        if let Some(error) = archives.find_map(|archive| archive.target_error.as_ref()) {
+        // The node knows whether an empty target is a share that is not mounted.
+        if let Some(error) = archives.find_map(|archive| archive.target_error.as_ref())
+            && target.open().await?.databases().await?.is_empty()
+        {
             bail!("{error}");
         }
         local.remember(target.adopt(local.user()?).await?).await?;

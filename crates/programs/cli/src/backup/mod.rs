@@ -122,6 +122,16 @@ pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
 }
 
 fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
+    // An account that cannot read the node's state would see an empty target instead of an error.
+    let state = config.data_dir.join("raft");
+    if let Err(error) = state.read_dir()
+        && error.kind() == std::io::ErrorKind::PermissionDenied
+    {
+        bail!(
+            "failed to read {}: {error}; run this as root or as the manager's account",
+            state.display()
+        );
+    }
     let Some(backup) = &config.backup else {
         bail!(
             "no backup target is configured: set `backup.target` to the same value on all nodes \

@@ -251,7 +251,8 @@ pub(super) async fn run(command: RestoreCommand) -> Result<()> {
         "system_id": source.system_id(), "backup": source.plan.backup, "node_id": recovered.node,
         "given_up": recovered.removed_nodes, "timeline": restored.timeline, "reached_lsn": restored.reached.to_string(),
         "last_commit": restored.last_commit, "backups_belong_to": other_owner, "held": is_held,
-        "files": files.restored, "missing_files": missing, "files_end_at": files.ends_early_at.map(|end| end.to_string()),
+        "files": files.restored, "missing_files": missing,
+        "files_end_at": files.ends_early_at.map(|end| end.to_string()),
         "undecryptable_values": prepared.lost_values, "skipped_keys": skipped_keys,
     });
     let mut lines = report(&command, &source, &prepared);
