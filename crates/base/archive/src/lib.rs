@@ -5,6 +5,7 @@
 //! does not interpret the contents of an archive.
 
 mod kind;
+mod metered;
 mod unpack;
 
 pub use kind::ArchiveKind;

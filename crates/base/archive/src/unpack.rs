@@ -6,6 +6,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use crate::ArchiveKind;
+use crate::metered::{Meter, Metered};
 
 /// Limits on the unpacked size of an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,10 +115,23 @@ struct Extractor<'a> {
     bytes: u64,
 }
 
+/// The limit for the name and the extended attributes of one tar entry.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
+/// The metadata that an archive may have for each permitted entry, on average.
+const METADATA_BYTES_PER_ENTRY: u64 = 3 << 10;
+
 impl Extractor<'_> {
+    fn max_metadata_bytes(&self) -> u64 {
+        MAX_HEADER_BYTES + METADATA_BYTES_PER_ENTRY * self.limits.entries as u64
+    }
+
     fn extract_zip<R: Read + Seek>(&mut self, reader: R) -> Result<(), ArchiveError> {
         let damaged = |error: zip::result::ZipError| ArchiveError::Damaged(error.to_string());
-        let mut archive = zip::ZipArchive::new(reader).map_err(damaged)?;
+        let meter = &Meter::default();
+        let (archive, _) = meter.limit(self.max_metadata_bytes(), || {
+            zip::ZipArchive::new(Metered { reader, meter })
+        });
+        let mut archive = archive.map_err(damaged)?;
         let mut has_slashes = false;
         for index in 0..archive.len() {
             has_slashes |= archive.by_index_raw(index).map_err(damaged)?.name_raw().contains(&b'/');
@@ -147,8 +161,12 @@ impl Extractor<'_> {
 
     fn extract_tar<R: Read>(&mut self, reader: R) -> Result<(), ArchiveError> {
         let damaged = |error: std::io::Error| ArchiveError::Damaged(error.to_string());
-        let mut archive = tar::Archive::new(reader);
-        for entry in archive.entries().map_err(damaged)? {
+        let meter = &Meter::default();
+        let mut archive = tar::Archive::new(Metered { reader, meter });
+        let mut entries = archive.entries().map_err(damaged)?;
+        let mut budget = self.max_metadata_bytes();
+        while let (Some(entry), read) = meter.limit(budget.min(MAX_HEADER_BYTES), || entries.next()) {
+            budget -= read;
             let mut entry = entry.map_err(damaged)?;
             let name = entry.path().map_err(damaged)?.to_string_lossy().into_owned();
             let mode = entry.header().mode().unwrap_or(0o644);
@@ -250,6 +268,12 @@ impl Extractor<'_> {
 
     fn link(&self, name: &str, path: &Path, link: &Path) -> Result<(), ArchiveError> {
         let rejected = || ArchiveError::Rejected(name.to_owned(), "the link points outside the archive");
+        if link.to_str().is_none() {
+            return Err(ArchiveError::Rejected(
+                name.to_owned(),
+                "the link's target is not valid UTF-8",
+            ));
+        }
         let parent_dir = path.parent().unwrap_or(self.root);
         let mut depth = parent_dir
             .strip_prefix(self.root)
@@ -464,5 +488,17 @@ mod tests {
         outcome.unwrap();
         let written = std::fs::read_link(dir.path().join("out/a/b/out")).unwrap();
         assert_eq!(written, Path::new("x"));
+    }
+
+    #[test]
+    fn a_long_name_is_rejected_before_it_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut builder = tar::Builder::new(Vec::new());
+        let name = "a".repeat(2 * MAX_HEADER_BYTES as usize);
+        builder.append_data(&mut tar::Header::new_gnu(), name, &[][..]).unwrap();
+        let archive = dir.path().join("archive");
+        std::fs::write(&archive, builder.into_inner().unwrap()).unwrap();
+        let error = unpack(&archive, &dir.path().join("into"), &Limits::default()).unwrap_err();
+        assert!(error.to_string().ends_with("metadata are too large"), "{error}");
     }
 }
