@@ -22,6 +22,7 @@
 
 mod api;
 mod bigint;
+mod bounded_json;
 mod call;
 mod commands;
 mod context;

@@ -7,14 +7,18 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::header;
+use axum::middleware::Next;
 use axum::response::IntoResponse;
+use axum::response::Response;
 use bytes::Bytes;
 use conclave_runtime::{Shutdown, Tasks};
+use tokio::sync::Semaphore;
 
 use crate::session::Session;
 
 /// Maximum request size. It is large because runtime properties may contain files.
 const MAX_REQUEST_BYTES: usize = 64 * 1024 * 1024;
+const MAX_CONCURRENT_REQUESTS: usize = 2;
 
 /// A running server for one `ctx` session.
 pub(crate) struct Proxy {
@@ -35,6 +39,10 @@ impl Proxy {
         let router = axum::Router::new()
             .route(&format!("/{secret}"), axum::routing::post(serve))
             .layer(axum::extract::DefaultBodyLimit::max(MAX_REQUEST_BYTES))
+            .layer(axum::middleware::from_fn_with_state(
+                Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+                admit,
+            ))
             .with_state(session);
         let tasks = Tasks::new("ctx proxy");
         let shutdown = tasks.shutdown();
@@ -54,6 +62,12 @@ async fn run_server(listener: tokio::net::TcpListener, router: axum::Router, shu
     if let Some(Err(error)) = shutdown.run_until(server).await {
         tracing::warn!(%error, "the ctx proxy of an operation ended early");
     }
+}
+
+/// Reads only a few bodies at a time, so that a script cannot fill the shared worker with concurrent requests.
+async fn admit(State(slots): State<Arc<Semaphore>>, request: axum::extract::Request, next: Next) -> Response {
+    let _slot = slots.acquire().await;
+    next.run(request).await
 }
 
 async fn serve(State(session): State<Arc<Session>>, body: Bytes) -> impl IntoResponse {

@@ -77,10 +77,9 @@ async fn run_renderer(external: &ExternalAccess, request: &Request) -> io::Resul
     while input.write_all(&next).await.is_ok()
         && let Some(message) = messages.next().await
     {
-        match serde_json::from_str(
-            &message
-                .map_err(|error| io::Error::other(format!("failed to read a result of at most 256 MB: {error}")))?,
-        )? {
+        let message =
+            message.map_err(|error| io::Error::other(format!("failed to read a result of at most 256 MB: {error}")))?;
+        match crate::bounded_json::parse(message.as_bytes())? {
             Message::Done(result) => return Ok(result),
             Message::Query(query) => {
                 let response = external.run_query(&request.call, &query).await;

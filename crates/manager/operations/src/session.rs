@@ -55,7 +55,7 @@ impl Session {
 
     /// Handles one request, which is a JSON object with `args`.
     pub(crate) async fn handle_request(&self, body: &[u8]) -> Value {
-        let arguments = match serde_json::from_slice::<Value>(body) {
+        let arguments = match crate::bounded_json::parse::<Value>(body) {
             Ok(mut request) => match request.get_mut("args").map(Value::take) {
                 Some(Value::Array(arguments)) => arguments,
                 _ => return error("ValueError", "a ctx request must have the form {\"args\": [...]}"),

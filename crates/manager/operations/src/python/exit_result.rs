@@ -41,7 +41,7 @@ struct ExceptionKwargs {
 /// # Errors
 /// Returns the exception that the operation raised, or a non-recoverable error if the process left no valid result.
 pub(super) fn parse_result(code: i32, output: &[u8]) -> Result<Value, OperationError> {
-    match serde_json::from_slice(output) {
+    match crate::bounded_json::parse(output) {
         Ok(Output::Result(value)) if code == 0 => Ok(value),
         Ok(Output::Error(raised)) if code == 0 => Err(raised.into_error()),
         _ if code < 0 => Err(OperationError::non_recoverable(format!(
@@ -58,7 +58,7 @@ impl crate::Outcome {
     /// Parses the reply of a Python agent (docs/reference/operation-protocol.md#replies).
     #[must_use]
     pub fn from_reply(body: &[u8]) -> Self {
-        let reply: Value = serde_json::from_slice(body).unwrap_or_default();
+        let reply: Value = crate::bounded_json::parse(body).unwrap_or_default();
         if reply["ok"] == true {
             return Self::Succeeded(reply["result"].clone());
         }

@@ -87,7 +87,7 @@ impl Link {
         let (mut to_process, mut from_process) = lines.split();
         let read_loop = async {
             while let Some(line) = from_process.next().await {
-                match line.map(|line| serde_json::from_str::<SubmittedOperation>(&line)) {
+                match line.map(|line| crate::bounded_json::parse::<SubmittedOperation>(line.as_bytes())) {
                     Ok(Ok(operation)) => {
                         if channels.operations.send(operation).await.is_err() {
                             return;
@@ -126,7 +126,7 @@ impl Link {
             let first: Option<Result<String, LinesCodecError>> = tokio::time::timeout(HANDSHAKE_TIMEOUT, lines.next())
                 .await
                 .unwrap_or(None);
-            let handshake = first.and_then(|line| serde_json::from_str::<Handshake>(&line.ok()?).ok());
+            let handshake = first.and_then(|line| crate::bounded_json::parse::<Handshake>(line.ok()?.as_bytes()).ok());
             if handshake.is_some_and(|handshake| handshake.secret == self.secret) {
                 return lines;
             }
