@@ -506,6 +506,8 @@ pub struct Uploads {
     /// Passes names that a node cannot resolve to the HTTP proxy. The egress filter cannot check them, so the proxy
     /// must block the nodes' and link-local addresses.
     pub trust_proxy: bool,
+    /// The megabytes of blueprints and plugins that each tenant may store. By default, there is no limit.
+    pub tenant_quota: Option<u64>,
     /// URL of a plugin catalog. A plugin that a blueprint imports and the tenant lacks is uploaded from there.
     pub plugin_catalog: Option<String>,
 }

@@ -194,6 +194,10 @@ impl Resolver for DirectoryResolver {
         let path = self
             .confined_path(Path::new(location))
             .ok_or_else(|| "there is no such file in the blueprint or the resources".to_owned())?;
+        let max_bytes = conclave_yaml::Limits::default().bytes as u64;
+        if path.metadata().is_ok_and(|metadata| metadata.len() > max_bytes) {
+            return Err(format!("it is larger than {} MiB", max_bytes >> 20));
+        }
         std::fs::read(path)
             .and_then(conclave_yaml::decode)
             .map_err(|error| error.to_string())

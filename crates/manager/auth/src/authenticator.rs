@@ -128,7 +128,8 @@ impl Authenticator {
                 }
                 let user = require_active(token.user)?;
                 self.record_token_use(id);
-                Ok(Principal { user, execution: None })
+                let execution = token.execution;
+                Ok(Principal { user, execution })
             }
             Credentials::Basic { username, password } => {
                 let from = client_address(from, headers, &self.trusted_proxies);

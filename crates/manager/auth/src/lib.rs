@@ -12,12 +12,14 @@ mod ldap;
 mod password;
 mod permissions;
 mod principal;
+mod tenant_pool;
 mod token;
 
 pub use authenticator::{Authenticator, LOCKOUT_MINUTES, MAX_FAILED_LOGINS};
 pub use error::AuthError;
 pub use ldap::{Ldap, LdapError, LdapSettings};
 pub use password::{hash_password, imported_password, new_secret, secret_hash};
-pub use permissions::{PERMISSIONS, ROLES, Role};
+pub use permissions::{Permission, ROLES, Role};
 pub use principal::Principal;
+pub use tenant_pool::{TenantPermit, TenantPool};
 pub use token::ApiToken;

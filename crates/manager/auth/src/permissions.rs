@@ -52,247 +52,277 @@ const USERS: &[&str] = &["sys_admin", "manager", "user"];
 const MANAGERS: &[&str] = &["sys_admin", "manager"];
 const ADMINS: &[&str] = &["sys_admin"];
 
-/// All permissions and the roles that have them, sorted by name.
-pub const PERMISSIONS: &[(&str, &[&str])] = &[
-    ("administrators", MANAGERS),
-    ("agent_create", OPERATORS),
-    ("agent_get", VIEWERS),
-    ("agent_list", VIEWERS),
-    ("agent_replace_certs", ADMINS),
-    ("agent_update", OPERATORS),
-    ("all_tenants", ADMINS),
-    ("audit_log_inject", ADMINS),
-    ("audit_log_truncate", ADMINS),
-    ("audit_log_view", ADMINS),
-    ("blueprint_delete", USERS),
-    ("blueprint_download", VIEWERS),
-    ("blueprint_get", VIEWERS),
-    ("blueprint_list", VIEWERS),
-    ("blueprint_upload", USERS),
-    ("broker_credentials", ADMINS),
-    ("broker_get", ALL_ROLES),
-    ("broker_manage", ADMINS),
-    ("cluster_config_update", ADMINS),
-    ("cluster_node_config_update", ADMINS),
-    ("cluster_node_get", ADMINS),
-    ("cluster_node_list", ADMINS),
-    ("cluster_node_remove", ADMINS),
-    ("cluster_node_validate", ADMINS),
-    ("cluster_start_or_join", ADMINS),
-    ("cluster_status_get", VIEWERS),
-    ("community_contact_create", ADMINS),
-    ("create_global_resource", ADMINS),
-    ("create_token", ALL_EXCEPT_OPERATIONS),
-    ("db_nodes_get", ALL_ROLES),
-    ("delete_token", ALL_EXCEPT_OPERATIONS),
-    ("deployment_capabilities", VIEWERS),
-    ("deployment_create", OPERATORS),
-    ("deployment_delete", OPERATORS),
-    ("deployment_get", VIEWERS),
-    ("deployment_group_create", OPERATORS),
-    ("deployment_group_delete", OPERATORS),
-    ("deployment_group_get", VIEWERS),
-    ("deployment_group_list", VIEWERS),
-    ("deployment_group_update", OPERATORS),
-    ("deployment_list", VIEWERS),
-    ("deployment_modification_finish", OPERATORS),
-    ("deployment_modification_get", VIEWERS),
-    ("deployment_modification_list", VIEWERS),
-    ("deployment_modification_outputs", VIEWERS),
-    ("deployment_modification_rollback", OPERATORS),
-    ("deployment_modify", OPERATORS),
-    ("deployment_set_site", OPERATORS),
-    ("deployment_set_visibility", OPERATORS),
-    ("deployment_update", OPERATORS),
-    ("deployment_update_create", OPERATORS),
-    ("deployment_update_get", VIEWERS),
-    ("deployment_update_list", VIEWERS),
-    ("deployment_update_update", OPERATORS),
-    ("event_create", OPERATORS),
-    ("event_delete", OPERATORS),
-    ("event_list", VIEWERS),
-    ("execute_global_workflow", MANAGERS),
-    ("execution_cancel", OPERATORS),
-    ("execution_delete", OPERATORS),
-    ("execution_get", VIEWERS),
-    ("execution_group_cancel", OPERATORS),
-    ("execution_group_create", OPERATORS),
-    ("execution_group_get", VIEWERS),
-    ("execution_group_list", VIEWERS),
-    ("execution_group_update", OPERATORS),
-    ("execution_list", VIEWERS),
-    ("execution_operation_inputs", USERS),
-    ("execution_schedule_create", OPERATORS),
-    ("execution_schedule_get", VIEWERS),
-    ("execution_schedule_list", VIEWERS),
-    ("execution_should_start", VIEWERS),
-    ("execution_start", OPERATORS),
-    ("execution_status_update", OPERATORS),
-    ("file_server_auth", VIEWERS),
-    ("filter_create", OPERATORS),
-    ("filter_delete", OPERATORS),
-    ("filter_get", VIEWERS),
-    ("filter_list", VIEWERS),
-    ("filter_update", OPERATORS),
-    ("functions_evaluate", OPERATORS),
-    ("get_password_hash", ADMINS),
-    ("getting_started", ADMINS),
-    ("identity_provider_get", ALL_ROLES),
-    ("inject_token", ADMINS),
-    ("inter_deployment_dependency_create", OPERATORS),
-    ("inter_deployment_dependency_delete", OPERATORS),
-    ("inter_deployment_dependency_get", VIEWERS),
-    ("inter_deployment_dependency_list", VIEWERS),
-    ("inter_deployment_dependency_update", OPERATORS),
-    ("labels_list", VIEWERS),
-    ("ldap_set", ADMINS),
-    ("ldap_status_get", ALL_ROLES),
-    ("license_list", ALL_ROLES),
-    ("license_remove", ADMINS),
-    ("license_upload", ADMINS),
-    ("list_token", ALL_EXCEPT_OPERATIONS),
-    ("log_bundle_create", ADMINS),
-    ("log_bundle_delete", ADMINS),
-    ("log_bundle_download", ADMINS),
-    ("log_bundle_get", ADMINS),
-    ("log_bundle_list", ADMINS),
-    ("log_bundle_status_update", ADMINS),
-    ("maintenance_mode_get", ALL_ROLES),
-    ("maintenance_mode_set", ADMINS),
-    ("manage_others_tokens", ADMINS),
-    ("manager_config_get", ALL_ROLES),
-    ("manager_config_put", MANAGERS),
-    ("manager_get", VIEWERS),
-    ("manager_manage", ADMINS),
-    ("manager_rest_config_get", ADMINS),
-    ("monitoring", ADMINS),
-    ("node_delete", OPERATORS),
-    ("node_instance_delete", OPERATORS),
-    ("node_instance_get", VIEWERS),
-    ("node_instance_list", VIEWERS),
-    ("node_instance_update", OPERATORS),
-    ("node_list", VIEWERS),
-    ("node_update", OPERATORS),
-    ("operations", VIEWERS),
-    ("plugin_delete", USERS),
-    ("plugin_download", VIEWERS),
-    ("plugin_get", VIEWERS),
-    ("plugin_list", VIEWERS),
-    ("plugin_upload", USERS),
-    ("plugins_update_create", OPERATORS),
-    ("plugins_update_get", VIEWERS),
-    ("plugins_update_list", VIEWERS),
-    ("provider_context_create", ALL_ROLES),
-    ("provider_context_get", ALL_ROLES),
-    ("resource_set_global", ADMINS),
-    ("resource_set_visibility", USERS),
-    ("secret_create", USERS),
-    ("secret_delete", USERS),
-    ("secret_export", USERS),
-    ("secret_get", VIEWERS),
-    ("secret_import", USERS),
-    ("secret_list", VIEWERS),
-    ("secret_update", USERS),
-    ("secrets_provider_create", USERS),
-    ("secrets_provider_credentials", ADMINS),
-    ("secrets_provider_delete", USERS),
-    ("secrets_provider_get", VIEWERS),
-    ("secrets_provider_list", VIEWERS),
-    ("secrets_provider_update", USERS),
-    ("set_execution_details", ADMINS),
-    ("set_execution_group_details", ADMINS),
-    ("set_owner", ADMINS),
-    ("set_plugin_update_details", ADMINS),
-    ("set_timestamp", ADMINS),
-    ("site_create", USERS),
-    ("site_delete", USERS),
-    ("site_get", VIEWERS),
-    ("site_list", VIEWERS),
-    ("site_update", USERS),
-    ("snapshot_create", ADMINS),
-    ("snapshot_delete", ADMINS),
-    ("snapshot_download", ADMINS),
-    ("snapshot_get", ADMINS),
-    ("snapshot_list", ADMINS),
-    ("snapshot_restore", ADMINS),
-    ("snapshot_status_update", ADMINS),
-    ("snapshot_upload", ADMINS),
-    ("ssl_get", ADMINS),
-    ("ssl_set", ADMINS),
-    ("stage_configure", ADMINS),
-    ("stage_edit_mode", OPERATORS),
-    ("stage_install_widgets", ADMINS),
-    ("stage_maintenance_mode", ADMINS),
-    ("stage_services_status", ADMINS),
-    ("stage_template_management", ADMINS),
-    ("status_get", ALL_ROLES),
-    ("tenant_add_group", ADMINS),
-    ("tenant_add_user", ADMINS),
-    ("tenant_create", ADMINS),
-    ("tenant_delete", ADMINS),
-    ("tenant_get", OPERATORS),
-    ("tenant_list", ALL_ROLES),
-    ("tenant_list_get_data", ADMINS),
-    ("tenant_rabbitmq_credentials", OPERATORS),
-    ("tenant_remove_group", ADMINS),
-    ("tenant_remove_user", ADMINS),
-    ("tenant_update_group", ADMINS),
-    ("tenant_update_user", ADMINS),
-    ("token_get", ALL_ROLES),
-    ("user_create", ADMINS),
-    ("user_delete", ADMINS),
-    ("user_get", ADMINS),
-    ("user_get_self", ALL_ROLES),
-    ("user_group_add_user", ADMINS),
-    ("user_group_create", ADMINS),
-    ("user_group_delete", ADMINS),
-    ("user_group_get", ADMINS),
-    ("user_group_list", ADMINS),
-    ("user_group_remove_user", ADMINS),
-    ("user_group_update", ADMINS),
-    ("user_list", ADMINS),
-    ("user_set_activated", ADMINS),
-    ("user_token", ADMINS),
-    ("user_unlock", ADMINS),
-    ("user_update", ADMINS),
-    ("version_get", ALL_ROLES),
-    ("widget_custom_admin", MANAGERS),
-];
+macro_rules! permissions {
+    ($($variant:ident $name:literal $roles:ident)*) => {
+        /// An action that a role may be allowed to perform.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Permission {
+            $($variant),*
+        }
 
-/// Returns whether the role has the permission by default. Only the bootstrap administrator has a permission that is
-/// not in the table.
-pub(crate) fn is_granted_by_default(permission: &str, role: &str) -> bool {
-    let row = PERMISSIONS.binary_search_by_key(&permission, |(name, _)| name);
-    row.is_ok_and(|row| PERMISSIONS[row].1.contains(&role))
+        impl Permission {
+            /// All permissions, sorted by name.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Returns the name that the API uses.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name),*
+                }
+            }
+
+            /// Returns the roles that have this permission unless an administrator changes them.
+            #[must_use]
+            pub fn default_roles(self) -> &'static [&'static str] {
+                match self {
+                    $(Self::$variant => $roles),*
+                }
+            }
+        }
+    };
+}
+
+permissions! {
+    Administrators "administrators" MANAGERS
+    AgentCreate "agent_create" OPERATORS
+    AgentGet "agent_get" VIEWERS
+    AgentList "agent_list" VIEWERS
+    AgentReplaceCerts "agent_replace_certs" ADMINS
+    AgentUpdate "agent_update" OPERATORS
+    AllTenants "all_tenants" ADMINS
+    AuditLogInject "audit_log_inject" ADMINS
+    AuditLogTruncate "audit_log_truncate" ADMINS
+    AuditLogView "audit_log_view" ADMINS
+    BlueprintDelete "blueprint_delete" USERS
+    BlueprintDownload "blueprint_download" VIEWERS
+    BlueprintGet "blueprint_get" VIEWERS
+    BlueprintList "blueprint_list" VIEWERS
+    BlueprintUpload "blueprint_upload" USERS
+    BrokerCredentials "broker_credentials" ADMINS
+    BrokerGet "broker_get" ALL_ROLES
+    BrokerManage "broker_manage" ADMINS
+    ClusterConfigUpdate "cluster_config_update" ADMINS
+    ClusterNodeConfigUpdate "cluster_node_config_update" ADMINS
+    ClusterNodeGet "cluster_node_get" ADMINS
+    ClusterNodeList "cluster_node_list" ADMINS
+    ClusterNodeRemove "cluster_node_remove" ADMINS
+    ClusterNodeValidate "cluster_node_validate" ADMINS
+    ClusterStartOrJoin "cluster_start_or_join" ADMINS
+    ClusterStatusGet "cluster_status_get" VIEWERS
+    CommunityContactCreate "community_contact_create" ADMINS
+    CreateGlobalResource "create_global_resource" ADMINS
+    CreateToken "create_token" ALL_EXCEPT_OPERATIONS
+    DbNodesGet "db_nodes_get" ALL_ROLES
+    DeleteToken "delete_token" ALL_EXCEPT_OPERATIONS
+    DeploymentCapabilities "deployment_capabilities" VIEWERS
+    DeploymentCreate "deployment_create" OPERATORS
+    DeploymentDelete "deployment_delete" OPERATORS
+    DeploymentFilesGet "deployment_files_get" USERS
+    DeploymentGet "deployment_get" VIEWERS
+    DeploymentGroupCreate "deployment_group_create" OPERATORS
+    DeploymentGroupDelete "deployment_group_delete" OPERATORS
+    DeploymentGroupGet "deployment_group_get" VIEWERS
+    DeploymentGroupList "deployment_group_list" VIEWERS
+    DeploymentGroupUpdate "deployment_group_update" OPERATORS
+    DeploymentList "deployment_list" VIEWERS
+    DeploymentModificationFinish "deployment_modification_finish" OPERATORS
+    DeploymentModificationGet "deployment_modification_get" VIEWERS
+    DeploymentModificationList "deployment_modification_list" VIEWERS
+    DeploymentModificationOutputs "deployment_modification_outputs" VIEWERS
+    DeploymentModificationRollback "deployment_modification_rollback" OPERATORS
+    DeploymentModify "deployment_modify" OPERATORS
+    DeploymentSetSite "deployment_set_site" OPERATORS
+    DeploymentSetVisibility "deployment_set_visibility" OPERATORS
+    DeploymentUpdate "deployment_update" OPERATORS
+    DeploymentUpdateCreate "deployment_update_create" OPERATORS
+    DeploymentUpdateGet "deployment_update_get" VIEWERS
+    DeploymentUpdateList "deployment_update_list" VIEWERS
+    DeploymentUpdateUpdate "deployment_update_update" OPERATORS
+    EventCreate "event_create" OPERATORS
+    EventDelete "event_delete" OPERATORS
+    EventList "event_list" VIEWERS
+    ExecuteGlobalWorkflow "execute_global_workflow" MANAGERS
+    ExecutionCancel "execution_cancel" OPERATORS
+    ExecutionDelete "execution_delete" OPERATORS
+    ExecutionGet "execution_get" VIEWERS
+    ExecutionGroupCancel "execution_group_cancel" OPERATORS
+    ExecutionGroupCreate "execution_group_create" OPERATORS
+    ExecutionGroupGet "execution_group_get" VIEWERS
+    ExecutionGroupList "execution_group_list" VIEWERS
+    ExecutionGroupUpdate "execution_group_update" OPERATORS
+    ExecutionList "execution_list" VIEWERS
+    ExecutionOperationInputs "execution_operation_inputs" USERS
+    ExecutionScheduleCreate "execution_schedule_create" OPERATORS
+    ExecutionScheduleGet "execution_schedule_get" VIEWERS
+    ExecutionScheduleList "execution_schedule_list" VIEWERS
+    ExecutionShouldStart "execution_should_start" VIEWERS
+    ExecutionStart "execution_start" OPERATORS
+    ExecutionStatusUpdate "execution_status_update" OPERATORS
+    FileServerAuth "file_server_auth" VIEWERS
+    FilterCreate "filter_create" OPERATORS
+    FilterDelete "filter_delete" OPERATORS
+    FilterGet "filter_get" VIEWERS
+    FilterList "filter_list" VIEWERS
+    FilterUpdate "filter_update" OPERATORS
+    FunctionsEvaluate "functions_evaluate" OPERATORS
+    GetPasswordHash "get_password_hash" ADMINS
+    GettingStarted "getting_started" ADMINS
+    IdentityProviderGet "identity_provider_get" ALL_ROLES
+    InjectToken "inject_token" ADMINS
+    InterDeploymentDependencyCreate "inter_deployment_dependency_create" OPERATORS
+    InterDeploymentDependencyDelete "inter_deployment_dependency_delete" OPERATORS
+    InterDeploymentDependencyGet "inter_deployment_dependency_get" VIEWERS
+    InterDeploymentDependencyList "inter_deployment_dependency_list" VIEWERS
+    InterDeploymentDependencyUpdate "inter_deployment_dependency_update" OPERATORS
+    LabelsList "labels_list" VIEWERS
+    LdapSet "ldap_set" ADMINS
+    LdapStatusGet "ldap_status_get" ALL_ROLES
+    LicenseList "license_list" ALL_ROLES
+    LicenseRemove "license_remove" ADMINS
+    LicenseUpload "license_upload" ADMINS
+    ListToken "list_token" ALL_EXCEPT_OPERATIONS
+    LogBundleCreate "log_bundle_create" ADMINS
+    LogBundleDelete "log_bundle_delete" ADMINS
+    LogBundleDownload "log_bundle_download" ADMINS
+    LogBundleGet "log_bundle_get" ADMINS
+    LogBundleList "log_bundle_list" ADMINS
+    LogBundleStatusUpdate "log_bundle_status_update" ADMINS
+    MaintenanceModeGet "maintenance_mode_get" ALL_ROLES
+    MaintenanceModeSet "maintenance_mode_set" ADMINS
+    ManageOthersTokens "manage_others_tokens" ADMINS
+    ManagerConfigGet "manager_config_get" ALL_ROLES
+    ManagerConfigPut "manager_config_put" MANAGERS
+    ManagerGet "manager_get" VIEWERS
+    ManagerManage "manager_manage" ADMINS
+    ManagerRestConfigGet "manager_rest_config_get" ADMINS
+    Monitoring "monitoring" ADMINS
+    NodeDelete "node_delete" OPERATORS
+    NodeInstanceDelete "node_instance_delete" OPERATORS
+    NodeInstanceGet "node_instance_get" VIEWERS
+    NodeInstanceList "node_instance_list" VIEWERS
+    NodeInstanceUpdate "node_instance_update" OPERATORS
+    NodeList "node_list" VIEWERS
+    NodeUpdate "node_update" OPERATORS
+    Operations "operations" VIEWERS
+    PluginDelete "plugin_delete" USERS
+    PluginDownload "plugin_download" VIEWERS
+    PluginGet "plugin_get" VIEWERS
+    PluginList "plugin_list" VIEWERS
+    PluginUpload "plugin_upload" USERS
+    PluginsUpdateCreate "plugins_update_create" OPERATORS
+    PluginsUpdateGet "plugins_update_get" VIEWERS
+    PluginsUpdateList "plugins_update_list" VIEWERS
+    ProviderContextCreate "provider_context_create" ALL_ROLES
+    ProviderContextGet "provider_context_get" ALL_ROLES
+    ResourceSetGlobal "resource_set_global" ADMINS
+    ResourceSetVisibility "resource_set_visibility" USERS
+    SecretCreate "secret_create" USERS
+    SecretDelete "secret_delete" USERS
+    SecretExport "secret_export" USERS
+    SecretGet "secret_get" VIEWERS
+    SecretImport "secret_import" USERS
+    SecretList "secret_list" VIEWERS
+    SecretUpdate "secret_update" USERS
+    SecretsProviderCreate "secrets_provider_create" USERS
+    SecretsProviderCredentials "secrets_provider_credentials" ADMINS
+    SecretsProviderDelete "secrets_provider_delete" USERS
+    SecretsProviderGet "secrets_provider_get" VIEWERS
+    SecretsProviderList "secrets_provider_list" VIEWERS
+    SecretsProviderUpdate "secrets_provider_update" USERS
+    SetExecutionDetails "set_execution_details" ADMINS
+    SetExecutionGroupDetails "set_execution_group_details" ADMINS
+    SetOwner "set_owner" ADMINS
+    SetPluginUpdateDetails "set_plugin_update_details" ADMINS
+    SetTimestamp "set_timestamp" ADMINS
+    SiteCreate "site_create" USERS
+    SiteDelete "site_delete" USERS
+    SiteGet "site_get" VIEWERS
+    SiteList "site_list" VIEWERS
+    SiteUpdate "site_update" USERS
+    SnapshotCreate "snapshot_create" ADMINS
+    SnapshotDelete "snapshot_delete" ADMINS
+    SnapshotDownload "snapshot_download" ADMINS
+    SnapshotGet "snapshot_get" ADMINS
+    SnapshotList "snapshot_list" ADMINS
+    SnapshotRestore "snapshot_restore" ADMINS
+    SnapshotStatusUpdate "snapshot_status_update" ADMINS
+    SnapshotUpload "snapshot_upload" ADMINS
+    SslGet "ssl_get" ADMINS
+    SslSet "ssl_set" ADMINS
+    StageConfigure "stage_configure" ADMINS
+    StageEditMode "stage_edit_mode" OPERATORS
+    StageInstallWidgets "stage_install_widgets" ADMINS
+    StageMaintenanceMode "stage_maintenance_mode" ADMINS
+    StageServicesStatus "stage_services_status" ADMINS
+    StageTemplateManagement "stage_template_management" ADMINS
+    StatusGet "status_get" ALL_ROLES
+    TenantAddGroup "tenant_add_group" ADMINS
+    TenantAddUser "tenant_add_user" ADMINS
+    TenantCreate "tenant_create" ADMINS
+    TenantDelete "tenant_delete" ADMINS
+    TenantGet "tenant_get" OPERATORS
+    TenantList "tenant_list" ALL_ROLES
+    TenantListGetData "tenant_list_get_data" ADMINS
+    TenantRabbitmqCredentials "tenant_rabbitmq_credentials" OPERATORS
+    TenantRemoveGroup "tenant_remove_group" ADMINS
+    TenantRemoveUser "tenant_remove_user" ADMINS
+    TenantUpdateGroup "tenant_update_group" ADMINS
+    TenantUpdateUser "tenant_update_user" ADMINS
+    TokenGet "token_get" ALL_ROLES
+    UserCreate "user_create" ADMINS
+    UserDelete "user_delete" ADMINS
+    UserGet "user_get" ADMINS
+    UserGetSelf "user_get_self" ALL_ROLES
+    UserGroupAddUser "user_group_add_user" ADMINS
+    UserGroupCreate "user_group_create" ADMINS
+    UserGroupDelete "user_group_delete" ADMINS
+    UserGroupGet "user_group_get" ADMINS
+    UserGroupList "user_group_list" ADMINS
+    UserGroupRemoveUser "user_group_remove_user" ADMINS
+    UserGroupUpdate "user_group_update" ADMINS
+    UserList "user_list" ADMINS
+    UserSetActivated "user_set_activated" ADMINS
+    UserToken "user_token" ADMINS
+    UserUnlock "user_unlock" ADMINS
+    UserUpdate "user_update" ADMINS
+    VersionGet "version_get" ALL_ROLES
+    WidgetCustomAdmin "widget_custom_admin" MANAGERS
+}
+
+impl Permission {
+    /// Returns the permission with this name in the API.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|permission| permission.name() == name)
+    }
+}
+
+impl std::fmt::Display for Permission {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name())
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Permission::*;
     use super::*;
 
     /// The change stream only checks `event_list`, so the other list permissions must have the same roles.
     #[test]
     fn event_list_roles_can_list_related_resources() {
-        let roles = |name| PERMISSIONS.iter().find(|(known, _)| *known == name).unwrap().1;
-        assert_eq!(
-            ["deployment_list", "execution_list", "node_instance_list", "operations"].map(roles),
-            [roles("event_list"); 4]
-        );
+        let related = [DeploymentList, ExecutionList, NodeInstanceList, Operations];
+        assert_eq!(related.map(Permission::default_roles), [EventList.default_roles(); 4]);
     }
 
     #[test]
     fn the_table_is_sorted_and_names_known_roles() {
-        assert!(PERMISSIONS.is_sorted_by_key(|(name, _)| name));
+        assert!(Permission::ALL.is_sorted_by_key(|permission| permission.name()));
         let known = |role: &&str| ROLES.iter().any(|known| known.name == *role);
-        assert!(PERMISSIONS.iter().all(|(_, roles)| roles.iter().all(known)));
-    }
-
-    #[test]
-    fn default_permissions_match_the_table() {
-        assert!(is_granted_by_default("blueprint_upload", "user"));
-        assert!(!is_granted_by_default("blueprint_upload", "operations"));
-        assert!(is_granted_by_default("blueprint_list", "viewer"));
-        assert!(!is_granted_by_default("blueprint_list", "default"));
-        assert!(!is_granted_by_default("no_such_permission", "sys_admin"));
+        for permission in Permission::ALL {
+            assert!(permission.default_roles().iter().all(known));
+            assert_eq!(Permission::from_name(permission.name()), Some(*permission));
+        }
     }
 }

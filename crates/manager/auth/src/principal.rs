@@ -1,10 +1,11 @@
 //! Authorization checks for an authenticated caller.
 
-use conclave_store::{TenantScope, TenantUser, UserRow, Visibility};
+use conclave_store::{
+    Resource, SecretRow, Store, StoreError, TenantScope, TenantUser, UserRow, Visibility, WritableResource,
+};
 use conclave_types::ExecutionId;
 
-use crate::AuthError;
-use crate::permissions::is_granted_by_default;
+use crate::{AuthError, Permission};
 
 /// The authenticated caller of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +44,7 @@ impl Principal {
     /// Returns the scope that is visible from the tenants in which the caller has `permission`. A system administrator
     /// sees everything.
     #[must_use]
-    pub fn visible_scope(&self, permission: &str) -> TenantScope {
+    pub fn visible_scope(&self, permission: Permission) -> TenantScope {
         if self.is_sys_admin() {
             return TenantScope::All;
         }
@@ -69,7 +70,7 @@ impl Principal {
     /// # Errors
     /// [`AuthError::Forbidden`].
     pub fn global_visibility(&self, tenant: Option<&str>) -> Result<Visibility, AuthError> {
-        self.authorize("create_global_resource", tenant)?;
+        self.authorize(Permission::CreateGlobalResource, tenant)?;
         #[expect(clippy::disallowed_methods, reason = "this is the only permitted call")]
         Ok(Visibility::global())
     }
@@ -78,7 +79,7 @@ impl Principal {
     ///
     /// # Errors
     /// [`AuthError::Forbidden`].
-    pub fn authorize(&self, permission: &str, tenant: Option<&str>) -> Result<(), AuthError> {
+    pub fn authorize(&self, permission: Permission, tenant: Option<&str>) -> Result<(), AuthError> {
         if self.is_bootstrap_admin()
             || self
                 .roles(tenant)
@@ -98,11 +99,55 @@ impl Principal {
         )))
     }
 
+    /// Returns the proof that the caller may change an object, or start an execution on it. The caller needs
+    /// `permission` in the object's own tenant, and must be able to see the object.
+    ///
+    /// # Errors
+    /// [`StoreError::Forbidden`], or [`StoreError::NotFound`] if the object is not visible.
+    pub async fn authorize_change(
+        &self,
+        store: &Store,
+        permission: Permission,
+        tenant: &str,
+        resource: Resource,
+        id: &str,
+    ) -> Result<WritableResource, StoreError> {
+        let permitted = self.authorize(permission, Some(tenant));
+        permitted.map_err(|error| StoreError::Forbidden(error.to_string()))?;
+        #[expect(clippy::disallowed_methods, reason = "this is the only permitted call")]
+        store.writable_resource(&self.reader(tenant), resource, id).await
+    }
+
+    /// Returns a user on whose behalf a manager starts work.
+    ///
+    /// # Errors
+    /// [`StoreError::Forbidden`] if the user is deleted or not active.
+    pub async fn of_user(store: &Store, username: &str) -> Result<Self, StoreError> {
+        let user = store.user_find(username).await?.filter(|user| user.active);
+        let user = user.ok_or_else(|| StoreError::Forbidden(format!("user `{username}` is not active")))?;
+        Ok(Self { user, execution: None })
+    }
+
+    /// Returns whether the caller may read and change a secret that is hidden or private.
+    #[must_use]
+    pub fn can_access_protected(&self, secret: &SecretRow) -> bool {
+        let is_confined_elsewhere = self.execution.is_some() && !self.is_execution_in(&secret.tenant);
+        let is_in_reach = secret.visibility.is_global() || !is_confined_elsewhere;
+        let is_creator = self.user.username == secret.creator && is_in_reach;
+        is_creator || self.authorize(Permission::Administrators, Some(&secret.tenant)).is_ok()
+    }
+
+    /// Returns whether the caller is the code of an execution in this tenant.
+    #[must_use]
+    pub fn is_execution_in(&self, tenant: &str) -> bool {
+        self.execution.as_ref().is_some_and(|(_, own)| own == tenant)
+    }
+
     /// Returns whether `role` has `permission`, according to the cluster's permissions when the request arrived.
     #[must_use]
-    pub fn role_has_permission(&self, role: &str, permission: &str) -> bool {
-        let overridden = self.user.permission_changes[permission][role].as_bool();
-        overridden.unwrap_or_else(|| is_granted_by_default(permission, role))
+    pub fn role_has_permission(&self, role: &str, permission: Permission) -> bool {
+        let overridden = self.user.permission_changes[permission.name()][role].as_bool();
+        overridden.unwrap_or_else(|| permission.default_roles().contains(&role))
     }
 
     /// Returns the caller's effective roles in a tenant, or system-wide if there is no tenant.
@@ -151,11 +196,19 @@ mod tests {
     #[test]
     fn tenant_role_applies_only_in_that_tenant() {
         let user = principal(5, "default", &[("a", &["viewer", "user"])]);
-        assert!(user.authorize("blueprint_upload", Some("a")).is_ok());
-        assert!(user.authorize("blueprint_upload", Some("b")).is_err());
-        assert!(user.authorize("blueprint_upload", None).is_err());
-        assert!(principal(0, "default", &[]).authorize("anything", None).is_ok());
-        assert!(principal(6, "sys_admin", &[]).authorize("user_create", None).is_ok());
+        assert!(user.authorize(Permission::BlueprintUpload, Some("a")).is_ok());
+        assert!(user.authorize(Permission::BlueprintUpload, Some("b")).is_err());
+        assert!(user.authorize(Permission::BlueprintUpload, None).is_err());
+        assert!(
+            principal(0, "default", &[])
+                .authorize(Permission::SnapshotRestore, None)
+                .is_ok()
+        );
+        assert!(
+            principal(6, "sys_admin", &[])
+                .authorize(Permission::UserCreate, None)
+                .is_ok()
+        );
         assert!(
             user.global_visibility(Some("a")).is_err()
                 && principal(6, "sys_admin", &[]).global_visibility(Some("a")).is_ok()
@@ -170,11 +223,14 @@ mod tests {
             TenantScope::All => "all".to_owned(),
         };
         assert_eq!(
-            (tenants("secret_list").as_str(), tenants("secret_export").as_str()),
+            (
+                tenants(Permission::SecretList).as_str(),
+                tenants(Permission::SecretExport).as_str()
+            ),
             ("a b", "b")
         );
         assert_eq!(
-            principal(0, "default", &[]).visible_scope("secret_export"),
+            principal(0, "default", &[]).visible_scope(Permission::SecretExport),
             TenantScope::All
         );
     }
@@ -186,17 +242,21 @@ mod tests {
             principal
         };
         let admin_execution = as_execution(principal(0, "sys_admin", &[("b", &["manager"])]));
-        assert!(admin_execution.authorize("secret_create", Some("a")).is_ok());
-        assert!(admin_execution.authorize("secret_get", Some("b")).is_err());
-        assert!(admin_execution.authorize("user_create", Some("a")).is_err());
-        assert!(admin_execution.authorize("snapshot_download", None).is_err());
-        assert!(admin_execution.authorize("version_get", None).is_ok());
+        assert!(admin_execution.authorize(Permission::SecretCreate, Some("a")).is_ok());
+        assert!(admin_execution.authorize(Permission::SecretGet, Some("b")).is_err());
+        assert!(admin_execution.authorize(Permission::UserCreate, Some("a")).is_err());
+        assert!(admin_execution.authorize(Permission::SnapshotDownload, None).is_err());
+        assert!(admin_execution.authorize(Permission::VersionGet, None).is_ok());
         assert_eq!(
             (admin_execution.is_sys_admin(), admin_execution.tenants()),
             (false, vec!["a".to_owned()])
         );
         let viewer_execution = as_execution(principal(5, "default", &[("a", &["viewer"])]));
-        assert!(viewer_execution.authorize("node_instance_update", Some("a")).is_ok());
-        assert!(viewer_execution.authorize("secret_create", Some("a")).is_err());
+        assert!(
+            viewer_execution
+                .authorize(Permission::NodeInstanceUpdate, Some("a"))
+                .is_ok()
+        );
+        assert!(viewer_execution.authorize(Permission::SecretCreate, Some("a")).is_err());
     }
 }

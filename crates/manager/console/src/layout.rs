@@ -167,7 +167,8 @@ fn render_hold() -> Markup {
         "operator runs " code { "conclave backup claim" } " or " code { "conclave backup hold release --all" } ". "
         "Workflows that you start do run, against the original cluster's resources."
     };
-    html! { section.alert #hold aria-label="Restore hold" { (status_line(StatusIcon::Warning, "This cluster is held.", details)) } }
+    let line = status_line(StatusIcon::Warning, "This cluster is held.", details);
+    html! { section.alert #hold aria-label="Restore hold" { (line) } }
 }
 
 const SHORTCUTS: [(&str, &str); 8] = [

@@ -16,6 +16,7 @@ pub struct Assumptions<'p> {
     /// Most blueprints have no input that refers to their own nodes, so the names are collected on demand.
     names: OnceCell<DefinedNames>,
     references: RefCell<Vec<InputReference>>,
+    accepts_calls: bool,
 }
 
 impl<'p> Assumptions<'p> {
@@ -23,7 +24,17 @@ impl<'p> Assumptions<'p> {
     pub fn new(plan: &'p Plan, secrets: &'p HashSet<String>) -> Self {
         Self {
             known: Some((plan, secrets)),
+            accepts_calls: false,
             ..Self::accepting_all()
+        }
+    }
+
+    /// Lets the inputs of a component's child refer to secrets despite constraints. The caller must check those.
+    #[must_use]
+    pub fn for_component(self, is_component: bool) -> Self {
+        Self {
+            accepts_calls: is_component,
+            ..self
         }
     }
 
@@ -33,6 +44,7 @@ impl<'p> Assumptions<'p> {
             known: None,
             names: OnceCell::new(),
             references: RefCell::default(),
+            accepts_calls: true,
         }
     }
 
@@ -53,6 +65,10 @@ impl ManagerLookup for Assumptions<'_> {
 }
 
 impl EntitySearch for Assumptions<'_> {
+    fn checks_calls(&self) -> bool {
+        self.accepts_calls
+    }
+
     fn has_deployment(&self) -> bool {
         false
     }

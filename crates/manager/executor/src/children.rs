@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use conclave_store::{StoreError, TenantUser};
+use conclave_auth::Principal;
+use conclave_store::{Resource, StoreError};
 use conclave_types::ExecutionStatus;
 use conclave_workflow::{GraphOutcome, Phase};
 use serde_json::{Map, json};
@@ -51,23 +52,33 @@ impl Run {
 
     async fn start_children(&self) -> Result<(), StopReason> {
         let claim = &self.claim;
-        let (creator, deployments) = self.retry(|| self.store().children_of(claim)).await?;
+        let deployments = self.retry(|| self.store().children_of(claim)).await?;
         if deployments.is_empty() {
             return Ok(());
         }
         let descendants = self
             .retry(|| self.store().deployment_descendants(&claim.tenant, &claim.deployment))
             .await?;
+        let principal = Principal {
+            execution: Some((claim.id, claim.tenant.clone())),
+            ..self.retry(|| Principal::of_user(self.store(), &claim.creator)).await?
+        };
+        let scope = (&principal.reader(&claim.tenant)).into();
+        let visible = || {
+            self.store()
+                .visibility_by_id(Resource::DEPLOYMENTS, &scope, Some(&claim.tenant), None)
+        };
+        let visible = self.retry(visible).await?;
+        if descendants.iter().any(|id| visible.get(id) == Some(&false)) {
+            return Err(StopReason::Fatal(crate::AFFECTS_PRIVATE_DEPLOYMENT.into()));
+        }
         for deployment in [&claim.deployment].into_iter().chain(&descendants) {
             self.protections(deployment).await?.check_uninstall_all()?;
         }
         let parameters = json!({"recursive": true, "ignore_failure": claim.parameters["ignore_failure"]});
         let request = ExecutionGroupRequest {
-            owner: TenantUser {
-                tenant: claim.tenant.clone(),
-                user: claim.creator.clone(),
-            },
-            creator,
+            principal,
+            tenant: claim.tenant.clone(),
             workflow: claim.workflow.clone(),
             deployment_group: None,
             deployments,

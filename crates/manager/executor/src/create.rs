@@ -2,13 +2,15 @@
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;
-use conclave_blueprint::functions::{EvaluationContext, contains_calls, redact_secrets};
+use conclave_blueprint::functions::{contains_calls, redact_secrets};
+use conclave_store::WritableResource;
 use conclave_store::{NewExecution, TenantUser, request_transaction};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
+use crate::Audience;
 use crate::availability::violated_availability_rule;
 use crate::data::{DataError, DeploymentData, Evaluated};
 use crate::error::StartError;
@@ -18,17 +20,15 @@ use crate::parameters::{self, DeploymentSearch, ResolvedParameter};
 /// A request to run a workflow.
 #[derive(Debug, Clone)]
 pub struct StartExecutionRequest {
-    pub tenant: String,
-    /// The deployment's ID.
-    pub deployment: String,
+    /// The deployment, with the proof that the user may start executions on it. Functions in the parameters can read
+    /// only what is visible to that user.
+    pub deployment: WritableResource,
     /// The workflow's name.
     pub workflow: String,
     /// The parameters as the user passed them.
     pub parameters: Map<String, Value>,
     /// The user's database ID.
     pub creator: i32,
-    /// The user's name. Functions in the parameters can read only what is visible to this user.
-    pub username: String,
     pub is_dry_run: bool,
     /// Whether parameters that the workflow does not declare are allowed.
     pub allow_custom_parameters: bool,
@@ -53,13 +53,14 @@ impl Executor {
     }
 
     async fn parameters(&self, request: &StartExecutionRequest) -> Result<Map<String, Value>, StartError> {
-        let (tenant, deployment, workflow) = (&request.tenant, &request.deployment, &request.workflow);
+        let reader = request.deployment.reader();
+        let (tenant, deployment, workflow) = (&reader.tenant, request.deployment.id(), &request.workflow);
         let current = self.store().deployment_workflows_get(tenant, deployment).await?;
         let Some(definition) = current.workflows.iter().find(|known| known.name == *workflow) else {
             let known: Vec<_> = current.workflows.iter().map(|known| known.name.as_str()).collect();
             return Err(StartError::UnknownWorkflow {
                 workflow: workflow.clone(),
-                deployment: deployment.clone(),
+                deployment: deployment.to_owned(),
                 known: known.join(", "),
             });
         };
@@ -74,10 +75,6 @@ impl Executor {
         let declared = parameters::declared(definition);
         let (supplied, allow_custom) = (request.parameters.clone(), request.allow_custom_parameters);
         let raw = parameters::merge_with_defaults(workflow, &declared, supplied, allow_custom)?;
-        let reader = TenantUser {
-            tenant: tenant.clone(),
-            user: request.username.clone(),
-        };
         let resolved = self.evaluate(reader.clone(), deployment, raw).await?;
         let secrets = resolved
             .iter()
@@ -94,7 +91,7 @@ impl Executor {
         };
         let (checked, external) = {
             let mut search = DeploymentSearch {
-                deployment: deployment.clone(),
+                deployment: deployment.to_owned(),
                 ..DeploymentSearch::default()
             };
             search.names.add_keys("scaling_group", &current.scaling_groups);
@@ -125,12 +122,20 @@ impl Executor {
     ) -> Result<Vec<(String, ResolvedParameter)>, StartError> {
         let options = &self.inner.options;
         let data = OnceCell::new();
-        let load = || DeploymentData::load(&options.store, &options.secrets, reader.clone(), deployment);
+        let load = || {
+            DeploymentData::load(
+                &options.store,
+                &options.secrets,
+                reader.clone(),
+                deployment,
+                Audience::Manager,
+            )
+        };
         let mut resolved = Vec::new();
         for (name, value) in raw {
             let evaluated = if contains_calls(&PlanValue::from(&value)) {
                 let data = data.get_or_try_init(load).await?;
-                data.evaluate_with_secrets(&value, &EvaluationContext::default()).await
+                data.evaluate_for_storage(&value).await
             } else {
                 Ok(Evaluated {
                     value: value.clone(),
@@ -213,7 +218,6 @@ pub(crate) fn cancel_transition(action: &str) -> (&'static [ExecutionStatus], Ex
 pub(crate) fn new_execution(request: StartExecutionRequest, parameters: Map<String, Value>) -> NewExecution {
     NewExecution {
         id: ExecutionId(Uuid::new_v4()),
-        tenant: request.tenant,
         deployment: request.deployment,
         workflow: request.workflow,
         parameters: Value::Object(parameters),

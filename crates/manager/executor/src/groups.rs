@@ -1,7 +1,8 @@
 //! Starts, cancels and resumes execution groups, which run one workflow on many deployments.
 
+use conclave_auth::{Permission, Principal};
 use conclave_auth::{new_secret, secret_hash};
-use conclave_store::{GroupExecution, NewExecution, NewExecutionGroup, StoreError, TenantUser};
+use conclave_store::{GroupExecution, NewExecution, NewExecutionGroup, Resource, Store, StoreError};
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Map, Value};
 use uuid::Uuid;
@@ -16,10 +17,9 @@ const PREPARE_CONCURRENCY: usize = 8;
 /// A request to run a workflow on many deployments.
 #[derive(Debug, Clone)]
 pub struct ExecutionGroupRequest {
-    /// The requesting user and the tenant.
-    pub owner: TenantUser,
-    /// The user's database ID.
-    pub creator: i32,
+    /// The requesting user, who is authorized for each deployment.
+    pub principal: Principal,
+    pub tenant: String,
     /// The workflow's name.
     pub workflow: String,
     /// A deployment group whose members are all included.
@@ -47,21 +47,24 @@ impl ExecutionGroupRequest {
         parameters
     }
 
-    fn execution_request(&self, deployment: String) -> StartExecutionRequest {
-        StartExecutionRequest {
-            tenant: self.owner.tenant.clone(),
+    async fn execution_request(&self, store: &Store, id: &str) -> Result<StartExecutionRequest, StoreError> {
+        let permission = Permission::ExecutionGroupCreate;
+        let checked = self
+            .principal
+            .authorize_change(store, permission, &self.tenant, Resource::DEPLOYMENTS, id);
+        let deployment = checked.await?;
+        Ok(StartExecutionRequest {
             workflow: self.workflow.clone(),
-            parameters: self.parameters_of(&deployment),
+            parameters: self.parameters_of(id),
             deployment,
-            creator: self.creator,
-            username: self.owner.user.clone(),
+            creator: self.principal.user.id,
             is_dry_run: false,
             allow_custom_parameters: self.allow_custom_parameters,
             force: self.force,
             queue: true,
             scheduled_for: None,
             wait_after_fail: 600,
-        }
+        })
     }
 }
 
@@ -101,16 +104,14 @@ impl Executor {
             .group_deployments(group_request)
             .await?
             .into_iter()
-            .map(|deployment| {
-                let request = group_request.execution_request(deployment);
-                async {
-                    match self.prepare(request.clone()).await {
-                        Ok(execution) => Ok((execution, None)),
-                        Err(StartError::Store(error)) => Err(StartError::Store(error)),
-                        Err(rejection) => {
-                            let supplied = request.parameters.clone();
-                            Ok((new_execution(request, supplied), Some(rejection)))
-                        }
+            .map(|deployment| async move {
+                let request = group_request.execution_request(self.store(), &deployment).await?;
+                match self.prepare(request.clone()).await {
+                    Ok(execution) => Ok((execution, None)),
+                    Err(StartError::Store(error)) => Err(StartError::Store(error)),
+                    Err(rejection) => {
+                        let supplied = request.parameters.clone();
+                        Ok((new_execution(request, supplied), Some(rejection)))
                     }
                 }
             });
@@ -129,7 +130,7 @@ impl Executor {
         if let Some(group) = &group_request.deployment_group {
             let members = self
                 .store()
-                .deployment_group_members(&group_request.owner, group)
+                .deployment_group_members(&group_request.principal.reader(&group_request.tenant), group)
                 .await?;
             deployments.extend(members.into_iter().map(|member| member.deployment));
         }
@@ -159,8 +160,8 @@ impl Executor {
         });
         let new = NewExecutionGroup {
             id,
-            tenant: group_request.owner.tenant.clone(),
-            creator: group_request.creator,
+            tenant: group_request.tenant.clone(),
+            creator: group_request.principal.user.id,
             workflow: group_request.workflow.clone(),
             deployment_group: group_request.deployment_group.clone(),
             concurrency: group_request.concurrency,
@@ -178,12 +179,13 @@ impl Executor {
         group_request: &ExecutionGroupRequest,
         rejected: Vec<(String, String)>,
     ) -> Result<(), StoreError> {
-        let members = rejected.into_iter().map(|(deployment, reason)| {
-            let request = group_request.execution_request(deployment);
+        let mut members = Vec::new();
+        for (deployment, reason) in rejected {
+            let request = group_request.execution_request(self.store(), &deployment).await?;
             let supplied = request.parameters.clone();
-            group_member(id, new_execution(request, supplied), Some(reason))
-        });
-        self.store().execution_group_extend(members.collect()).await
+            members.push(group_member(id, new_execution(request, supplied), Some(reason)));
+        }
+        self.store().execution_group_extend(members).await
     }
 
     /// Requests the cancellation of all executions of a group.

@@ -56,7 +56,7 @@ pub struct Executor {
 pub(crate) struct Inner {
     pub(crate) options: ExecutorOptions,
     pub(crate) admission: Admission,
-    pub(crate) hook_permits: tokio::sync::Semaphore,
+    pub(crate) hook_permits: conclave_auth::TenantPool,
     pub(crate) tasks: conclave_runtime::Tasks,
     /// The unfinished operations that hold no permit: those that an earlier manager process started, and those whose
     /// result is not in the database yet. A drain must wait for them too.

@@ -20,7 +20,8 @@ use serde_json::{Map, Value, json};
 use crate::handle::Executor;
 
 /// Maximum number of hooks that run concurrently on a node.
-pub(crate) const MAX_RUNNING_HOOKS: usize = 5;
+pub(crate) const MAX_RUNNING_HOOKS: usize = 15;
+pub(crate) const MAX_RUNNING_HOOKS_PER_TENANT: usize = 5;
 /// A hook is stopped, and its token expires, after this time.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The function that imports and calls a hook.
@@ -130,17 +131,20 @@ impl Executor {
         let creator = creator.ok_or("the user who started the execution no longer exists")?;
         let (first, rest) = hook.implementation.split_once('.').unwrap_or_default();
         let package = Some(first.to_owned()).filter(|_| rest.contains('.'));
-        let package = match package {
-            Some(name) if !store.plugins_usable(&tenant, Some(&name)).await?.is_empty() => Some(name),
-            _ => None,
+        // A tenant's own upload must not replace the operator's code.
+        let uploads = match &package {
+            Some(name) => store.plugins_of_administrators(&tenant, name).await?,
+            None => Vec::new(),
         };
+        let package = package.filter(|_| !uploads.is_empty());
         let user = store
             .user_find(creator)
             .await?
             .ok_or_else(|| StoreError::not_found("User", creator))?;
-        let _permit = self.inner.hook_permits.acquire().await?;
+        let _permit = self.inner.hook_permits.acquire(&tenant).await?;
         let token = ApiToken::random();
         let new = NewToken {
+            execution: Some((id, tenant.clone())),
             id: token.id().to_owned(),
             user: user.id,
             secret_hash: token.secret_hash(),
@@ -167,6 +171,7 @@ impl Executor {
             plugin: PluginSpec {
                 tenant,
                 package_name: package,
+                allowed_uploads: Some(uploads),
                 ..PluginSpec::default()
             },
             token: token.value(),

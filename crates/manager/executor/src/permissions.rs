@@ -1,21 +1,26 @@
 //! Checks a user's permissions at the time that work starts on behalf of that user.
 
-use conclave_auth::Principal;
-use conclave_store::{Store, StoreError};
+use conclave_auth::{Permission, Principal};
+use conclave_store::{Resource, Store, StoreError, TenantUser, WritableResource};
 
-/// Returns the reason why a user may no longer use a permission in a tenant, if there is one.
-pub(crate) async fn permission_denial(
+/// The reason for rejecting a request whose side effects reach a deployment that the user cannot see.
+pub const AFFECTS_PRIVATE_DEPLOYMENT: &str =
+    "this would also change another user's private deployment, so only that user or a manager of the tenant can do it";
+
+/// Returns the proof that a user may use a permission on a deployment now.
+///
+/// # Errors
+/// [`StoreError::Forbidden`] if the user is not active, lacks the permission or cannot see the deployment.
+pub async fn authorize_on_behalf(
     store: &Store,
-    username: &str,
-    tenant: &str,
-    permission: &str,
-) -> Result<Option<String>, StoreError> {
-    let Some(user) = store.user_find(username).await?.filter(|user| user.active) else {
-        return Ok(Some(format!("user `{username}` is not active")));
-    };
-    let principal = Principal { user, execution: None };
-    Ok(principal
-        .authorize(permission, Some(tenant))
-        .err()
-        .map(|error| error.to_string()))
+    owner: &TenantUser,
+    permission: Permission,
+    deployment: &str,
+) -> Result<WritableResource, StoreError> {
+    let principal = Principal::of_user(store, &owner.user).await?;
+    let checked = principal.authorize_change(store, permission, &owner.tenant, Resource::DEPLOYMENTS, deployment);
+    checked.await.map_err(|error| match error {
+        StoreError::NotFound(_) => StoreError::Forbidden(format!("user `{}` cannot see the deployment", owner.user)),
+        other => other,
+    })
 }

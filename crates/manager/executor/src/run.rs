@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_auth::Permission;
+use conclave_auth::Principal;
 use conclave_operations::{ErrorKind, OperationError, Outcome};
 use conclave_runtime::{Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, compute};
 use conclave_store::{ClaimedExecution, Store, StoreError};
@@ -20,7 +22,6 @@ use crate::events::workflow_event;
 use crate::handle::Executor;
 use crate::hooks::Transition;
 use crate::operation::{Attempt, AttemptResult, Receipt};
-use crate::permissions::permission_denial;
 use crate::secret_mask::masked;
 
 /// Name of the deployment update workflow. A blueprint may define a workflow with the same name, so an execution is a
@@ -211,11 +212,10 @@ impl Run {
             )));
         }
         // Every tenant role has this permission. The permission to start the workflow was checked with the request.
-        let find_rejection = || permission_denial(store, &claim.creator, &claim.tenant, "execution_get");
-        if claim.status == ExecutionStatus::Pending
-            && let Some(reason) = self.retry(find_rejection).await?
-        {
-            return Err(StopReason::Fatal(reason));
+        if claim.status == ExecutionStatus::Pending {
+            let creator = self.retry(|| Principal::of_user(store, &claim.creator)).await?;
+            let permitted = creator.authorize(Permission::ExecutionGet, Some(&claim.tenant));
+            permitted.map_err(|error| StopReason::Fatal(error.to_string()))?;
         }
         Ok(())
     }

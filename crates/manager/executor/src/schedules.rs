@@ -1,29 +1,29 @@
 //! Starts scheduled executions. Every manager polls all schedules. If two managers start the same occurrence
 //! concurrently, the database accepts only one.
 
+use conclave_auth::Permission;
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, Strictness, parse};
 use conclave_runtime::{Shutdown, progress};
 use conclave_schedules::{DueAction, DueSchedule, Timetable, decide};
-use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, TenantUser, Transient};
+use conclave_store::WritableResource;
+use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, Transient};
 use jiff::Timestamp;
 
 use crate::create::StartExecutionRequest;
 use crate::error::StartError;
 use crate::handle::Executor;
-use crate::permissions::permission_denial;
+use crate::permissions::authorize_on_behalf;
 use crate::supervisor::POLL_INTERVAL;
 
 /// Builds the request for one occurrence. The execution is queued if another execution of the deployment is active.
-fn request(owner: &TenantUser, creator: i32, deployment: &str, terms: &ScheduleSpec) -> StartExecutionRequest {
+fn request(deployment: WritableResource, creator: i32, terms: &ScheduleSpec) -> StartExecutionRequest {
     // An imported schedule may have arguments of any form.
     let arguments: ExecutionArguments = parse("", terms.arguments.clone(), Strictness::Lenient).unwrap_or_default();
     StartExecutionRequest {
-        tenant: owner.tenant.clone(),
-        deployment: deployment.to_owned(),
+        deployment,
         workflow: terms.workflow.clone(),
         parameters: terms.parameters.as_object().cloned().unwrap_or_default(),
         creator,
-        username: owner.user.clone(),
         is_dry_run: arguments.is_dry_run.unwrap_or_default(),
         allow_custom_parameters: arguments.allow_custom_parameters.unwrap_or_default(),
         force: arguments.force.unwrap_or_default(),
@@ -40,12 +40,11 @@ impl Executor {
     /// See [`StartError`].
     pub async fn schedule_check(
         &self,
-        owner: &TenantUser,
+        deployment: WritableResource,
         creator: i32,
-        deployment: &str,
         terms: &ScheduleSpec,
     ) -> Result<(), StartError> {
-        self.prepare(request(owner, creator, deployment, terms)).await.map(drop)
+        self.prepare(request(deployment, creator, terms)).await.map(drop)
     }
 
     /// Polls the schedules until the manager stops.
@@ -118,13 +117,14 @@ impl Executor {
             }
         };
         let owner = &schedule.owner;
-        if let Some(reason) = permission_denial(self.store(), &owner.user, &owner.tenant, "execution_start").await? {
-            return missed(&format!("not started at {at}: {reason}"), decision.next).await;
-        }
-        let started = match self
-            .prepare(request(&schedule.owner, schedule.creator, &schedule.deployment, terms))
-            .await
-        {
+        let checked = authorize_on_behalf(self.store(), owner, Permission::ExecutionStart, &schedule.deployment);
+        let deployment = match checked.await {
+            Err(StoreError::Forbidden(reason)) => {
+                return missed(&format!("not started at {at}: {reason}"), decision.next).await;
+            }
+            checked => checked?,
+        };
+        let started = match self.prepare(request(deployment, schedule.creator, terms)).await {
             Ok(execution) => {
                 let occurrence = Occurrence::Started(at, &execution);
                 let started = self

@@ -24,7 +24,15 @@ fn associated_data(execution: ExecutionId) -> EncryptedValueLocation {
     }
 }
 
-fn store_error(error: SecretError) -> StoreError {
+pub(crate) fn used_secret_location() -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::Value,
+        tenant: String::new(),
+        name: "used by a deployment".into(),
+    }
+}
+
+pub(crate) fn store_error(error: SecretError) -> StoreError {
     match error {
         SecretError::Store(error) => error,
         SecretError::Unavailable(reason) => StoreError::Unavailable(reason),
@@ -32,7 +40,8 @@ fn store_error(error: SecretError) -> StoreError {
     }
 }
 
-/// Records that an execution is about to read a secret's value, so that its log masks the value.
+/// Records that an execution is about to read a secret's value, so that its log masks the value. The runtime
+/// properties mask a value with an `owner` for other users.
 ///
 /// # Errors
 /// Fails if the database or the encryption keys are unavailable.
@@ -41,7 +50,15 @@ pub async fn mask_in_log(
     secrets: &Secrets,
     execution: ExecutionId,
     value: &str,
+    owner: Option<&str>,
 ) -> Result<(), StoreError> {
+    if let Some(owner) = owner {
+        let location = used_secret_location();
+        let encrypted = secrets.encrypt(&location, value).await.map_err(store_error)?;
+        store
+            .used_secret_add(execution, owner, &secrets.digest(&location, value), &encrypted)
+            .await?;
+    }
     let associated_data = associated_data(execution);
     let encrypted = secrets.encrypt(&associated_data, value).await.map_err(store_error)?;
     store
@@ -97,7 +114,7 @@ impl SecretMask {
             .map(Some)
     }
 
-    fn new(values: &[Text]) -> Result<Self, StoreError> {
+    pub(crate) fn new(values: &[Text]) -> Result<Self, StoreError> {
         let parts = secret_parts(values)
             .into_iter()
             .filter(|part| part.len() >= MIN_SECRET_LENGTH);

@@ -30,7 +30,10 @@ impl Executor {
             options,
             tasks: tasks.clone(),
             without_permit: Default::default(),
-            hook_permits: tokio::sync::Semaphore::new(crate::hooks::MAX_RUNNING_HOOKS),
+            hook_permits: conclave_auth::TenantPool::new(
+                crate::hooks::MAX_RUNNING_HOOKS,
+                crate::hooks::MAX_RUNNING_HOOKS_PER_TENANT,
+            ),
             started: Instant::now(),
             remote_task_changes: tokio::sync::broadcast::Sender::new(1024),
             execution_changes: tokio::sync::broadcast::Sender::new(1024),

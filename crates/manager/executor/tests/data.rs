@@ -151,9 +151,15 @@ async fn functions_read_their_deployment_and_others() {
         Arc::new(Keys::default()),
         ClusterKey::generate().unwrap(),
     );
-    let data = DeploymentData::load(&store, &secrets, reader(TENANT, "admin"), "plant")
-        .await
-        .unwrap();
+    let data = DeploymentData::load(
+        &store,
+        &secrets,
+        reader(TENANT, "admin"),
+        "plant",
+        conclave_executor::Audience::Manager,
+    )
+    .await
+    .unwrap();
     let value = json!({
         "input": {"get_input": "wish"},
         "joined": {"concat": [{"get_attribute": ["host", "ip"]}, ":", {"get_capability": ["env", "soil", "kinds", 0]}]},
@@ -193,9 +199,15 @@ async fn functions_read_their_deployment_and_others() {
         data.evaluate(&grouped, &none).await.unwrap(),
         json!({"each": ["clay"], "by_id": {"env": "clay"}, "several": [[["clay", "10.0.0.7"], null]]})
     );
-    let env = DeploymentData::load(&store, &secrets, reader(TENANT, "admin"), "env")
-        .await
-        .unwrap();
+    let env = DeploymentData::load(
+        &store,
+        &secrets,
+        reader(TENANT, "admin"),
+        "env",
+        conclave_executor::Audience::Manager,
+    )
+    .await
+    .unwrap();
     let consumers = env.evaluate(&json!({"get_consumers": "names"}), &none).await;
     assert_eq!(consumers.unwrap(), json!(["The plant"]));
     for (value, expected) in [

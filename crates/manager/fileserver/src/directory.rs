@@ -36,7 +36,9 @@ pub(crate) async fn archive(
     server: &FileServer,
     dir: &FilePath,
     filter: &VisibilityFilter,
+    caller: &str,
 ) -> Result<Response, FileServerError> {
+    let slot = crate::archive_slot(caller).await?;
     let listings = list_recursively(server, dir, filter).await?;
     let index = serde_json::to_vec(&index(dir, &listings)).map_err(|error| FileServerError::System {
         action: "write an archive's index",
@@ -47,6 +49,7 @@ pub(crate) async fn archive(
     let dir = dir.clone();
     // The task ends when the archive is complete, or when the client disconnects and the pipe closes.
     let _packing = tokio::task::spawn_blocking(move || {
+        let _slot = slot;
         let sink = SyncIoBridge::new(sink);
         if let Err(error) = pack(&files, &dir, &listings, &index, sink) {
             // A truncated archive fails to unpack, so the client notices the error.

@@ -35,7 +35,8 @@ pub(crate) async fn download(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, FileServerError> {
-    let (target, filter) = server.authorize_read(encoded_path(&uri), &headers, client.ip()).await?;
+    let crate::AuthorizedRead { target, filter, caller } =
+        server.authorize_read(encoded_path(&uri), &headers, client.ip()).await?;
     if let Some(types) = conclave_blueprint::builtin_types_at(&target.path.to_string()) {
         return Ok(([(header::CONTENT_TYPE, "text/yaml")], types).into_response());
     }
@@ -54,7 +55,9 @@ pub(crate) async fn download(
         .or_else(|| empty().filter(|_| filter.exists_in_database))
         .ok_or_else(missing)?;
     match (&found.entry, target.is_dir) {
-        (Entry::Directory { .. }, true) if params.archive => directory::archive(&server, &found.path, &filter).await,
+        (Entry::Directory { .. }, true) if params.archive => {
+            directory::archive(&server, &found.path, &filter, &caller).await
+        }
         (Entry::Directory { .. }, true) => directory::list(&server, &found.path, &filter).await,
         // `ctx.download_directory` asks for the index without a trailing slash.
         (Entry::Directory { .. }, false) => {

@@ -14,12 +14,15 @@ mod write;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use conclave_auth::Authenticator;
+use conclave_auth::Permission;
+use conclave_auth::{TenantPermit, TenantPool};
 use conclave_filesync::{FileSync, UploadLimits};
 use conclave_store::Store;
 use conclave_workdirs::Workdirs;
@@ -88,33 +91,63 @@ async fn authorize_for_proxy(
     Ok(Json(serde_json::json!({})))
 }
 
+/// Packing and unpacking an archive each occupy a thread, for as long as the client takes.
+static ARCHIVE_SLOTS: LazyLock<TenantPool> = LazyLock::new(|| TenantPool::new(128, 16));
+
+/// A read that the caller may make.
+struct AuthorizedRead {
+    target: ResourcePath,
+    /// The entries that the caller may see at that path.
+    filter: VisibilityFilter,
+    /// The caller's first tenant, whose share of the archive slots the read uses.
+    caller: String,
+}
+
+async fn archive_slot(tenant: &str) -> Result<TenantPermit, FileServerError> {
+    let acquired = ARCHIVE_SLOTS.acquire(tenant).await.map_err(std::io::Error::other);
+    acquired.map_err(FileServerError::system("wait for an archive slot"))
+}
+
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl FileServer {
-    /// Authorizes a read. Returns the requested path and a filter for the entries that the caller may see there.
+    /// Authorizes a read.
     async fn authorize_read(
         &self,
         encoded_path: &str,
         headers: &HeaderMap,
         client: IpAddr,
-    ) -> Result<(ResourcePath, VisibilityFilter), FileServerError> {
+    ) -> Result<AuthorizedRead, FileServerError> {
         let target = self.parse_path(encoded_path)?;
         if target.read_access == ReadAccess::Public {
-            return Ok((target, VisibilityFilter::allow_all()));
+            return Ok(AuthorizedRead {
+                target,
+                filter: VisibilityFilter::allow_all(),
+                caller: String::new(),
+            });
         }
         // Retry while the database is unavailable. Cloudify's library does not retry, so a failover would otherwise
         // fail an operation that is downloading its script.
         let deadline = Instant::now() + self.store.timeout();
         loop {
             let attempt = async {
-                self.visibility_filter(&self.authenticator.authenticate(headers, client).await?, &target)
-                    .await
+                let principal = self.authenticator.authenticate(headers, client).await?;
+                let filter = self.visibility_filter(&principal, &target).await?;
+                Ok::<_, FileServerError>((principal, filter))
             };
             match attempt.await {
                 Err(error) if error.is_database_unavailable() && Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_INTERVAL).await
                 }
-                filter => return Ok((target, filter?)),
+                result => {
+                    let (principal, filter) = result?;
+                    let caller = principal
+                        .tenants()
+                        .into_iter()
+                        .next()
+                        .unwrap_or(principal.user.username);
+                    return Ok(AuthorizedRead { target, filter, caller });
+                }
             }
         }
     }
@@ -132,7 +165,11 @@ impl FileServer {
             return Err(FileServerError::ReadOnly(target.path.to_string()));
         };
         self.visibility_filter(&principal, &target).await?;
-        principal.authorize("deployment_update", Some(tenant))?;
+        principal.authorize(Permission::DeploymentUpdate, Some(tenant))?;
+        // Operations load scripts, templates and modules from these files, so writing them amounts to running code.
+        if !principal.is_execution_in(tenant) {
+            principal.authorize(Permission::ExecutionOperationInputs, Some(tenant))?;
+        }
         if self.store.is_restoring().await? {
             return Err(FileServerError::Restoring);
         }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_filesync::FilePath;
 use conclave_store::{Resource, TenantScope};
@@ -11,7 +12,7 @@ use crate::error::FileServerError;
 use crate::resource_path::{ReadAccess, ResourceKind, ResourcePath};
 
 /// The permission required to read a tenant's files.
-const READ_PERMISSION: &str = "file_server_auth";
+const READ_PERMISSION: Permission = Permission::FileServerAuth;
 
 /// The entries that a caller may see in a directory that they may list.
 pub(crate) struct VisibilityFilter {
@@ -52,7 +53,7 @@ impl FileServer {
     ) -> Result<VisibilityFilter, FileServerError> {
         match &target.read_access {
             ReadAccess::Public | ReadAccess::Authenticated => {}
-            ReadAccess::Administrators => principal.authorize("snapshot_download", None)?,
+            ReadAccess::Administrators => principal.authorize(Permission::SnapshotDownload, None)?,
             ReadAccess::InTenant(tenant) => {
                 self.tenant_exists(tenant).await?;
                 principal.authorize(READ_PERMISSION, Some(tenant))?;
@@ -98,6 +99,10 @@ impl FileServer {
         };
         self.tenant_exists(tenant).await?;
         let allowed = principal.authorize(READ_PERMISSION, Some(tenant));
+        // Plugins store secrets in a deployment's files.
+        if resource == Resource::DEPLOYMENTS && !principal.is_execution_in(tenant) {
+            principal.authorize(Permission::DeploymentFilesGet, Some(tenant))?;
+        }
         let scope = TenantScope::VisibleTo {
             tenants: allowed.iter().map(|()| tenant.to_owned()).collect(),
             user: principal.user.username.clone(),

@@ -52,6 +52,7 @@ pub(crate) async fn put(
     let upload = receive(&server, &headers, request).await?;
     server.sync_with_operations(&target).await;
     if params.extract {
+        let _slot = crate::archive_slot(target.writable_tenant().unwrap_or_default()).await?;
         let root = target.path.clone();
         let unpacking = run_blocking(move || {
             let files = unpack_upload(&upload, &root)?;

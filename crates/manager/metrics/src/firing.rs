@@ -2,9 +2,11 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use conclave_auth::Principal;
+use conclave_auth::Permission;
+use conclave_executor::authorize_on_behalf;
 use conclave_executor::{StartError, StartExecutionRequest};
 use conclave_runtime::clock;
+use conclave_store::TenantUser;
 use conclave_store::{PolicyConditions, PolicyDeployment, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use tokio::sync::mpsc;
@@ -63,27 +65,27 @@ impl Metrics {
                 return Ok(());
             }
         }
-        let user = store
-            .user_find(username)
-            .await?
-            .filter(|user| user.active)
-            .map(|user| Principal { user, execution: None });
-        if user.is_none_or(|user| user.authorize("execution_start", Some(&deployment.tenant)).is_err()) {
-            return Err(StartError::Illegal(format!(
-                "the deployment's owner, {username}, is not permitted to start workflows: assign another owner"
-            )));
-        }
+        let owner = TenantUser {
+            tenant: deployment.tenant.clone(),
+            user: username.clone(),
+        };
+        let target = match authorize_on_behalf(store, &owner, Permission::ExecutionStart, &deployment.id).await {
+            Err(StoreError::Forbidden(_)) => {
+                return Err(StartError::Illegal(format!(
+                    "the deployment's owner, {username}, is not permitted to start workflows: assign another owner"
+                )));
+            }
+            checked => checked?,
+        };
         let mut event = firing.event.clone();
         event["deployment_id"] = deployment.id.as_str().into();
         let (mut executions, mut events) = (Vec::new(), Vec::new());
         for trigger in &policy.triggers {
             let request = StartExecutionRequest {
-                tenant: deployment.tenant.clone(),
-                deployment: deployment.id.clone(),
+                deployment: target.clone(),
                 workflow: trigger.workflow.clone(),
                 parameters: trigger.parameters(&event),
                 creator: *creator,
-                username: username.clone(),
                 is_dry_run: false,
                 allow_custom_parameters: trigger.allow_custom_parameters,
                 force: trigger.force,

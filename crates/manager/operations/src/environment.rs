@@ -26,6 +26,9 @@ pub struct PluginSpec {
     pub source: Option<String>,
     /// Extra arguments for pip.
     pub install_arguments: Option<String>,
+    /// The uploads that may be used. `None` allows all that the tenant can see.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_uploads: Option<Vec<uuid::Uuid>>,
 }
 
 impl PluginSpec {

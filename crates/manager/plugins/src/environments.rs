@@ -195,6 +195,17 @@ impl Environments for PluginEnvironments {
                 plugin: Map::new(),
             });
         };
+        let has_arguments = spec
+            .install_arguments
+            .as_ref()
+            .is_some_and(|text| !text.trim().is_empty());
+        if has_arguments && key.tenant().is_none() {
+            let text = format!(
+                "install_arguments are ignored, because {} is global",
+                display_name(spec)
+            );
+            services.log("warning", &text).await;
+        }
         let python = inner
             .get_or_build(key, build_source, &display_name(spec), Some(services))
             .await?;
@@ -250,6 +261,9 @@ impl Inner {
                     .as_ref()
                     .is_none_or(|version| *version == candidate.package.version)
             });
+            if let Some(allowed) = &spec.allowed_uploads {
+                uploads.retain(|candidate| allowed.contains(&candidate.id));
+            }
             // The sort is stable, so the tenant's own uploads stay ahead of those of other tenants.
             uploads.sort_by(|candidate, other| compare_versions(&other.package.version, &candidate.package.version));
             if !uploads.is_empty() {
@@ -259,6 +273,8 @@ impl Inner {
                     "package_name": plugin.package.name, "package_version": plugin.package.version,
                     "visibility": plugin.visibility, "tenant_name": plugin.tenant,
                 });
+                // A blueprint must not influence an environment that other tenants use.
+                let arguments = if key.tenant().is_some() { arguments } else { Vec::new() };
                 let plugin = Box::new(plugin);
                 return Ok(Some((key, BuildSource::Upload { plugin, arguments }, object(metadata))));
             }

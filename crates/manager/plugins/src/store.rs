@@ -83,7 +83,10 @@ impl EnvironmentKey {
             Self::Base(version) => format!("base_{version}_"),
             Self::Uploaded {
                 id, is_global: true, ..
-            } => format!("plugin_{id}{GLOBAL_MARKER}"),
+            } => {
+                // The number keeps out the environments of releases 1 to 3, which a tenant's arguments could change.
+                format!("plugin_{id}{GLOBAL_MARKER}2_")
+            }
             Self::Uploaded { id, .. } => format!("plugin_{id}_"),
             Self::Source { deployment_row, .. } => format!("source_{deployment_row}_"),
         }

@@ -17,6 +17,11 @@ const WAGON_EXTENSION: &str = "wgn";
 const BUNDLE_MANIFEST: &str = "METADATA";
 /// The icon that web consoles display.
 const ICON: &str = "icon.png";
+/// The limit for a `package.json` or a bundle's manifest.
+const MAX_METADATA_BYTES: u64 = 1 << 20;
+/// The limit for all YAML files of one plugin.
+const MAX_YAML_BYTES: u64 = 8 << 20;
+const MAX_BUNDLED_PLUGINS: usize = 64;
 
 /// A plugin as it was uploaded.
 #[derive(Debug)]
@@ -59,6 +64,18 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, UploadError> {
 fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> UploadError {
     let path = path.to_owned();
     move |source| UploadError::Io { path, source }
+}
+
+/// Rejects files that are too large to be parsed in memory.
+fn check_size(files: &[PathBuf], what: &str, limit: u64) -> Result<(), UploadError> {
+    let mut total = 0;
+    for file in files {
+        total += file.metadata().map_err(io_error(file))?.len();
+    }
+    if total > limit {
+        return invalid(format!("{what} must not exceed {} MiB", limit >> 20));
+    }
+    Ok(())
 }
 
 /// Reads an upload and extracts it into `work`, which must be an empty directory. This function blocks.
@@ -135,6 +152,7 @@ pub fn read_directory(root: &Path, work: &Path) -> Result<UploadedPlugin, Upload
 
 fn read_bundle(root: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadError> {
     let list = root.join(BUNDLE_MANIFEST);
+    check_size(std::slice::from_ref(&list), BUNDLE_MANIFEST, MAX_METADATA_BYTES)?;
     let text = std::fs::read(&list)
         .and_then(conclave_yaml::decode)
         .map_err(io_error(&list))?;
@@ -142,6 +160,9 @@ fn read_bundle(root: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadEr
         .map_err(|error| UploadError::Invalid(format!("{BUNDLE_MANIFEST} of the bundle: {error}")))?;
     if pairs.is_empty() {
         return invalid(format!("{BUNDLE_MANIFEST} of the bundle names no plugin"));
+    }
+    if pairs.len() > MAX_BUNDLED_PLUGINS {
+        return invalid(format!("a bundle may have at most {MAX_BUNDLED_PLUGINS} plugins"));
     }
     // Unpacking has already rejected symlinks that escape the directory. These names must not escape it either.
     let inside = |name: &String| {
@@ -221,6 +242,7 @@ fn is_safe_name(name: &str) -> bool {
 
 fn read_wagon(root: &Path) -> Result<Package, UploadError> {
     let path = root.join("package.json");
+    check_size(std::slice::from_ref(&path), "package.json", MAX_METADATA_BYTES)?;
     let text = std::fs::read_to_string(&path).map_err(io_error(&path))?;
     let metadata: Metadata = serde_json::from_str(&text)
         .map_err(|error| UploadError::Invalid(format!("package.json of the wagon: {error}")))?;
@@ -268,6 +290,7 @@ fn assemble(
     icon: Option<&Path>,
     dir: &Path,
 ) -> Result<UploadedPlugin, UploadError> {
+    check_size(yamls, "the YAML files of a plugin", MAX_YAML_BYTES)?;
     std::fs::create_dir(dir).map_err(io_error(dir))?;
     let mut yaml_files = Vec::new();
     let mut documents = Vec::new();

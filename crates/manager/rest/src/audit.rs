@@ -7,6 +7,7 @@ use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
+use conclave_auth::Permission;
 use conclave_model::{AuditSubject, ExecutionId};
 use conclave_services::Session;
 use conclave_store::request_transaction::{self, Outcome};
@@ -17,7 +18,11 @@ use serde_json::Value;
 use crate::route_table::{Access, Route};
 
 /// Permissions of routes that executions call constantly. These calls are recorded elsewhere and are not audited.
-const UNAUDITED_PERMISSIONS: [&str; 3] = ["event_create", "functions_evaluate", "operations"];
+const UNAUDITED_PERMISSIONS: [Permission; 3] = [
+    Permission::EventCreate,
+    Permission::FunctionsEvaluate,
+    Permission::Operations,
+];
 /// Response fields that can identify a created resource.
 const ID_FIELDS: [&str; 4] = ["id", "name", "username", "key"];
 
@@ -38,16 +43,16 @@ impl PendingAuditRecord {
     pub(crate) fn for_request(parts: &Parts, route: &Route, caller: &Session) -> Option<Self> {
         let path = route.path;
         let permission = match route.access {
-            Access::Permission(name) | Access::Handler(name, _) => name,
-            Access::Open | Access::Login => "",
+            Access::Permission(name) | Access::Handler(name, _) => Some(name),
+            Access::Open | Access::Login => None,
         };
         // Searches and queries use POST but only read.
         let is_read = parts.method.is_safe()
             || path.starts_with("/searches/")
             || path.contains("/query")
-            || UNAUDITED_PERMISSIONS.contains(&permission);
+            || permission.is_some_and(|permission| UNAUDITED_PERMISSIONS.contains(&permission));
         let execution = caller.principal.execution.as_ref().map(|(id, _)| *id);
-        if is_read || execution.is_some() && permission == "node_instance_update" {
+        if is_read || execution.is_some() && permission == Some(Permission::NodeInstanceUpdate) {
             return None;
         }
         // PostgreSQL cannot store NUL, and a rejected request is recorded too.

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::response::Response;
+use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_services::{Error, Result};
 use regex::bytes::Regex;
@@ -41,8 +42,11 @@ pub(crate) async fn redact_tokens(state: &RestState, principal: &Principal, resp
     for (queue, secret) in tokens {
         if !allowed.contains_key(&queue) && allowed.len() < LOOKUPS_MAX {
             let agent = state.store.agent_find(&queue).await?;
-            let may_create =
-                agent.is_some_and(|agent| principal.authorize("agent_create", Some(&agent.tenant)).is_ok());
+            let may_create = agent.is_some_and(|agent| {
+                principal
+                    .authorize(Permission::AgentCreate, Some(&agent.tenant))
+                    .is_ok()
+            });
             allowed.insert(queue.clone(), may_create);
         }
         if allowed.get(&queue) != Some(&true) {

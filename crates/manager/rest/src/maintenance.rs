@@ -4,6 +4,7 @@
 use axum::extract::MatchedPath;
 use axum::http::Method;
 use axum::http::request::Parts;
+use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_model::ErrorCode;
 use conclave_services::{Error, Result};
@@ -51,7 +52,7 @@ pub(crate) fn check(parts: &Parts, principal: &Principal, is_active: bool) -> Re
         .headers
         .get(BYPASS_HEADER)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
-        && principal.authorize("maintenance_mode_set", None).is_ok();
+        && principal.authorize(Permission::MaintenanceModeSet, None).is_ok();
     // Running executions need the API in order to finish.
     if has_bypass || principal.execution.is_some() || !is_rejected(&parts.method, path, is_active) {
         return Ok(());

@@ -9,6 +9,7 @@ use axum::extract::{DefaultBodyLimit, RawPathParams, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
+use conclave_auth::Permission;
 use conclave_model::{ErrorCode, parse_bool};
 use conclave_services::{Result, Session};
 use conclave_store::request_transaction;
@@ -31,7 +32,7 @@ use crate::{idempotency, install_links};
 ///
 /// ```text
 /// /// Creates a site.
-/// PUT "/sites/{name}", "site_create" => Session::site_create(name: Path, request: Body).created();
+/// PUT "/sites/{name}", SiteCreate => Session::site_create(name: Path, request: Body).created();
 /// ```
 ///
 /// The handler receives the session or, on an open route, the state. Then come any fixed arguments in square brackets,
@@ -44,7 +45,11 @@ macro_rules! routes {
         vec![$($crate::Route::new(
             axum::http::Method::$method,
             $path,
-            $access.into(),
+            {
+                #[allow(unused_imports, reason = "some routes name no permission")]
+                use conclave_auth::Permission::*;
+                $access.into()
+            },
             concat!($($doc),+),
             |context, ($($crate::input::$source($argument),)*)| async move {
                 $($handler)::+ $(::<$model>)? (&context, $($($fixed,)+)? $($argument),*).await
@@ -61,14 +66,14 @@ pub enum Access {
     /// Any authenticated user.
     Login,
     /// A permission, checked in the request's tenant if there is one.
-    Permission(&'static str),
+    Permission(Permission),
     /// A permission that the handler checks itself, because the decision depends on more than the request's tenant. The
     /// second field describes what it depends on.
-    Handler(&'static str, &'static str),
+    Handler(Permission, &'static str),
 }
 
-impl From<&'static str> for Access {
-    fn from(permission: &'static str) -> Self {
+impl From<Permission> for Access {
+    fn from(permission: Permission) -> Self {
         Self::Permission(permission)
     }
 }

@@ -5,7 +5,7 @@
 use std::fmt::Write;
 use std::path::PathBuf;
 
-use conclave_auth::PERMISSIONS;
+use conclave_auth::Permission;
 use conclave_rest::{Access, Route};
 
 const ROLES: [&str; 6] = ["sys_admin", "manager", "user", "operations", "viewer", "default"];
@@ -21,11 +21,7 @@ fn page() -> PathBuf {
 }
 
 fn line(route: &Route) -> String {
-    let permission = |name: &'static str| {
-        let row = PERMISSIONS.binary_search_by_key(&name, |(name, _)| name);
-        let row = row.unwrap_or_else(|_| panic!("{} {}: there is no permission {name}", route.method, route.path));
-        (format!("`{name}`"), PERMISSIONS[row].1)
-    };
+    let permission = |permission: Permission| (format!("`{permission}`"), permission.default_roles());
     let (requirement, holders) = match route.access {
         Access::Open => ("none".to_owned(), &ROLES[..]),
         Access::Login => ("any login".to_owned(), &ROLES[..]),

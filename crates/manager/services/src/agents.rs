@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use conclave_agent_manager::AgentManagerError;
+use conclave_auth::Permission;
 use conclave_model::{
     Agent, AgentDetails, AgentName, AgentState, CreateAgent, CreateInstallScript, CreatedAgent, InstallScript, New,
     NodeInstanceId, ReplaceAgentCertificates, ReplacedAgentCertificates, UpdateAgent,
@@ -17,7 +18,7 @@ use crate::{Error, Result, Session};
 impl Session {
     pub async fn agent_get(&self, name: New<AgentName>) -> Result<AgentDetails> {
         let agent: Agent = self.read(&name).await?;
-        let may_set_up = self.authorize("agent_create").is_ok() && *agent.tenant_name == *self.tenant()?;
+        let may_set_up = self.authorize(Permission::AgentCreate).is_ok() && *agent.tenant_name == *self.tenant()?;
         let row = self.store.agent_find(&agent.rabbitmq_exchange).await?;
         let mut details = AgentDetails {
             agent,

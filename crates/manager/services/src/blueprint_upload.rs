@@ -90,6 +90,8 @@ impl Session {
         let archive_dir = work_dir.path().join("archive");
         std::fs::create_dir(&archive_dir)?;
         std::fs::rename(archive, archive_dir.join(format!("{}.{}", new.id, kind.extension())))?;
+        self.check_storage_quota(vec![root.clone(), archive_dir.clone()])
+            .await?;
         let resource = ResourceWithFiles::Blueprint {
             tenant: new.tenant.clone(),
             id: new.id.clone(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use conclave_executor::StartExecutionRequest;
 use conclave_model::{Deployment, Execution, ExecutionAction, ExecutionStatus};
-use conclave_store::{ListQuery, NewExecution, Resource};
+use conclave_store::{ListQuery, NewExecution};
 
 use crate::{Result, Session};
 
@@ -32,8 +32,8 @@ impl Session {
     /// queued if their deployment is busy.
     pub(crate) async fn prepare_cascade(&self, request: &StartExecutionRequest) -> Result<Vec<NewExecution>> {
         let mut prepared = Vec::new();
-        for deployment in self.cascade_targets(&request.deployment, &request.workflow).await? {
-            self.modifiable(Resource::DEPLOYMENTS, &deployment).await?;
+        for deployment in self.cascade_targets(request.deployment.id(), &request.workflow).await? {
+            let deployment = self.affected_deployment(&deployment).await?;
             let request = StartExecutionRequest {
                 deployment,
                 queue: true,

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
 use conclave_blueprint::functions::{EvaluationContext, contains_calls, is_call, redact_secrets};
 use conclave_blueprint::{Plan, Text, Value as PlanValue};
+use conclave_executor::Audience;
 use conclave_executor::{
     Assumptions, DataError, DeploymentData, Executor, PlannedComponent, Preview, ReplayableSuffix, preview_creation,
 };
@@ -389,7 +390,7 @@ impl TreeWalk<'_> {
                 auto_correct: true,
                 taken_ids: Vec::new(),
             };
-            let assumptions = Assumptions::new(&declared, &secrets);
+            let assumptions = Assumptions::new(&declared, &secrets).for_component(true);
             let planned = deployment_plan(&declared, &request, &assumptions, &mut ReplayableSuffix::default())?;
             let inputs = PlanValue::from(planned.plan.inputs.clone()).to_json();
             Ok::<_, Error>((inputs, preview_creation(&planned.plan, &planned.instances)))
@@ -402,7 +403,13 @@ impl TreeWalk<'_> {
     /// Returns a component's settings, or `None` if its blueprint or ID cannot be evaluated yet.
     async fn settings(&mut self, parent: &Parent, component: &PlannedComponent) -> Result<Option<Settings>> {
         let session = self.session;
-        let data = DeploymentData::planned(&session.store, &session.secrets, session.reader()?, parent.info.clone());
+        let data = DeploymentData::planned(
+            &session.store,
+            &session.secrets,
+            session.reader()?,
+            parent.info.clone(),
+            Audience::Manager,
+        );
         let mut evaluator = Evaluator {
             data,
             context: EvaluationContext {
@@ -414,7 +421,10 @@ impl TreeWalk<'_> {
         };
         let config = evaluator.outermost(&component.settings["resource_config"]).await?;
         let deployment = evaluator.outermost(&config["deployment"]).await?;
-        let declared_inputs = evaluator.outermost(&deployment["inputs"]).await?;
+        let declared_inputs = match evaluator.inputs_with_references(&component.settings).await? {
+            Some(inputs) => inputs,
+            None => evaluator.outermost(&deployment["inputs"]).await?,
+        };
         let secrets = evaluator.outermost(&component.settings["secrets"]).await?;
         let identity = json!([config["blueprint"], deployment["id"], deployment["external_resource"]]);
         let Some(identity) = evaluator.value(&identity).await? else {
@@ -447,7 +457,7 @@ impl TreeWalk<'_> {
             let is_volatile = text.contains(UNKNOWN)
                 || component.depends_on_change && RUNTIME_FUNCTIONS.iter().any(|part| text.contains(part))
                 || parent.has_new_secrets && text.contains("get_secret");
-            match evaluator.value(declared).await? {
+            match evaluator.child_input(declared).await? {
                 Some(value) if !(value.is_null() && is_volatile) => {
                     settings.inputs.insert(name.clone(), value);
                     settings.volatile_inputs.extend(is_volatile.then(|| name.clone()));
@@ -483,6 +493,27 @@ impl Evaluator<'_> {
             Err(DataError::Value(_)) => Ok(None),
             Err(DataError::Store(error)) => Err(error.into()),
         }
+    }
+
+    /// Like [`Self::value`], with references in place of private and hidden secrets, as a child receives them.
+    async fn child_input(&mut self, value: &Value) -> Result<Option<Value>> {
+        if self.value(value).await?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(self.data.evaluate_for_child(value, &self.context).await?))
+    }
+
+    /// Returns a component's declared inputs without the values of secrets, unless the inputs as a whole are one.
+    async fn inputs_with_references(&mut self, settings: &Value) -> Result<Option<Value>> {
+        let mut current = settings.clone();
+        for key in ["resource_config", "deployment", "inputs"] {
+            current = current[key].clone();
+            if is_call(&PlanValue::from(&current)) {
+                current = self.child_input(&current).await?.unwrap_or_default();
+            }
+        }
+        let is_resolved = current.is_object() && !is_call(&PlanValue::from(&current));
+        Ok(is_resolved.then_some(current))
     }
 
     /// Evaluates a value only if it is itself a function. Returns null if that is not possible yet.

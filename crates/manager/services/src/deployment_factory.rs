@@ -3,9 +3,11 @@
 use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, deployment_plan};
 use conclave_blueprint::functions::{EvaluationContext, contains_calls};
 use conclave_blueprint::{Map as PlanMap, Plan, Value as PlanValue};
+use conclave_executor::Audience;
 use conclave_executor::{Assumptions, DeploymentData, ReplayableSuffix, new_dependencies, new_instances, new_node};
 use conclave_model::{DeploymentGroupId, DeploymentId, DeploymentSettings, ErrorCode, Label, New, SiteName, non_empty};
 use conclave_runtime::clock;
+use conclave_store::COMPONENT_LABEL;
 use conclave_store::{DeploymentInfo, NewDeployment, StoreError, StoredBlueprint, TenantUser, Visibility};
 use conclave_types::ExecutionId;
 use serde_json::{Value, json};
@@ -67,12 +69,12 @@ impl DeploymentFactory {
 
     /// Builds the deployment plan with its inputs and node instances. Instance IDs are random and can collide in a
     /// tenant with thousands of instances, so this retries until none of the IDs is in use.
-    async fn build_plan(&self, mut request: DeploymentRequest) -> Result<DeploymentPlan> {
+    async fn build_plan(&self, mut request: DeploymentRequest, is_component: bool) -> Result<DeploymentPlan> {
         let (service, reader) = (&self.session, &self.session.reader()?);
         let secrets = service.store.secret_keys(&reader.tenant, &reader.user).await?;
         let mut suffixes = ReplayableSuffix::default();
         loop {
-            let assumptions = Assumptions::new(&self.plan, &secrets);
+            let assumptions = Assumptions::new(&self.plan, &secrets).for_component(is_component);
             let planned = deployment_plan(&self.plan, &request, &assumptions, suffixes.rewind())?;
             let references = assumptions.into_references();
             let ids: Vec<&str> = planned.instances.iter().map(|instance| &*instance.id).collect();
@@ -151,7 +153,8 @@ impl DeploymentFactory {
             auto_correct: true,
             taken_ids: Vec::new(),
         };
-        let planned = self.build_plan(plan_request).await?;
+        let is_component = requested_labels.values(COMPONENT_LABEL).next().is_some();
+        let planned = self.build_plan(plan_request, is_component).await?;
         let section = |map: &PlanMap| PlanValue::from(map.clone()).to_json();
 
         let info = DeploymentInfo {
@@ -172,6 +175,7 @@ impl DeploymentFactory {
             labels: json!(requested_labels.clone().created_by(username)),
             resource_tags: section(&planned.plan.resource_tags),
         };
+        service.check_secret_inputs(&self.plan, &info).await?;
         let declared = json!({
             "labels": section(&planned.plan.labels), "display_name": section(&planned.plan.deployment_settings)["display_name"],
         });
@@ -182,14 +186,15 @@ impl DeploymentFactory {
         let chosen_name =
             non_empty(request.display_name).or_else(|| declared["display_name"].as_str().map(str::to_owned));
         let chosen_name = chosen_name.filter(|name| !name.is_empty());
+        let private_owner = service.owner_of_private_parent(&labels).await?;
         let workflows = section(&planned.plan.workflows);
         Ok(NewDeployment {
             tenant,
             id: id.to_owned(),
             display_name: display_name(chosen_name.as_deref().unwrap_or(id))?,
             blueprint: self.blueprint.clone(),
-            visibility,
-            creator: service.user_id(),
+            visibility: private_owner.map_or(visibility, |_| Visibility::PRIVATE),
+            creator: private_owner.unwrap_or(service.user_id()),
             description: self.plan.description.as_str().map(str::to_owned),
             inputs: info.inputs,
             outputs: info.outputs,
@@ -237,8 +242,22 @@ async fn evaluate_at_creation(
     if !contains_calls(&PlanValue::from(&declared)) {
         return Ok(declared);
     }
-    let data = DeploymentData::planned(&service.store, &service.secrets, reader.clone(), info.clone());
-    Ok(data.evaluate(&declared, &EvaluationContext::default()).await?)
+    let data = DeploymentData::planned(
+        &service.store,
+        &service.secrets,
+        reader.clone(),
+        info.clone(),
+        Audience::Manager,
+    );
+    let evaluated = data
+        .evaluate_with_secrets(&declared, &EvaluationContext::default())
+        .await?;
+    if evaluated.is_protected {
+        return Err(Error::bad_request(
+            "labels and display_name cannot contain a private or hidden secret, because all readers see them",
+        ));
+    }
+    Ok(evaluated.value)
 }
 
 /// Validates and normalizes a deployment's display name, which may be any printable single-line string of up to 256

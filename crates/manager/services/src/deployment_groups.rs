@@ -1,5 +1,6 @@
 //! Deployment groups, including the creation of new deployments in a group.
 
+use conclave_auth::Permission;
 use conclave_model::{
     ChangeGroupMembers, DeleteDeploymentGroup, Deployment, DeploymentGroup, DeploymentGroupId, DeploymentId,
     DeploymentSettings, ErrorCode, GroupIds, MemberSelection, New, NewGroupMember, PutDeploymentGroup, non_empty,
@@ -73,7 +74,7 @@ impl Session {
     pub async fn deployment_group_delete(&self, id: DeploymentGroupId, request: DeleteDeploymentGroup) -> Result<()> {
         let target = self.modifiable(Resource::DEPLOYMENT_GROUPS, &id).await?;
         if request.delete_deployments {
-            self.authorize("deployment_delete")?;
+            self.authorize(Permission::DeploymentDelete)?;
             for member in self.get::<DeploymentGroup>(id).await?.deployment_ids {
                 match self.deployment_delete(member, request.options.clone()).await {
                     // A member may already have been deleted together with its parent.

@@ -1,9 +1,12 @@
 //! Deployment updates and their previews (docs/deployment-updates.md).
 
+use conclave_auth::Permission;
 use conclave_executor::{ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::{
     Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstanceId, StartUpdate, Strictness, UpdateId,
 };
+use conclave_store::COMPONENT_LABEL;
+use conclave_store::WritableResource;
 use conclave_store::{Resource, SideEffects};
 use uuid::Uuid;
 
@@ -13,6 +16,7 @@ use crate::{Error, Result, Session, default_schedules, input_references};
 
 /// An update that has passed all validation.
 struct PlannedUpdate {
+    target: WritableResource,
     request: UpdateDeploymentRequest,
     plan: UpdatePlan,
     side_effects: SideEffects,
@@ -22,12 +26,13 @@ struct PlannedUpdate {
 impl Session {
     pub async fn update_start(&self, deployment: DeploymentId, request: StartUpdate) -> Result<DeploymentUpdate> {
         let PlannedUpdate {
+            target,
             request,
             plan,
             side_effects,
             preview,
         } = self.plan_update(deployment.0, request).await?;
-        let id = self.executor.update_create(&request, plan, side_effects).await;
+        let id = self.executor.update_create(&target, &request, plan, side_effects).await;
         let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingRunningExecution))?;
         Ok(DeploymentUpdate {
             affected_instances: preview.affected,
@@ -46,7 +51,7 @@ impl Session {
     /// Updates the deployments of a group, each in its own execution. A deployment that cannot be updated gets an
     /// execution that has already failed.
     pub(crate) async fn update_all(&self, request: &ExecutionGroupRequest) -> Result<Uuid> {
-        self.authorize("deployment_update_create")?;
+        self.authorize(Permission::DeploymentUpdateCreate)?;
         let (mut group, mut rejected) = (None, Vec::new());
         // Updates are planned sequentially, because each plan is as large as its deployment.
         for deployment in self.executor.group_deployments(request).await? {
@@ -58,9 +63,9 @@ impl Session {
                     group = Some(self.executor.group_create_empty(request).await?);
                 }
                 update.request.group = group;
-                let created = self
-                    .executor
-                    .update_create(&update.request, update.plan, update.side_effects);
+                let created =
+                    self.executor
+                        .update_create(&update.target, &update.request, update.plan, update.side_effects);
                 Ok::<_, Error>(created.await?)
             };
             match start.await {
@@ -84,7 +89,7 @@ impl Session {
 
     /// Validates an update, and computes its plan and its changes to labels and schedules.
     async fn plan_update(&self, deployment: String, parameters: StartUpdate) -> Result<PlannedUpdate> {
-        self.modifiable(Resource::DEPLOYMENTS, &deployment).await?;
+        let target = self.modifiable(Resource::DEPLOYMENTS, &deployment).await?;
         let (reader, current): (_, Deployment) = (self.reader()?, self.read(&deployment).await?);
         if let Some(blueprint) = &parameters.blueprint_id {
             self.usable_blueprint(blueprint).await?;
@@ -129,6 +134,17 @@ impl Session {
             .blueprint_id
             .as_ref()
             .unwrap_or(&current.blueprint_id);
+        if current.labels.iter().any(|label| label.key == COMPONENT_LABEL) {
+            let mut child = self
+                .store
+                .deployment_info_get(&request.reader.tenant, &request.deployment)
+                .await?;
+            child.inputs = plan.inputs.clone();
+            let declared = self
+                .plan(&self.usable_blueprint(blueprint).await?.owner.tenant_name, blueprint)
+                .await?;
+            self.check_secret_inputs(&declared, &child).await?;
+        }
         let own = std::mem::take(&mut plan.preview);
         let preview = self.preview_tree(&request.deployment, blueprint, &plan.inputs, &request.parameters, own);
         let preview = Box::pin(preview).await?;
@@ -144,6 +160,7 @@ impl Session {
             former_schedules,
         };
         Ok(PlannedUpdate {
+            target,
             request,
             plan,
             side_effects,

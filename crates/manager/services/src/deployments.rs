@@ -92,7 +92,7 @@ impl Session {
         let (target, mut targets) = (self.modifiable(Resource::DEPLOYMENTS, &id).await?, Vec::new());
         if options.recursive {
             for child in self.store.deployment_descendants(target.tenant(), &id).await? {
-                targets.push(self.modifiable(Resource::DEPLOYMENTS, &child).await?);
+                targets.push(self.affected_deployment(&child).await?);
             }
         }
         for target in targets.iter().chain([&target]) {

@@ -192,6 +192,7 @@ impl From<StoreError> for Error {
             StoreError::InUse(text) => Self::new(ErrorCode::DependentExists, text),
             StoreError::Protected(text) => Self::new(ErrorCode::DeletionProtected, text),
             StoreError::Imported(text) => Self::new(ErrorCode::BlueprintInUse, text),
+            StoreError::Forbidden(text) => Self::forbidden(text),
             StoreError::Illegal(text) => Self::illegal_action(text),
             StoreError::BadQuery(text) => Self::bad_request(text),
             StoreError::Unavailable(_) => Self {

@@ -5,6 +5,7 @@ use std::collections::hash_map::Entry;
 
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{EvaluationContext, contains_calls};
+use conclave_executor::Audience;
 use conclave_executor::{DeploymentData, Section};
 use conclave_model::{
     DeploymentCapabilities, DeploymentId, DeploymentOutputs, EvaluateFunctions, EvaluatedFunctions, Evaluation, Node,
@@ -17,15 +18,15 @@ use crate::{Result, Session};
 type LoadedDeployments = HashMap<(TenantName, DeploymentId), DeploymentData>;
 
 impl Session {
-    async fn deployment_data(&self, id: &str) -> Result<DeploymentData> {
+    async fn deployment_data(&self, id: &str, audience: Audience) -> Result<DeploymentData> {
         let reader = self.reader()?;
         self.store.deployment_info_get_visible(&reader, id).await?;
-        Ok(DeploymentData::load(&self.store, &self.secrets, reader, id).await?)
+        Ok(DeploymentData::load(&self.store, &self.secrets, reader, id, audience).await?)
     }
 
     pub async fn deployment_outputs(&self, deployment_id: DeploymentId) -> Result<DeploymentOutputs> {
         let outputs = self
-            .deployment_data(&deployment_id)
+            .deployment_data(&deployment_id, Audience::Published)
             .await?
             .section(Section::Outputs)
             .await?
@@ -35,7 +36,7 @@ impl Session {
 
     pub async fn deployment_capabilities(&self, deployment_id: DeploymentId) -> Result<DeploymentCapabilities> {
         let capabilities = self
-            .deployment_data(&deployment_id)
+            .deployment_data(&deployment_id, Audience::Published)
             .await?
             .section(Section::Capabilities)
             .await?
@@ -52,10 +53,7 @@ impl Session {
             context,
             payload,
         } = request;
-        let data = self
-            .deployment_data(&deployment_id)
-            .await?
-            .with_audience(self.audience());
+        let data = self.deployment_data(&deployment_id, self.audience()).await?;
         let context = EvaluationContext {
             self_id: context.self_id,
             source_id: context.source,
@@ -106,8 +104,8 @@ impl Session {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let reader = self.reader_for_tenant(&owner.tenant_name)?;
-                let data = DeploymentData::load(&self.store, &self.secrets, reader, id).await?;
-                entry.insert(data.with_audience(self.audience()))
+                let data = DeploymentData::load(&self.store, &self.secrets, reader, id, self.audience()).await?;
+                entry.insert(data)
             }
         })
     }

@@ -9,6 +9,7 @@ use conclave_model::{
 use conclave_runtime::clock;
 use conclave_schedules::parse_schedule_time;
 use conclave_store::{ExecutionGroupChange, ListQuery, NewExecution, Resource, request_transaction};
+use conclave_store::{TenantScope, WritableResource};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -43,13 +44,17 @@ impl Session {
         self.authorize_operation_inputs(&request.parameters)?;
         let deployment = self.modifiable(Resource::DEPLOYMENTS, &request.deployment_id).await?;
         self.reject_protected_uninstall(&request).await?;
+        if request.workflow_id == "uninstall" && request.parameters.get("recursive") == Some(&Value::Bool(true)) {
+            let descendants = self.store.deployment_descendants(deployment.tenant(), deployment.id());
+            for child in descendants.await? {
+                self.affected_deployment(&child).await?;
+            }
+        }
         let start = StartExecutionRequest {
-            tenant: deployment.tenant().to_owned(),
-            deployment: request.deployment_id.0,
+            deployment,
             workflow: request.workflow_id,
             parameters: request.parameters,
             creator: self.user_id(),
-            username: self.username().to_owned(),
             is_dry_run: request.dry_run,
             allow_custom_parameters: request.allow_custom_parameters,
             force: request.force,
@@ -63,9 +68,9 @@ impl Session {
         // With its own ID, a client can safely retry a request whose response was lost.
         let same = ListQuery::all(self.scope())
             .with("id", &id.to_string())
-            .with("deployment_id", &start.deployment)
+            .with("deployment_id", start.deployment.id())
             .with("workflow_id", &start.workflow)
-            .with("created_by", &start.username);
+            .with("created_by", self.username());
         let create = async {
             let cascade = self.prepare_cascade(&start).await?;
             let all = [
@@ -155,8 +160,8 @@ impl Session {
             self.authorize_operation_inputs(parameters)?;
         }
         let request = ExecutionGroupRequest {
-            owner: self.reader()?,
-            creator: self.user_id(),
+            principal: self.principal.clone(),
+            tenant: self.tenant()?.to_owned(),
             workflow: request.workflow_id,
             deployment_group,
             deployments: request.deployment_ids.unwrap_or_default(),
@@ -173,12 +178,29 @@ impl Session {
         self.get(ExecutionGroupId(id)).await
     }
 
+    /// Checks that the caller may change a group and all of its executions.
+    async fn modifiable_group(&self, id: ExecutionGroupId) -> Result<WritableResource> {
+        let id = id.to_string();
+        let target = self.modifiable(Resource::EXECUTION_GROUPS, &id).await?;
+        let count = async |scope| {
+            let mut query = ListQuery::all(scope).with("execution_group_id", &id);
+            query.size = Some(1);
+            query.is_counted = true;
+            let page = self.store.list_unparsed(Resource::EXECUTIONS, &query).await;
+            page.map(|page| page.total)
+        };
+        if count(TenantScope::All).await? > count(self.scope()).await? {
+            return Err(Error::forbidden(conclave_executor::AFFECTS_PRIVATE_DEPLOYMENT));
+        }
+        Ok(target)
+    }
+
     pub async fn execution_group_control(
         &self,
         id: ExecutionGroupId,
         ControlExecution { action }: ControlExecution,
     ) -> Result<ExecutionGroup> {
-        let target = self.modifiable(Resource::EXECUTION_GROUPS, &id.to_string()).await?;
+        let target = self.modifiable_group(id).await?;
         match action {
             ExecutionAction::Resume => self.executor.group_resume(target.tenant(), id.0, false).await?,
             ExecutionAction::ForceResume => self.executor.group_resume(target.tenant(), id.0, true).await?,
@@ -196,7 +218,7 @@ impl Session {
         id: ExecutionGroupId,
         request: UpdateExecutionGroup,
     ) -> Result<ExecutionGroup> {
-        let target = self.modifiable(Resource::EXECUTION_GROUPS, &id.to_string()).await?;
+        let target = self.modifiable_group(id).await?;
         let change = ExecutionGroupChange {
             concurrency: request.concurrency,
             success_group: request.success_group_id,

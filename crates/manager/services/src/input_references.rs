@@ -2,6 +2,7 @@
 //! resources that the user can see, like `/searches`.
 
 use conclave_blueprint::{BlueprintError, ErrorClass};
+use conclave_executor::Audience;
 use conclave_executor::{DefinedNames, DeploymentData, InputReference, ResourceLookup, Section, StartError};
 use conclave_model::{DeclaredCapabilities, Node, ScalingGroup};
 use conclave_secrets::Secrets;
@@ -157,7 +158,14 @@ async fn capability_value_exists(
         return Ok(false);
     };
 
-    let data = DeploymentData::load(&service.store, &service.secrets, reader.clone(), &found.deployment_id).await?;
+    let data = DeploymentData::load(
+        &service.store,
+        &service.secrets,
+        reader.clone(),
+        &found.deployment_id,
+        Audience::Published,
+    )
+    .await?;
     let values = data.section(Section::Capabilities).await?;
     Ok(found
         .capabilities

@@ -3,6 +3,7 @@
 
 use conclave_model::{JsonObject, Label};
 use conclave_runtime::clock;
+use conclave_store::COMPONENT_LABEL;
 use conclave_store::PROTECTION_LABEL;
 use serde_json::{Map, Value};
 use unicode_normalization::UnicodeNormalization;
@@ -14,8 +15,6 @@ pub(crate) const PARENT_KEY: &str = "csys-obj-parent";
 /// The label key that names a consumer of a deployment. These labels are kept when the deployment's labels are
 /// replaced.
 const CONSUMER_KEY: &str = "csys-consumer-id";
-/// Names the node instance that has created a deployment as its component.
-const COMPONENT_KEY: &str = "csys-component-instance";
 /// Prefix of the keys that are reserved for the manager.
 const RESERVED_PREFIX: &str = "csys-";
 /// The reserved keys that users may set.
@@ -99,7 +98,8 @@ impl Labels {
 
     fn add(&mut self, key: &str, value: &Value) -> Result<()> {
         let key = parse_key(key)?;
-        if key.starts_with(RESERVED_PREFIX) && !ALLOWED_RESERVED_KEYS.contains(&key.as_str()) && key != COMPONENT_KEY {
+        if key.starts_with(RESERVED_PREFIX) && !ALLOWED_RESERVED_KEYS.contains(&key.as_str()) && key != COMPONENT_LABEL
+        {
             return Err(Error::bad_request(format!(
                 "the label key {key} is reserved for internal use: the allowed keys that begin with {RESERVED_PREFIX} are {}",
                 ALLOWED_RESERVED_KEYS.join(", ")

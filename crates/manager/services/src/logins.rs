@@ -1,5 +1,6 @@
 //! API tokens and LDAP, the ways to log in other than with a stored password.
 
+use conclave_auth::Permission;
 use conclave_auth::{ApiToken, LdapError, LdapSettings};
 use conclave_model::{CreateToken, Ldap, Token, TokenId, non_empty};
 use conclave_runtime::clock;
@@ -11,7 +12,7 @@ use crate::{Error, Result, Session};
 impl Session {
     /// Returns whether the caller is limited to their own tokens.
     pub fn has_own_tokens_only(&self) -> bool {
-        self.authorize("manage_others_tokens").is_err()
+        self.authorize(Permission::ManageOthersTokens).is_err()
     }
 
     pub async fn token_get(&self, id: TokenId) -> Result<Token> {
@@ -31,6 +32,7 @@ impl Session {
             .transpose();
         let token = ApiToken::random();
         let new = NewToken {
+            execution: None,
             id: token.id().to_owned(),
             user: self.user_id(),
             secret_hash: token.secret_hash(),

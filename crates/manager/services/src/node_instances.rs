@@ -10,7 +10,7 @@ use crate::{Error, Result, Session};
 
 impl Session {
     pub async fn node_instance_get(&self, id: NodeInstanceId, options: Evaluation) -> Result<NodeInstance> {
-        let mut instance = self.get(id).await?;
+        let mut instance = self.masked(self.get(id).await?).await?;
         self.node_instances_evaluate(std::slice::from_mut(&mut instance), &options)
             .await?;
         Ok(instance)
@@ -22,7 +22,7 @@ impl Session {
         options: Force,
         request: UpdateNodeInstance,
     ) -> Result<NodeInstance> {
-        let patch = InstancePatch {
+        let mut patch = InstancePatch {
             version: request.version,
             state: request.state,
             runtime_properties: request.runtime_properties.map(Into::into),
@@ -30,12 +30,27 @@ impl Session {
             force: options.force,
         };
         let target = self.modifiable(Resource::NODE_INSTANCES, &id).await?;
+        let mask = self.property_mask(target.tenant()).await?;
+        if let Some(written) = patch
+            .runtime_properties
+            .as_mut()
+            .filter(|_| self.principal.execution.is_none())
+        {
+            let stored: NodeInstance = self.read(&id).await?;
+            if !mask.restore(written, &stored.runtime_properties) {
+                return Err(Error::bad_request(
+                    "runtime_properties: moving or editing a value with a masked secret would destroy the secret",
+                ));
+            }
+        }
         self.store.node_instance_update(target.tenant(), &id, &patch).await?;
         // The update is committed, so the read is retried. A 503 at this point would make the client repeat the update.
         let scope = self.scope();
         let read = retry_on_unavailable(|| self.store.get(&scope, &id));
         let read = tokio::time::timeout(self.store.timeout(), read).await;
-        Ok(read.unwrap_or(Err(StoreError::UnknownOutcome))?)
+        let mut instance: NodeInstance = read.unwrap_or(Err(StoreError::UnknownOutcome))?;
+        mask.apply(&mut instance.runtime_properties);
+        Ok(instance)
     }
 
     /// Starts a modification for the workflow of a plugin. Built-in workflows call the executor directly.
@@ -47,7 +62,11 @@ impl Session {
             .modification_create(&deployment, self.user_id(), nodes, context)
             .await;
         let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingStartedModification))?;
-        self.get(ModificationId(id)).await
+        self.modification_get(ModificationId(id)).await
+    }
+
+    pub async fn modification_get(&self, id: ModificationId) -> Result<Modification> {
+        self.masked(self.get(id).await?).await
     }
 
     /// Finishes a modification, or rolls it back.
@@ -58,6 +77,6 @@ impl Session {
             .await?;
         let ended = self.store.modification_end_by_id(&deployment, id.0, is_finished).await;
         ended.map_err(|error| Error::from(error).conflict_as(ErrorCode::ModificationEnded))?;
-        self.get(id).await
+        self.modification_get(id).await
     }
 }

@@ -1,25 +1,25 @@
 //! The permissions of roles.
 
-use conclave_auth::{PERMISSIONS, ROLES};
-use conclave_model::{Authorization, Permission, Role};
+use conclave_auth::{Permission, ROLES};
+use conclave_model::{Authorization, Permission as HeldPermission, Role};
 use conclave_store::StoreError;
 
 use crate::{Error, Result, Session};
 
 impl Session {
     /// Returns the permissions of one role, or of all.
-    pub fn permissions(&self, role: Option<&str>) -> Result<Vec<Permission>> {
+    pub fn permissions(&self, role: Option<&str>) -> Result<Vec<HeldPermission>> {
         role.map(check_role_exists).transpose()?;
         let roles = ROLES
             .iter()
             .map(|known| known.name)
             .filter(|name| role.is_none_or(|role| role == *name));
-        let pairs = roles.flat_map(|role| PERMISSIONS.iter().map(move |(permission, _)| (role, *permission)));
-        let held = pairs.filter(|(role, permission)| self.principal.role_has_permission(role, permission));
+        let pairs = roles.flat_map(|role| Permission::ALL.iter().map(move |permission| (role, *permission)));
+        let held = pairs.filter(|(role, permission)| self.principal.role_has_permission(role, *permission));
         Ok(held
-            .map(|(role, permission)| Permission {
+            .map(|(role, permission)| HeldPermission {
                 role: role.into(),
-                permission: permission.into(),
+                permission: permission.name().into(),
             })
             .collect())
     }
@@ -30,32 +30,32 @@ impl Session {
             type_name: role.kind.into(),
             description: role.description.into(),
         });
-        let holders = |permission: &str| {
+        let holders = |permission: Permission| {
             let roles = ROLES
                 .iter()
                 .filter(|role| self.principal.role_has_permission(role.name, permission));
-            (permission.to_owned(), roles.map(|role| role.name.to_owned()).collect())
+            (permission.to_string(), roles.map(|role| role.name.to_owned()).collect())
         };
         Authorization {
             roles: roles.collect(),
-            permissions: PERMISSIONS.iter().map(|(name, _)| holders(name)).collect(),
+            permissions: Permission::ALL.iter().copied().map(holders).collect(),
         }
     }
 
-    pub async fn permission_grant(&self, role: String, permission: String) -> Result<Permission> {
-        check_change(&role, &permission)?;
-        if self.principal.role_has_permission(&role, &permission) {
+    pub async fn permission_grant(&self, role: String, permission: String) -> Result<HeldPermission> {
+        let parsed = check_change(&role, &permission)?;
+        if self.principal.role_has_permission(&role, parsed) {
             return Err(Error::conflict(format!(
                 "{role} already has the permission {permission}"
             )));
         }
         self.store.permission_set(&role, &permission, true).await?;
-        Ok(Permission { role, permission })
+        Ok(HeldPermission { role, permission })
     }
 
     pub async fn permission_revoke(&self, role: String, permission: String) -> Result<()> {
-        check_change(&role, &permission)?;
-        if !self.principal.role_has_permission(&role, &permission) {
+        let parsed = check_change(&role, &permission)?;
+        if !self.principal.role_has_permission(&role, parsed) {
             return Err(Error::not_found(format!(
                 "{role} does not have the permission {permission}"
             )));
@@ -71,18 +71,16 @@ fn check_role_exists(role: &str) -> Result<(), StoreError> {
 
 /// Rejects an unknown role or permission, and any change that would leave the cluster without an administrator or
 /// expose private resources.
-fn check_change(role: &str, permission: &str) -> Result<()> {
+fn check_change(role: &str, permission: &str) -> Result<Permission> {
     check_role_exists(role)?;
-    if !PERMISSIONS.iter().any(|(name, _)| *name == permission) {
-        return Err(StoreError::not_found("Permission", permission).into());
-    }
-    if role == "sys_admin" || ["administrators", "all_tenants"].contains(&permission) {
+    let parsed = Permission::from_name(permission).ok_or_else(|| StoreError::not_found("Permission", permission))?;
+    if role == "sys_admin" || [Permission::Administrators, Permission::AllTenants].contains(&parsed) {
         return Err(Error::illegal_action(
             "the permissions of sys_admin, and the holders of administrators and all_tenants, cannot be changed: \
              give the user another role instead",
         ));
     }
-    Ok(())
+    Ok(parsed)
 }
 
 /// Returns the role if it exists and is of this kind.

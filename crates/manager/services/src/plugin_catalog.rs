@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use conclave_auth::Permission;
 use conclave_blueprint::compare_versions;
 use conclave_model::{ErrorCode, UploadPlugin};
 use conclave_net::EgressFilter;
@@ -72,7 +73,7 @@ impl Session {
         else {
             return Ok(false);
         };
-        self.authorize("plugin_upload")?;
+        self.authorize(Permission::PluginUpload)?;
         let files = work_dir.path().join("plugin");
         tokio::fs::create_dir(&files).await?;
         fetch(&resolve(url, &entry.wagon), &files.join("plugin.wgn"), PLUGIN_BYTES_MAX).await?;

@@ -25,6 +25,8 @@ impl Session {
         parsed: Vec<UploadedPlugin>,
     ) -> Result<UploadedPlugins> {
         let (tenant, visibility) = (self.tenant()?, self.visibility(&upload.visibility)?.unwrap_or_default());
+        let directories = parsed.iter().map(|plugin| plugin.dir.clone());
+        self.check_storage_quota(directories.collect()).await?;
         let is_bundle = !matches!(parsed.as_slice(), [single] if !single.is_bundled);
         let (mut trees, mut new) = (Vec::new(), Vec::new());
         for plugin in parsed {

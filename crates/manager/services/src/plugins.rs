@@ -1,5 +1,6 @@
 //! Stored plugins, and their installation on managers and agents (docs/plugins.md).
 
+use conclave_auth::Permission;
 use conclave_model::{
     DownloadPluginYaml, ErrorCode, Force, InstallPlugin, InstallationState, Plugin, PluginId, PluginInstallation,
     UpdatePlugin, non_empty,
@@ -36,7 +37,7 @@ impl Session {
 
     pub async fn plugin_update(&self, id: PluginId, request: UpdatePlugin) -> Result<Plugin> {
         if request.creator.is_some() {
-            self.authorize("set_owner")?;
+            self.authorize(Permission::SetOwner)?;
         }
         let patch = PluginPatch {
             creator: request.creator.map(|name| name.0),
@@ -52,7 +53,7 @@ impl Session {
     /// Rejects the deletion of a plugin that blueprints or deployments use. A manager that has no environment for it
     /// yet could not run their operations.
     async fn reject_if_used(&self, plugin: &PluginRow) -> Result<()> {
-        let blueprints = self.store.plugin_blueprints(plugin).await?;
+        let blueprints = self.store.plugin_blueprints(plugin, self.username()).await?;
         let users = if blueprints.is_empty() {
             let counts = self.store.plugin_deployment_counts(plugin).await?;
             if counts.is_empty() {
@@ -105,9 +106,9 @@ impl Session {
     /// An execution may report the state of any plugin that it can use.
     pub fn authorize_plugin_state(&self) -> Result<()> {
         self.authorize(if self.principal.execution.is_some() {
-            "plugin_get"
+            Permission::PluginGet
         } else {
-            "plugin_upload"
+            Permission::PluginUpload
         })
     }
 
@@ -120,7 +121,20 @@ impl Session {
             (Some(_), Some(_)) => return Err(Error::conflict("Expected agent or manager, got both")),
             (None, None) => return Err(Error::conflict("Expected agent or manager, got none")),
         };
-        self.plugin_row(id).await?;
+        let plugin = self.plugin_row(id).await?;
+        let tenant = self.tenant()?;
+        // Another tenant reports the state of a global plugin only for its own agents.
+        if plugin.tenant != tenant {
+            let agent = match &host {
+                PluginHost::Agent(name) => self.store.agent_get(tenant, name).await?,
+                PluginHost::Manager(_) => None,
+            };
+            if agent.is_none() {
+                return Err(Error::illegal_action(format!(
+                    "the state of the global plugin `{id}` can only be changed from its own tenant"
+                )));
+            }
+        }
         self.store
             .plugin_state_set(id.0, &host, report.state.as_str(), non_empty(report.error.as_deref()))
             .await?;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use conclave_auth::Permission;
 use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate};
 use conclave_store::{BlueprintDeployment, NewPluginsUpdate, Resource, request_transaction};
 use serde_json::{Value, json};
@@ -40,7 +41,10 @@ impl Session {
         }
         let mut others = OtherTenants::default();
         for (tenant, count) in counts {
-            let is_permitted = self.principal.authorize("plugins_update_create", Some(tenant)).is_ok();
+            let is_permitted = self
+                .principal
+                .authorize(Permission::PluginsUpdateCreate, Some(tenant))
+                .is_ok();
             if all_tenants && is_permitted {
                 let refusal = self.unusable_package(tenant, versions).await?;
                 others.included.push((tenant.to_owned(), refusal));
@@ -116,6 +120,18 @@ impl Session {
             deployments.retain(|deployment| deployment.is_outdated);
         }
         let others = self.other_tenants(&deployments, &versions, request.all_tenants).await?;
+        let tenants = others.included.iter().map(|(tenant, _)| tenant);
+        for tenant in tenants.chain([&reader.tenant]) {
+            let scope = (&self.principal.reader(tenant)).into();
+            let visible = self
+                .store
+                .visibility_by_id(Resource::DEPLOYMENTS, &scope, Some(tenant), None)
+                .await?;
+            let mut affected = deployments.iter().filter(|deployment| deployment.tenant == *tenant);
+            if affected.any(|deployment| visible.get(&deployment.id) == Some(&false)) {
+                return Err(Error::forbidden(conclave_executor::AFFECTS_PRIVATE_DEPLOYMENT));
+            }
+        }
         let new = NewPluginsUpdate {
             id: Uuid::new_v4(),
             execution: ExecutionId(Uuid::new_v4()),

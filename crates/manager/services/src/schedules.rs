@@ -1,5 +1,6 @@
 //! Schedules of deployments (docs/schedules.md).
 
+use conclave_auth::Permission;
 use conclave_model::{New, OfDeployment, PutSchedule, Schedule, ScheduleId};
 use conclave_runtime::clock;
 use conclave_schedules::Timetable;
@@ -31,9 +32,7 @@ impl Session {
         let deployment = self.scheduled_deployment(&of).await?;
         self.authorize_operation_inputs(&request.parameters)?;
         let (spec, creator) = (new_schedule_spec(request, clock::now())?, self.user_id());
-        self.executor
-            .schedule_check(&self.reader()?, creator, deployment.id(), &spec)
-            .await?;
+        self.executor.schedule_check(deployment.clone(), creator, &spec).await?;
         self.store
             .schedule_create(deployment.tenant(), deployment.id(), creator, &id, &spec)
             .await?;
@@ -52,7 +51,7 @@ impl Session {
             self.check_editor(&stored, &spec)?;
             if spec.enabled {
                 self.executor
-                    .schedule_check(&stored.owner, stored.creator, deployment.id(), &spec)
+                    .schedule_check(deployment.clone(), stored.creator, &spec)
                     .await?;
             }
             // An occurrence may have started in the meantime. In that case, the loop retries with the new state.
@@ -85,7 +84,7 @@ impl Session {
                     next: new.next,
                     ..stored.spec.clone()
                 };
-        if only_disables || self.user_id() == stored.creator || self.authorize("administrators").is_ok() {
+        if only_disables || self.user_id() == stored.creator || self.authorize(Permission::Administrators).is_ok() {
             return Ok(());
         }
         Err(Error::forbidden(format!(

@@ -49,7 +49,8 @@ impl Session {
         if (self.can_access_hidden(&row) || !row.is_hidden) && !options._skip_value {
             let value = self.secrets.value(&row).await?;
             if let (Some((execution, _)), Some(value)) = (&self.principal.execution, &value) {
-                conclave_executor::mask_in_log(&self.store, &self.secrets, *execution, value).await?;
+                conclave_executor::mask_in_log(&self.store, &self.secrets, *execution, value, row.owner_if_protected())
+                    .await?;
             }
             found.value = match (value, &row.schema) {
                 (Some(text), Some(_)) => serde_json::from_str(&text).unwrap_or(Value::String(text)),

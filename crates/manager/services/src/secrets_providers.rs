@@ -1,5 +1,6 @@
 //! Secrets providers, which are external stores that secrets are read from.
 
+use conclave_auth::Permission;
 use conclave_model::{CreateProvider, JsonObject, New, ProviderName, ProviderSettings, SecretsProvider};
 use conclave_secrets::{Provider, SecretError};
 use conclave_store::EncryptedValueKind::ProviderConnection;
@@ -26,7 +27,7 @@ impl Session {
 
     pub async fn provider_get(&self, name: ProviderName) -> Result<SecretsProvider> {
         let (row, mut provider): (_, SecretsProvider) = (self.provider_row(&name).await?, self.get(name).await?);
-        if self.authorize("secrets_provider_credentials").is_ok() {
+        if self.authorize(Permission::SecretsProviderCredentials).is_ok() {
             provider.connection_parameters = Some(self.provider_connection(&row).await?);
         }
         Ok(provider)

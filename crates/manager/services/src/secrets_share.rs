@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use conclave_auth::Permission;
 use conclave_model::{
     ExportSecrets, ExportedSecret, ImportSecrets, JsonObject, New, Secret, SecretKey, SecretsImport, Strictness,
     non_empty, parse_bool,
@@ -162,13 +163,15 @@ impl Import<'_> {
                 let field_errors = JsonObject::from_iter([(field.to_owned(), Value::String(reason))]);
                 Ok(ImportOutcome::Invalid(field_errors))
             };
-            let reader = self.session.principal.reader(&tenant);
-            let target = match self
-                .session
-                .store
-                .writable_resource(&reader, Resource::SECRETS, &key)
-                .await
-            {
+            let session = self.session;
+            let checked = session.principal.authorize_change(
+                &session.store,
+                Permission::SecretCreate,
+                &tenant,
+                Resource::SECRETS,
+                &key,
+            );
+            let target = match checked.await {
                 Err(error @ (StoreError::NotFound(_) | StoreError::Illegal(_))) => {
                     return rejected("key", error.to_string());
                 }
@@ -290,7 +293,7 @@ impl Import<'_> {
                 let parsed = text
                     .parse()
                     .map_err(|error| Error::bad_request(format!("{text:?} is not a valid time: {error}")));
-                match self.session.authorize("set_timestamp").and(parsed) {
+                match self.session.authorize(Permission::SetTimestamp).and(parsed) {
                     Ok(time) => *at = Some(time),
                     Err(error) => add_error(field, Err(error)),
                 }
@@ -341,7 +344,7 @@ impl Import<'_> {
         if !self.session.store.tenant_exists(tenant).await? {
             return Ok(Err(Error::bad_request(format!("The tenant `{tenant}` was not found"))));
         }
-        let allowed = self.session.principal.authorize("secret_create", Some(tenant));
+        let allowed = self.session.principal.authorize(Permission::SecretCreate, Some(tenant));
         Ok(allowed.map_err(Error::from))
     }
 

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_executor::Audience;
+use conclave_model::ErrorCode;
 use conclave_model::{JsonObject, SetVisibility, Username, VisibilityLevel};
 use conclave_store::{Resource, SecretRow, TenantScope, TenantUser, View, Visibility, WritableResource};
 use serde_json::json;
@@ -31,7 +33,7 @@ pub struct Session {
     /// Whether lists span all tenants in which the caller has `permission`.
     pub all_tenants: bool,
     /// The permission that the route requires.
-    pub permission: Option<&'static str>,
+    pub permission: Option<Permission>,
     /// The database revision at the time the request was authenticated.
     pub revision: i64,
     /// The size of a page if the request specifies none.
@@ -46,10 +48,6 @@ impl std::ops::Deref for Session {
     }
 }
 
-fn can_access_hidden(principal: &Principal, secret: &SecretRow) -> bool {
-    principal.user.username == secret.creator || principal.authorize("administrators", Some(&secret.tenant)).is_ok()
-}
-
 impl Session {
     pub fn username(&self) -> &str {
         &self.principal.user.username
@@ -60,7 +58,7 @@ impl Session {
     }
 
     /// Rejects a caller who lacks the permission, in the request's tenant if there is one.
-    pub fn authorize(&self, permission: &str) -> Result<()> {
+    pub fn authorize(&self, permission: Permission) -> Result<()> {
         Ok(self.principal.authorize(permission, self.tenant.as_deref())?)
     }
 
@@ -68,23 +66,19 @@ impl Session {
     pub(crate) fn authorize_operation_inputs(&self, parameters: &JsonObject) -> Result<()> {
         let mut values = OPERATION_INPUTS.iter().filter_map(|name| parameters.get(*name));
         if values.any(|value| !value.is_null() && *value != json!({})) {
-            self.authorize("execution_operation_inputs")?;
+            self.authorize(Permission::ExecutionOperationInputs)?;
         }
         Ok(())
     }
 
     /// Returns whether the caller may read and change a hidden secret.
     pub(crate) fn can_access_hidden(&self, secret: &SecretRow) -> bool {
-        can_access_hidden(&self.principal, secret)
+        self.principal.can_access_protected(secret)
     }
 
     /// Returns the caller as the recipient of evaluated functions.
     pub(crate) fn audience(&self) -> Audience {
-        let principal = self.principal.clone();
-        match &self.principal.execution {
-            Some((id, _)) => Audience::Execution(*id),
-            None => Audience::User(Arc::new(move |secret| can_access_hidden(&principal, secret))),
-        }
+        Audience::Caller(Arc::new(self.principal.clone()))
     }
 
     /// Rejects callers that use an execution token, because what they would create outlives the execution.
@@ -131,7 +125,7 @@ impl Session {
     }
 
     /// Like `scope`, but for a permission other than the route's. Returns `None` if the caller lacks it.
-    pub fn scope_for_permission(&self, permission: &'static str) -> Option<TenantScope> {
+    pub fn scope_for_permission(&self, permission: Permission) -> Option<TenantScope> {
         self.authorize(permission).ok()?;
         Some(
             Self {
@@ -145,7 +139,22 @@ impl Session {
     /// Looks up a resource in the request's tenant that the caller is about to modify. Every service that modifies an
     /// existing resource starts with this check.
     pub(crate) async fn modifiable(&self, resource: Resource, id: &str) -> Result<WritableResource> {
-        Ok(self.store.writable_resource(&self.reader()?, resource, id).await?)
+        let missing = || Error::internal("a route that changes a resource declares no permission");
+        let permission = self.permission.ok_or_else(missing)?;
+        let checked = self
+            .principal
+            .authorize_change(&self.store, permission, self.tenant()?, resource, id);
+        Ok(checked.await?)
+    }
+
+    /// Like `modifiable`, for a deployment that a request changes as a side effect. The error does not name it, because
+    /// the caller may not know it.
+    pub(crate) async fn affected_deployment(&self, id: &str) -> Result<WritableResource> {
+        let checked = self.modifiable(Resource::DEPLOYMENTS, id).await;
+        checked.map_err(|error| match error.code {
+            ErrorCode::NotFound => Error::forbidden(conclave_executor::AFFECTS_PRIVATE_DEPLOYMENT),
+            _ => error,
+        })
     }
 
     /// Returns a resource that the caller can see.
@@ -185,7 +194,7 @@ impl Session {
     /// Returns the ID of the user who becomes the owner of a resource, if the request names one.
     pub(crate) async fn new_owner(&self, name: Option<&Username>) -> Result<Option<i32>> {
         let Some(name) = name else { return Ok(None) };
-        self.authorize("set_owner")?;
+        self.authorize(Permission::SetOwner)?;
         let user = self.store.user_find(name).await?;
         let user = user.ok_or_else(|| Error::bad_request(format!("creator: there is no user `{name}`")))?;
         Ok(Some(user.id))

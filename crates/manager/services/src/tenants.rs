@@ -1,5 +1,6 @@
 //! Tenants and their members.
 
+use conclave_auth::Permission;
 use conclave_model::{CreateTenant, GetData, New, Tenant, TenantMembership, TenantName};
 use conclave_store::{Member, Resource, ResourceWithFiles, TenantScope};
 
@@ -8,7 +9,7 @@ use crate::{Error, Result, Session};
 
 impl Session {
     pub async fn tenant_get(&self, name: TenantName, options: GetData) -> Result<Tenant> {
-        self.principal.authorize("tenant_get", Some(&name))?;
+        self.principal.authorize(Permission::TenantGet, Some(&name))?;
         let resource = Resource::TENANTS.with_data(options._get_data);
         Ok(self.store.resource_get(resource, &TenantScope::All, &name).await?)
     }
@@ -36,14 +37,13 @@ impl Session {
     }
 
     /// Returns the member that a request names, if the caller has the permission for its kind in that tenant.
-    fn member<'r>(&self, request: &'r TenantMembership, verb: &str) -> Result<Member<'r>> {
-        let (member, kind) = match (&request.username, &request.group_name) {
-            (Some(name), None) => (Member::User(name), "user"),
-            (None, Some(name)) => (Member::Group(name), "group"),
+    fn member<'r>(&self, request: &'r TenantMembership, [for_user, for_group]: [Permission; 2]) -> Result<Member<'r>> {
+        let (member, permission) = match (&request.username, &request.group_name) {
+            (Some(name), None) => (Member::User(name), for_user),
+            (None, Some(name)) => (Member::Group(name), for_group),
             _ => return Err(Error::bad_request("one of username and group_name is expected")),
         };
-        self.principal
-            .authorize(&format!("tenant_{verb}_{kind}"), Some(&request.tenant_name))?;
+        self.principal.authorize(permission, Some(&request.tenant_name))?;
         request
             .role
             .as_ref()
@@ -53,13 +53,16 @@ impl Session {
     }
 
     pub async fn member_add(&self, request: TenantMembership) -> Result<Tenant> {
-        let (member, role) = (self.member(&request, "add")?, request.role.as_deref().unwrap_or("user"));
+        let (member, role) = (
+            self.member(&request, [Permission::TenantAddUser, Permission::TenantAddGroup])?,
+            request.role.as_deref().unwrap_or("user"),
+        );
         self.store.member_add(&request.tenant_name, member, role).await?;
         self.get(request.tenant_name).await
     }
 
     pub async fn member_update(&self, request: TenantMembership) -> Result<Tenant> {
-        let member = self.member(&request, "update")?;
+        let member = self.member(&request, [Permission::TenantUpdateUser, Permission::TenantUpdateGroup])?;
         let role = request
             .role
             .as_ref()
@@ -70,7 +73,10 @@ impl Session {
 
     pub async fn member_remove(&self, request: TenantMembership) -> Result<Tenant> {
         self.store
-            .member_remove(&request.tenant_name, self.member(&request, "remove")?)
+            .member_remove(
+                &request.tenant_name,
+                self.member(&request, [Permission::TenantRemoveUser, Permission::TenantRemoveGroup])?,
+            )
             .await?;
         self.get(request.tenant_name).await
     }

@@ -1,5 +1,6 @@
 //! Users and groups of users.
 
+use conclave_auth::Permission;
 use conclave_auth::hash_password;
 use conclave_model::{
     ActivateUser, Activation, CreateUser, CreateUserGroup, GetData, GroupMembership, GroupName, UpdateUser,
@@ -25,7 +26,7 @@ impl Session {
 
     pub async fn user_get(&self, name: Username, options: GetData) -> Result<User> {
         if !self.is_caller(&name) {
-            self.authorize("user_get")?;
+            self.authorize(Permission::UserGet)?;
         }
         let (resource, name) = (
             Resource::USERS.with_data(options._get_data),
@@ -50,7 +51,7 @@ impl Session {
         if self.is_caller(&name) && request.role.is_none() {
             self.reject_execution_token()?;
         } else {
-            self.authorize("user_update")?;
+            self.authorize(Permission::UserUpdate)?;
         }
         let user = self.user_row(&name).await?;
         let change = match (request.password, request.role, request.show_getting_started) {

@@ -1,5 +1,6 @@
 -- The hold of a cluster that was restored from another cluster's backups (docs/operations/recovery.md). The tables have
--- their own schema because snapshots must not contain them. A restore also runs this file, in a database of any release.
+-- their own schema because snapshots must not contain them. A restore also runs this file, in a database of any
+-- release.
 CREATE SCHEMA IF NOT EXISTS recovery;
 
 -- It has a row while schedules, policies and hooks must not run.

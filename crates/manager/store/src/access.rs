@@ -154,6 +154,12 @@ pub(crate) fn row_visible_condition(row: &str, tenant: &str, user: &str) -> Stri
     visible_condition(row, &owner, &format!("{tenant}::text"), user)
 }
 
+/// Returns SQL for the ID of a row, or for a placeholder if the user cannot see the row. Errors name objects this way.
+pub(crate) fn id_if_visible(row: &str, tenant: &str, user: &str) -> String {
+    let is_visible = row_visible_condition(row, tenant, user);
+    format!("CASE WHEN {is_visible} THEN {row}.id WHEN {row}.id IS NOT NULL THEN '(hidden)' END")
+}
+
 /// Returns SQL for the array of tenants whose private resources the user can see. PostgreSQL evaluates it on first use.
 fn managed_tenants_sql(user: &str) -> String {
     format!("((SELECT tenants_managed_by({user}))::text[])")
@@ -169,15 +175,36 @@ fn hidden_rows_sql(table: &str, user: &str) -> String {
 }
 
 /// An object that a user may change: it belongs to the user's current tenant and is visible to the user. Only
-/// [`Store::writable_resource`] creates this type.
+/// `Principal::authorize_change` may create this type, which `clippy.toml` enforces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WritableResource {
     resource: Resource,
     tenant: String,
     id: String,
+    user: String,
 }
 
 impl WritableResource {
+    /// Returns a handle without checking anything.
+    #[must_use]
+    pub fn unchecked(reader: &TenantUser, resource: Resource, id: &str) -> Self {
+        Self {
+            resource,
+            tenant: reader.tenant.clone(),
+            id: id.to_owned(),
+            user: reader.user.clone(),
+        }
+    }
+
+    /// Returns the user who may change the object, with the object's tenant.
+    #[must_use]
+    pub fn reader(&self) -> TenantUser {
+        TenantUser {
+            tenant: self.tenant.clone(),
+            user: self.user.clone(),
+        }
+    }
+
     #[must_use]
     pub fn tenant(&self) -> &str {
         &self.tenant
@@ -234,11 +261,8 @@ impl Store {
                 "Can't change the global `{name}` with ID `{id}` from another tenant than its own, `{tenant}`"
             )));
         }
-        Ok(WritableResource {
-            resource,
-            tenant,
-            id: id.to_owned(),
-        })
+        #[expect(clippy::disallowed_methods, reason = "the object has just been checked")]
+        Ok(WritableResource::unchecked(reader, resource, id))
     }
 
     async fn find_visible_row(
@@ -300,7 +324,15 @@ impl Store {
     pub async fn visibility_set(&self, target: &WritableResource, to: Visibility) -> Result<(), StoreError> {
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
+        let was_private = "SELECT FROM deployments WHERE tenant_name = $1 AND id = $2 AND visibility = 'private'";
+        let was_private = transaction
+            .read_opt(was_private, &[&target.tenant, &target.id])
+            .await?
+            .is_some();
         widen_visibility(&transaction, target, to).await?;
+        if was_private && target.resource == Resource::DEPLOYMENTS {
+            crate::children::align_private_components(&transaction, target).await?;
+        }
         transaction.commit().await
     }
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio_postgres::types::{FromSqlOwned, Json};
 use uuid::Uuid;
 
+use crate::access::id_if_visible;
 use crate::access::{reserve_id, row_visible_condition, widen_visibility};
 use crate::connection::Transaction;
 use crate::events::{insert_events, insert_system_execution};
@@ -274,17 +275,26 @@ impl Store {
             .ok_or_else(|| StoreError::not_found("Blueprint", id))?;
         // A deployment that is being updated still needs its previous blueprint, because a failed update rolls back to
         // it.
-        let names = "SELECT string_agg(id, ',' ORDER BY created_at) FROM deployments WHERE blueprint_row_id = $1
-            OR row_id IN (SELECT deployment_row_id FROM deployment_updates WHERE former_blueprint_row_id = $1)";
-        let row = transaction.read_one(names, &[&row_id]).await?;
+        let user = target.reader().user;
+        let name = id_if_visible("d", "$2", "$3");
+        let names = format!(
+            "SELECT string_agg({name}, ',' ORDER BY created_at) FROM deployments d WHERE blueprint_row_id = $1
+            OR row_id IN (SELECT deployment_row_id FROM deployment_updates WHERE former_blueprint_row_id = $1)"
+        );
+        let row = transaction.read_one(&names, &[&row_id, &tenant, &user]).await?;
         if let Some(deployments) = row.get::<_, Option<String>>(0) {
             return Err(StoreError::InUse(format!(
                 "Can't delete blueprint {id} - There exist deployments for this blueprint; Deployments ids: {deployments}"
             )));
         }
-        let names = "SELECT string_agg(b.id, ', ' ORDER BY b.created_at) FROM blueprints b JOIN blueprints own ON own.row_id = $1
-            WHERE b.plan -> 'imported_blueprints' ? own.id AND (b.tenant_name = own.tenant_name OR own.visibility = 'global')";
-        let row = transaction.read_one(names, &[&row_id]).await?;
+        let name = id_if_visible("b", "$2", "$3");
+        let names = format!(
+            "SELECT string_agg({name}, ', ' ORDER BY b.created_at)
+            FROM blueprints b JOIN blueprints own ON own.row_id = $1
+            WHERE b.plan -> 'imported_blueprints' ? own.id
+                AND (b.tenant_name = own.tenant_name OR own.visibility = 'global')"
+        );
+        let row = transaction.read_one(&names, &[&row_id, &tenant, &user]).await?;
         let importing: Option<String> = row.get(0);
         if let Some(importing) = importing.filter(|_| !force) {
             return Err(StoreError::Imported(format!(

@@ -2,10 +2,42 @@
 
 use serde_json::Value;
 
+use crate::WritableResource;
 use crate::access::row_visible_condition;
 use crate::connection::Transaction;
 use crate::execution_ownership::ClaimedExecution;
 use crate::{Store, StoreError, TenantUser};
+
+/// The label that names the node instance that has created a deployment as its component.
+pub const COMPONENT_LABEL: &str = "csys-component-instance";
+
+/// Gives the private children of a deployment's components, at any depth, that deployment's owner and visibility.
+/// Otherwise a user who may uninstall the deployment would not find them.
+pub(crate) async fn align_private_components(
+    transaction: &Transaction<'_>,
+    parent: &WritableResource,
+) -> Result<(), StoreError> {
+    let sql = "WITH RECURSIVE root AS (SELECT * FROM deployments WHERE tenant_name = $1 AND id = $2),
+        below (id) AS (SELECT id FROM root UNION SELECT c.id FROM below b JOIN deployments c ON c.tenant_name = $1
+            AND c.visibility = 'private' AND c.labels @> jsonb_build_array(jsonb_build_object('key', $3::text),
+                jsonb_build_object('key', 'csys-obj-parent', 'value', b.id)))
+        UPDATE deployments d SET created_by = root.created_by,
+            visibility = CASE root.visibility WHEN 'private' THEN 'private' ELSE 'tenant' END
+        FROM root WHERE d.tenant_name = $1 AND d.id <> $2 AND d.id IN (SELECT id FROM below)
+        RETURNING d.id, d.visibility,
+            (SELECT b.id FROM blueprints b WHERE b.row_id = d.blueprint_row_id AND b.visibility = 'private')";
+    for row in transaction
+        .write_rows(sql, &[&parent.tenant(), &parent.id(), &COMPONENT_LABEL])
+        .await?
+    {
+        if let (child, "tenant", Some(blueprint)) = (row.get::<_, &str>(0), row.get(1), row.get::<_, Option<&str>>(2)) {
+            return Err(StoreError::Illegal(format!(
+                "the component `{child}` has the private blueprint `{blueprint}`: share that first"
+            )));
+        }
+    }
+    Ok(())
+}
 
 /// The installed instances of one node.
 #[derive(Debug, Clone)]
@@ -55,19 +87,19 @@ impl Store {
         Ok(rows.into_iter().map(node).collect())
     }
 
-    /// Returns the row ID of the user who started an execution, and the child deployments of the execution's
-    /// deployment.
+    /// Returns the child deployments of an execution's deployment.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
-    pub async fn children_of(&self, claim: &ClaimedExecution) -> Result<(i32, Vec<String>), StoreError> {
+    pub async fn children_of(&self, claim: &ClaimedExecution) -> Result<Vec<String>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT e.created_by, ARRAY(SELECT c.id FROM deployments c WHERE c.tenant_name = d.tenant_name AND c.row_id <> d.row_id
+        let sql = "SELECT ARRAY(SELECT c.id FROM deployments c
+            WHERE c.tenant_name = d.tenant_name AND c.row_id <> d.row_id
                 AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', d.id)) ORDER BY c.id)
             FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id WHERE e.id = $1 AND e.owner_epoch = $2";
         let row = client.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
         let row = row.ok_or(StoreError::Fenced(claim.id))?;
-        Ok((row.get(0), row.get(1)))
+        Ok(row.get(0))
     }
 
     /// Returns the child deployments of a deployment's components.

@@ -3,9 +3,10 @@
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::access::{id_if_visible, row_visible_condition};
 use crate::connection::Transaction;
 use crate::execution_ownership::fence;
-use crate::{ClaimedExecution, Store, StoreError};
+use crate::{ClaimedExecution, Store, StoreError, TenantUser, WritableResource};
 
 /// A dependency of one deployment on another.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -144,21 +145,28 @@ impl Store {
         client.write(sql, &[&source_row, &creator, &target]).await.map(drop)
     }
 
-    /// Returns the IDs and display names of the deployments that depend on this deployment or have it as their
-    /// environment.
+    /// Returns the IDs and display names of the visible deployments that depend on this deployment or have it as
+    /// their environment.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn deployment_consumers(&self, deployment_row: i64) -> Result<Vec<(String, String)>, StoreError> {
+    pub async fn deployment_consumers(
+        &self,
+        reader: &TenantUser,
+        deployment_row: i64,
+    ) -> Result<Vec<(String, String)>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT s.id, s.display_name FROM deployments t
+        let is_visible = row_visible_condition("s", "$2", "$3");
+        let sql = format!("SELECT s.id, s.display_name FROM deployments t
                 JOIN inter_deployment_dependencies i ON i.target_id = t.id AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
                 JOIN deployments s ON s.row_id = i.source_row_id
-            WHERE t.row_id = $1 AND s.row_id <> $1
+            WHERE t.row_id = $1 AND s.row_id <> $1 AND {is_visible}
             UNION SELECT s.id, s.display_name FROM deployments t JOIN deployments s ON s.tenant_name = t.tenant_name
                 AND s.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
-            WHERE t.row_id = $1 AND s.row_id <> $1 ORDER BY 1";
-        let rows = client.read(sql, &[&deployment_row]).await?;
+            WHERE t.row_id = $1 AND s.row_id <> $1 AND {is_visible} ORDER BY 1");
+        let rows = client
+            .read(&sql, &[&deployment_row, &reader.tenant, &reader.user])
+            .await?;
         Ok(rows.into_iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
@@ -286,26 +294,33 @@ pub(crate) async fn insert_dependencies(
 /// - children, if `with_children` is set because they are removed too.
 pub(crate) async fn reject_if_depended_on(
     transaction: &Transaction<'_>,
-    (deployment_row, deployment): (i64, &str),
+    (deployment_row, target): (i64, &WritableResource),
     workflow: Option<&str>,
     with_children: bool,
 ) -> Result<(), StoreError> {
     if workflow.is_some_and(|workflow| !DISRUPTIVE_WORKFLOWS.contains(&workflow)) {
         return Ok(());
     }
-    let children = "SELECT t.id, c.id FROM deployments t JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
+    let deployment = target.id();
+    let user = target.reader().user;
+    let child = id_if_visible("c", "t.tenant_name", "$5");
+    let children = format!(
+        "SELECT t.id, {child} FROM deployments t
+        JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
             AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
         WHERE t.row_id = $1 AND NOT $3 AND NOT ($4 AND EXISTS (SELECT FROM inter_deployment_dependencies i
             WHERE i.source_row_id = $1 AND i.target_id = c.id AND i.dependency_creator LIKE 'component.%'))
-        ORDER BY c.created_at LIMIT $2";
+        ORDER BY c.created_at LIMIT $2"
+    );
     let children = transaction
         .read(
-            children,
+            &children,
             &[
                 &deployment_row,
                 &MAX_LISTED_DEPENDENTS,
                 &with_children,
                 &workflow.is_some(),
+                &user,
             ],
         )
         .await?;
@@ -316,7 +331,9 @@ pub(crate) async fn reject_if_depended_on(
             format!("Deployment `{parent}` is the parent of deployment {child}")
         })
         .collect();
-    let using = "SELECT i.dependency_creator, coalesce(s.id, 'EXTERNAL:' || i.external_source::text)
+    let is_visible = row_visible_condition("s", "t.tenant_name", "$5");
+    let using = format!("SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
+            WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END
         FROM deployments t JOIN inter_deployment_dependencies i ON i.target_id = t.id
             AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
         LEFT JOIN deployments s ON s.row_id = i.source_row_id
@@ -326,15 +343,16 @@ pub(crate) async fn reject_if_depended_on(
             AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')
             AND NOT ($3 AND i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL AND NOT EXISTS (
                 SELECT FROM node_instances n WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted')))
-        GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4";
+        GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4");
     let is_uninstall = workflow == Some("uninstall");
-    let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] = [
+    let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 5] = [
         &deployment_row,
         &DISRUPTIVE_WORKFLOWS.as_slice(),
         &is_uninstall,
         &MAX_LISTED_DEPENDENTS,
+        &user,
     ];
-    let using = transaction.read(using, &parameters).await?;
+    let using = transaction.read(&using, &parameters).await?;
     dependents.extend(using.iter().map(|row| describe_dependent(row.get(0), row.get(1))));
     if dependents.is_empty() {
         return Ok(());
@@ -355,7 +373,10 @@ pub(crate) async fn reject_if_depended_on(
 }
 
 /// Describes for an error message which deployment is the dependent, and in which node.
-fn describe_dependent(creator: &str, source: &str) -> String {
+fn describe_dependent(creator: &str, source: Option<&str>) -> String {
+    let Some(source) = source else {
+        return "A deployment that you cannot see uses the current deployment".into();
+    };
     let mut parts = creator.split('.');
     let (kind, node) = (
         parts.next().unwrap_or_default(),

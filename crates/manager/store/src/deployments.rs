@@ -203,6 +203,16 @@ impl Store {
                 ],
             )
             .await?;
+        if creator.is_some() {
+            let is_private = "SELECT FROM deployments WHERE tenant_name = $1 AND id = $2 AND visibility = 'private'";
+            if transaction
+                .read_opt(is_private, &[&target.tenant(), &target.id()])
+                .await?
+                .is_some()
+            {
+                crate::children::align_private_components(&transaction, target).await?;
+            }
+        }
         match changed {
             0 => Err(target.not_found()),
             _ => transaction.commit().await,
@@ -235,7 +245,7 @@ impl Store {
             )));
         }
         if !force {
-            reject_if_depended_on(&transaction, (row_id, id), None, false).await?;
+            reject_if_depended_on(&transaction, (row_id, target), None, false).await?;
         }
         let live = "SELECT string_agg(id, ', ') FROM node_instances
             WHERE deployment_row_id = $1 AND state NOT IN ('uninitialized', 'deleted')";

@@ -17,6 +17,9 @@ pub enum StoreError {
     /// The requested action is not allowed.
     #[error("{0}")]
     Illegal(String),
+    /// The user on whose behalf the change is made lacks a permission.
+    #[error("{0}")]
+    Forbidden(String),
     /// A deployment's deletion protection forbids the action.
     #[error("{0}")]
     Protected(String),

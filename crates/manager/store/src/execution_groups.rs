@@ -220,7 +220,7 @@ async fn insert_group_executions(
     mut executions: Vec<GroupExecution>,
 ) -> Result<(), StoreError> {
     // Each insert locks its deployment's row. Sorting gives all groups the same lock order.
-    executions.sort_by(|one, other| one.execution.deployment.cmp(&other.execution.deployment));
+    executions.sort_by(|one, other| one.execution.deployment.id().cmp(other.execution.deployment.id()));
     for member in &executions {
         insert_group_execution(transaction, member).await?;
     }
@@ -249,8 +249,8 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
             failed,
             &[
                 &new.id.0,
-                &new.tenant,
-                &new.deployment,
+                &new.deployment.tenant(),
+                &new.deployment.id(),
                 &new.workflow,
                 &new.parameters,
                 &reason,
@@ -264,7 +264,7 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
         )
         .await?;
     if failed == 0 {
-        return Err(StoreError::not_found("Deployment", &new.deployment));
+        return Err(StoreError::not_found("Deployment", new.deployment.id()));
     }
     let kind = EventKind::Event {
         event_type: "workflow_failed".into(),

@@ -35,6 +35,35 @@ impl Store {
         Ok(())
     }
 
+    /// Records that an execution's deployment has read a private or hidden value of `owner`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn used_secret_add(
+        &self,
+        id: ExecutionId,
+        owner: &str,
+        digest: &str,
+        encrypted: &[u8],
+    ) -> Result<(), StoreError> {
+        let sql = "INSERT INTO used_secrets SELECT deployment_row_id, $2, $3, $4 FROM executions
+            WHERE id = $1 AND deployment_row_id IS NOT NULL ON CONFLICT DO NOTHING";
+        let client = self.client().await?;
+        client.write(sql, &[&id.0, &digest, &owner, &encrypted]).await.map(drop)
+    }
+
+    /// Returns the encrypted values that a tenant's deployments have read, except those that `reader` owns.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn used_secrets(&self, tenant: &str, reader: Option<&str>) -> Result<Vec<Vec<u8>>, StoreError> {
+        let sql = "SELECT DISTINCT ON (s.digest) s.sealed FROM used_secrets s
+            JOIN deployments d ON d.row_id = s.deployment_row_id
+            WHERE d.tenant_name = $1 AND s.owner IS DISTINCT FROM $2";
+        let rows = self.client().await?.read(sql, &[&tenant, &reader]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+
     /// Returns the log contexts of those of the executions that exist.
     ///
     /// # Errors

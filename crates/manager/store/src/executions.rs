@@ -10,7 +10,7 @@ use crate::connection::Transaction;
 use crate::dependencies::reject_if_depended_on;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, WritableResource};
 
 /// The `NOTIFY` channel that wakes the managers.
 pub(crate) const EXECUTIONS_CHANNEL: &str = "executions";
@@ -20,9 +20,8 @@ pub(crate) const EXECUTIONS_CHANNEL: &str = "executions";
 pub struct NewExecution {
     /// The caller generates the ID, so that a repeated request can be detected.
     pub id: ExecutionId,
-    pub tenant: String,
-    /// Deployment ID.
-    pub deployment: String,
+    /// The deployment, with the proof that the creator may start executions on it.
+    pub deployment: WritableResource,
     /// A workflow of the deployment.
     pub workflow: String,
     /// Parameters, merged with the workflow's defaults.
@@ -185,14 +184,14 @@ impl Store {
 /// Creates an execution within a transaction. See [`Store::execution_create`].
 pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExecution) -> Result<(), StoreError> {
     // The lock on the deployment's row ensures that no other execution becomes active before the commit.
-    let deployment_row = lock_deployment(transaction, &new.tenant, &new.deployment).await?;
+    let deployment_row = lock_deployment(transaction, new.deployment.tenant(), new.deployment.id()).await?;
     if !new.ignore_dependents {
         let with_children = new.workflow == "uninstall" && new.parameters["recursive"] == Value::Bool(true);
-        let deployment = (deployment_row, new.deployment.as_str());
+        let deployment = (deployment_row, &new.deployment);
         reject_if_depended_on(transaction, deployment, Some(&new.workflow), with_children).await?;
     }
     if !new.force && new.workflow != "uninstall" {
-        reject_if_partially_updated(transaction, deployment_row, &new.deployment).await?;
+        reject_if_partially_updated(transaction, deployment_row, new.deployment.id()).await?;
     }
     let active = "SELECT id::text, workflow_id FROM executions WHERE deployment_row_id = $1
         AND status NOT IN ('terminated', 'failed', 'cancelled', 'scheduled') LIMIT 1";
@@ -224,7 +223,7 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
             insert,
             &[
                 &new.id.0,
-                &new.tenant,
+                &new.deployment.tenant(),
                 &deployment_row,
                 &new.workflow,
                 &new.parameters,

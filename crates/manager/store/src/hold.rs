@@ -16,7 +16,8 @@ pub(crate) const HELD_EXECUTIONS: &str = "(SELECT execution_id FROM recovery.hel
 const RELEASED: &str = "RECURSIVE selected(id) AS (
         SELECT execution_id FROM recovery.held_executions WHERE execution_id = ANY($1)
         UNION SELECT child.id FROM selected JOIN executions parent USING (id), recovery.held_executions held
-            JOIN executions child ON child.id = held.execution_id JOIN deployments d ON d.row_id = child.deployment_row_id
+            JOIN executions child ON child.id = held.execution_id
+            JOIN deployments d ON d.row_id = child.deployment_row_id
         WHERE child.execution_group_id = parent.id OR d.tenant_name = parent.tenant_name AND EXISTS (
             SELECT FROM inter_deployment_dependencies i WHERE i.source_row_id = parent.deployment_row_id
                 AND i.target_id = d.id AND i.dependency_creator LIKE 'component.%')),
@@ -116,11 +117,15 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn held_executions_cancel(&self, ids: &[ExecutionId]) -> Result<u64, StoreError> {
-        let sql = format!("WITH {RELEASED}, cancelled AS (
+        let sql = format!(
+            "WITH {RELEASED}, cancelled AS (
                 UPDATE executions SET status = CASE WHEN is_system_workflow THEN 'cancelling' ELSE 'cancelled' END,
-                    ended_at = CASE WHEN NOT is_system_workflow THEN now() END, owner = NULL, owner_epoch = owner_epoch + 1
-                FROM released WHERE id = execution_id AND status NOT IN ('terminated', 'failed', 'cancelled') RETURNING id)
-            SELECT pg_notify($2, id::text) FROM cancelled");
+                    ended_at = CASE WHEN NOT is_system_workflow THEN now() END,
+                    owner = NULL, owner_epoch = owner_epoch + 1
+                FROM released WHERE id = execution_id AND status NOT IN ('terminated', 'failed', 'cancelled')
+                RETURNING id)
+            SELECT pg_notify($2, id::text) FROM cancelled"
+        );
         let client = self.client().await?;
         client.write(&sql, &[&uuids(ids), &EXECUTIONS_CHANNEL]).await
     }

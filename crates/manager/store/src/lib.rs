@@ -80,7 +80,7 @@ pub use access::{TenantScope, Visibility, WritableResource};
 pub use agents::{AgentChange, AgentRow};
 pub use audit::{AuditCursor, AuditRecord};
 pub use blueprints::{BlueprintChange, NewBlueprint, StoredBlueprint};
-pub use children::NodeInstances;
+pub use children::{COMPONENT_LABEL, NodeInstances};
 pub use clock::ClockState;
 pub use coalescer::Coalescer;
 pub use dependencies::{ComputedDependency, NewDependency};

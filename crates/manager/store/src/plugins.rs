@@ -7,6 +7,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
+use crate::access::id_if_visible;
 use crate::access::row_visible_condition;
 use crate::connection::Transaction;
 use crate::{Store, StoreError, TenantUser, Visibility, WritableResource};
@@ -236,16 +237,21 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn plugin_blueprints(&self, plugin: &PluginRow) -> Result<Vec<String>, StoreError> {
+    pub async fn plugin_blueprints(&self, plugin: &PluginRow, user: &str) -> Result<Vec<String>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT CASE WHEN tenant_name = $1 THEN id ELSE tenant_name || '/' || id END FROM blueprints
+        let name = id_if_visible("b", "$1", "$4");
+        let sql = format!(
+            "SELECT CASE WHEN tenant_name = $1 THEN {name}
+                WHEN tenant_name = ANY(tenants_managed_by($4)) THEN tenant_name || '/' || id ELSE '(hidden)' END
+            FROM blueprints b
             WHERE (tenant_name = $1 OR $2) AND (plan->'deployment_plugins_to_install' @> $3
                 OR plan->'workflow_plugins_to_install' @> $3 OR plan->'host_agent_plugins_to_install' @> $3)
-            ORDER BY 1";
+            ORDER BY 1"
+        );
         let (name, version) = (&plugin.package.name, &plugin.package.version);
         let entry = serde_json::json!([{"package_name": name, "package_version": version}]);
         let is_global = plugin.visibility.is_global();
-        let found = client.read(sql, &[&plugin.tenant, &is_global, &entry]).await?;
+        let found = client.read(&sql, &[&plugin.tenant, &is_global, &entry, &user]).await?;
         Ok(found.iter().map(|row| row.get(0)).collect())
     }
 
@@ -273,6 +279,18 @@ impl Store {
             )
             .await?;
         Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+
+    /// Returns the uploads of a package that a tenant may use and that only a system administrator can have
+    /// provided.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn plugins_of_administrators(&self, tenant: &str, package: &str) -> Result<Vec<Uuid>, StoreError> {
+        let sql = "SELECT p.id FROM plugins p LEFT JOIN users u ON u.id = p.created_by
+            WHERE p.package_name = $2 AND (p.visibility = 'global' OR p.tenant_name = $1 AND u.role = 'sys_admin')";
+        let rows = self.client().await?.read(sql, &[&tenant, &package]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     /// Records the installation state of a plugin on a host.

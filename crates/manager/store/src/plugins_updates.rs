@@ -34,6 +34,7 @@ pub struct NewPluginsUpdate {
 /// A deployment of a blueprint whose plugins are about to be updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlueprintDeployment {
+    pub id: String,
     pub tenant: String,
     /// Whether a node uses another version of one of the new packages.
     pub is_outdated: bool,
@@ -103,13 +104,13 @@ impl Store {
         versions: &Value,
     ) -> Result<Vec<BlueprintDeployment>, StoreError> {
         let sql =
-            "SELECT d.tenant_name AS tenant, EXISTS (SELECT FROM nodes n, jsonb_path_query(n.plugins, '$[*]') used
+            "SELECT d.id, d.tenant_name AS tenant, EXISTS (SELECT FROM nodes n, jsonb_path_query(n.plugins, '$[*]') used
                 WHERE n.deployment_row_id = d.row_id
                     AND $3::jsonb ->> (used ->> 'package_name') <> used ->> 'package_version') AS is_outdated
             FROM blueprints b JOIN deployments d ON d.blueprint_row_id = b.row_id
             WHERE b.tenant_name = $1 AND b.id = $2";
         let rows = self.client().await?.read(sql, &[&tenant, &blueprint, versions]).await?;
-        let deployment = |row: tokio_postgres::Row| from_row! { row => BlueprintDeployment, tenant, is_outdated };
+        let deployment = |row: tokio_postgres::Row| from_row! { row => BlueprintDeployment, id, tenant, is_outdated };
         Ok(rows.into_iter().map(deployment).collect())
     }
 

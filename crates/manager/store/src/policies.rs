@@ -162,7 +162,7 @@ impl Store {
         };
         let mut client = self.client().await?;
         let transaction = client.transaction().await?;
-        let row = lock_deployment(&transaction, &first.tenant, &first.deployment).await?;
+        let row = lock_deployment(&transaction, first.deployment.tenant(), first.deployment.id()).await?;
         let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2
             WHERE ($4::text IS NULL OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
                 AND NOT EXISTS (SELECT FROM maintenance) AND NOT EXISTS (SELECT FROM restoration)

@@ -88,6 +88,14 @@ fn secret_from_row(row: &tokio_postgres::Row) -> SecretRow {
     }
 }
 
+impl SecretRow {
+    /// Returns the creator of a hidden or private secret.
+    #[must_use]
+    pub fn owner_if_protected(&self) -> Option<&str> {
+        (self.is_hidden || self.visibility == Visibility::PRIVATE).then_some(&self.creator)
+    }
+}
+
 impl Store {
     /// Stores a secret.
     ///
@@ -171,6 +179,20 @@ impl Store {
         );
         let rows = client.read(&sql, &[&tenants, &keys]).await?;
         Ok(rows.iter().map(secret_from_row).collect())
+    }
+
+    /// Returns the private and hidden secrets that a tenant's operations can read, except those of providers.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn secrets_protected(&self, tenant: &str) -> Result<Vec<SecretRow>, StoreError> {
+        let sql = format!(
+            "{SELECT_SECRETS} WHERE (s.tenant_name = $1 OR s.visibility = 'global')
+                AND (s.is_hidden_value OR s.visibility = 'private')"
+        );
+        let rows = self.client().await?.read(&sql, &[&tenant]).await?;
+        let secrets = rows.iter().map(secret_from_row);
+        Ok(secrets.filter(|secret| secret.provider.is_none()).collect())
     }
 
     /// Updates a secret.

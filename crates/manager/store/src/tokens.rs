@@ -16,6 +16,8 @@ pub struct TokenRow {
     /// Hex-encoded SHA-256 hash of the secret.
     pub secret_hash: String,
     pub expired: bool,
+    /// The execution and its tenant, if the token is confined to them.
+    pub execution: Option<(ExecutionId, String)>,
 }
 
 /// A token to store.
@@ -30,6 +32,8 @@ pub struct NewToken {
     pub description: Option<String>,
     /// Expiry time, or `None` if the token never expires.
     pub expires_at: Option<Timestamp>,
+    /// The execution and its tenant, for a token that is given to code that runs in that tenant.
+    pub execution: Option<(ExecutionId, String)>,
 }
 
 impl Store {
@@ -40,13 +44,16 @@ impl Store {
     pub async fn token_find(&self, id: &str) -> Result<Option<TokenRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT {USER_COLUMNS}, t.secret_hash, coalesce(t.expires_at < now(), false) AS expired
+            "SELECT {USER_COLUMNS}, t.secret_hash, t.execution_id, t.tenant_name,
+                coalesce(t.expires_at < now(), false) AS expired
              FROM tokens t JOIN users u ON u.id = t.user_id WHERE t.id = $1"
         );
         let row = client.read_opt(&sql, &[&id]).await?;
         Ok(row.map(|row| {
+            let execution: Option<uuid::Uuid> = row.get("execution_id");
+            let execution = execution.map(|id| (ExecutionId(id), row.get("tenant_name")));
             from_row! { row => TokenRow,
-                secret_hash, expired, user: user_from_row(&row)
+                secret_hash, expired, user: user_from_row(&row), execution: execution
             }
         }))
     }
@@ -67,12 +74,22 @@ impl Store {
             )
             .await
             .map_err(StoreError::from_read)?;
-        let insert =
-            "INSERT INTO tokens (id, user_id, secret_hash, description, expires_at) VALUES ($1, $2, $3, $4, $5)";
+        let insert = "INSERT INTO tokens (id, user_id, secret_hash, description, expires_at, execution_id, tenant_name)
+            VALUES ($1, $2, $3, $4, $5, $6, $7)";
+        let execution = new.execution.as_ref().map(|(id, _)| id.0);
+        let tenant = new.execution.as_ref().map(|(_, tenant)| tenant);
         transaction
             .execute(
                 insert,
-                &[&new.id, &new.user, &new.secret_hash, &new.description, &new.expires_at],
+                &[
+                    &new.id,
+                    &new.user,
+                    &new.secret_hash,
+                    &new.description,
+                    &new.expires_at,
+                    &execution,
+                    &tenant,
+                ],
             )
             .await
             .map_err(StoreError::from_read)?;

@@ -80,6 +80,18 @@ impl Store {
         Ok(())
     }
 
+    /// Returns the users who have a role in a tenant, directly or through a group.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn tenant_users(&self, tenant: &str) -> Result<Vec<UserRow>, StoreError> {
+        let sql = format!(
+            "SELECT {USER_COLUMNS} FROM users u WHERE u.id IN (SELECT user_id FROM tenant_roles WHERE tenant_name = $1)"
+        );
+        let rows = self.client().await?.read(&sql, &[&tenant]).await?;
+        Ok(rows.iter().map(user_from_row).collect())
+    }
+
     /// Creates a user.
     ///
     /// # Errors

@@ -92,7 +92,7 @@ impl Workdirs {
     pub fn start(options: WorkdirsOptions, tasks: &Tasks) -> std::io::Result<Self> {
         state_dir::initialize(&options.directories)?;
         let storage = Storage::new(&options.store, &options.files, &options.node.name);
-        let tree = Arc::new(ResourceTree::new(storage.clone()));
+        let tree = Arc::new(ResourceTree::new(storage.clone(), options.node.quota));
         options
             .files
             .serve_namespace(Arc::downgrade(&tree) as Weak<dyn Namespace>);

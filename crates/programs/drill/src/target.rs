@@ -191,6 +191,7 @@ fn unavailable(error: StoreError) -> Failure {
 async fn create_token(State(target): State<Arc<DrillTarget>>) -> Result<Json<DrillToken>, Failure> {
     let token = ApiToken::random();
     let new = NewToken {
+        execution: None,
         id: token.id().to_owned(),
         user: INITIAL_ADMIN_ID,
         secret_hash: token.secret_hash(),

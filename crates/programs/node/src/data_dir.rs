@@ -226,6 +226,18 @@ pub(crate) fn remove_leftovers(dir: &Path, tasks: &Tasks) -> Result<()> {
     Ok(())
 }
 
+/// Creates the directory for uploads in progress. Only the manager's account can enter it, also after an upgrade.
+pub(crate) fn create_uploads_dir(data_dir: &Path) -> anyhow::Result<std::path::PathBuf> {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = data_dir.join("uploads");
+    let create = || {
+        std::fs::create_dir_all(&dir)?;
+        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700))
+    };
+    create().with_context(|| format!("create {}", dir.display()))?;
+    Ok(dir)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -363,8 +363,7 @@ pub(crate) async fn start_node(
         let shutdown = services.shutdown();
         services.spawn("redirect", async move { shutdown.run_until(redirecting).await });
     }
-    let work_dir = config.data_dir.join("uploads");
-    std::fs::create_dir_all(&work_dir).with_context(|| format!("create {}", work_dir.display()))?;
+    let work_dir = crate::data_dir::create_uploads_dir(&config.data_dir)?;
     data_dir::remove_leftovers(&work_dir, services)?;
     let snapshots = Snapshots::start(
         SnapshotOptions {

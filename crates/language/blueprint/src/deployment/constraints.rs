@@ -12,6 +12,11 @@ const WRONG_TYPE: i32 = 105;
 
 /// Searches the manager's data for the entities that inputs of ID types refer to.
 pub trait EntitySearch {
+    /// Returns whether an input with constraints may be a call, because the caller checks its evaluated value.
+    fn checks_calls(&self) -> bool {
+        false
+    }
+
     /// Returns whether the deployment that the inputs belong to is known.
     fn has_deployment(&self) -> bool;
 
@@ -110,6 +115,9 @@ impl InputChecker<'_> {
     fn value(&self, value: &Value, type_name: Option<&str>) -> Result<(), BlueprintError> {
         let name = self.name;
         if !self.constraints.is_empty() && is_call(value) {
+            if self.search.is_some_and(EntitySearch::checks_calls) {
+                return Ok(());
+            }
             let message = format!(
                 "Input value {}, of input {name}, cannot contain an intrinsic function and also have constraints.",
                 python_literal(value)

@@ -88,8 +88,14 @@ pub fn deployment_plan(
     ids: &mut dyn IdSource,
 ) -> Result<DeploymentPlan, BlueprintError> {
     let inputs = inputs::resolve_inputs(plan, request, lookup.search())?;
-    let plan = evaluation::evaluate(plan, inputs, request.runtime_only)?;
-    secrets::check(&plan, lookup, request.runtime_only)?;
+    let has_calls = inputs.values().any(crate::functions::contains_calls);
+    let may_defer = has_calls && lookup.search().is_some_and(EntitySearch::checks_calls);
+    let (plan, runtime_only) = match evaluation::evaluate(plan, inputs.clone(), request.runtime_only) {
+        // A function needs the value of a secret that a component has passed as a reference.
+        Err(error) if may_defer => (evaluation::evaluate(plan, inputs, true).map_err(|_| error)?, true),
+        evaluated => (evaluated?, request.runtime_only),
+    };
+    secrets::check(&plan, lookup, runtime_only)?;
     let instances = expand_plan(&plan, &request.taken_ids, ids)?;
     let dependencies = deployment_dependencies(&plan, &instances)?;
     Ok(DeploymentPlan {

@@ -1,13 +1,13 @@
 //! Evaluates functions at run time, using the stored state of a deployment.
 
 use super::arguments::{Arguments, attribute_name};
-use super::call::{Call, FunctionName};
+use super::call::{Call, FunctionName, is_call};
 use super::compute;
 use super::engine::{CallResult, CallSite, Engine, EvaluationBudget, Scope};
 use super::plan_evaluator::{check_type, reject_unevaluated, unknown_input};
 use super::property;
 use super::python;
-use super::redact::redact_secrets;
+use super::redact::{redact_secrets, secret_parts};
 use super::storage::{Storage, StoredInstance};
 use super::value_path;
 use crate::{BlueprintError, ErrorClass, Map, Text, Value};
@@ -80,6 +80,25 @@ impl<'s> RuntimeEvaluator<'s> {
         let secrets = [&self.secrets[..], &self.storage.external_secrets()].concat();
         let message = redact_secrets(&error.message, &secrets);
         BlueprintError { message, ..error }
+    }
+
+    /// Marks the result of a string function as secret if it has changed or split a secret in its arguments.
+    fn mark_if_derived(&mut self, arguments: &[Value], result: &Value) {
+        let known = [&self.secrets[..], &self.storage.external_secrets()].concat();
+        let contains = |value: &Value, part: &str| value.as_str().is_some_and(|text| text.contains(part));
+        let is_changed =
+            |part: &String| arguments.iter().any(|argument| contains(argument, part)) && !contains(result, part);
+        if !secret_parts(&known).iter().any(is_changed) {
+            return;
+        }
+        let results = match result {
+            Value::List(items) => &items[..],
+            single => std::slice::from_ref(single),
+        };
+        for text in results.iter().filter_map(Value::as_str).map(Text::from) {
+            self.storage.add_derived_secret(&text);
+            self.secrets.push(text);
+        }
     }
 
     /// Looks up a path in properties or attributes, and evaluates each value along the path.
@@ -383,6 +402,9 @@ impl Engine for RuntimeEvaluator<'_> {
             }
             Arguments::Secret { name, path } => {
                 let key = python::text(name);
+                if self.storage.keeps_secret_reference(&key) {
+                    return Ok(CallResult::Deferred);
+                }
                 let secret = self.storage.secret(&key)?;
                 let missing =
                     || BlueprintError::new(ErrorClass::NotFound, format!("the secret '{key}' was not found"), "");
@@ -392,6 +414,14 @@ impl Engine for RuntimeEvaluator<'_> {
                     None => to_result(Value::String(secret)),
                     Some(path) => to_result(value_path::lookup_in_secret(&key, &secret, path)?),
                 }
+            }
+            Arguments::Capability([deployment, name, ..])
+                if call.name == FunctionName::GetCapability
+                    && self
+                        .storage
+                        .keeps_capability_reference(&python::text(deployment), &python::text(name)) =>
+            {
+                CallResult::Deferred
             }
             Arguments::Capability(path) => to_result(self.capability(call.name, path)?),
             Arguments::Label { key, index } => to_result(self.label(key, *index)?),
@@ -408,7 +438,12 @@ impl Engine for RuntimeEvaluator<'_> {
             }
             Arguments::Items(items) if call.name == FunctionName::Concat => result_or_deferred(compute::concat(items)?),
             Arguments::Items(items) => result_or_deferred(compute::merge(items)?),
-            Arguments::Strings(items) => to_result(compute::evaluate_string_function(call.name, items)?),
+            Arguments::Strings(items) if items.iter().any(is_call) => CallResult::Deferred,
+            Arguments::Strings(items) => {
+                let result = compute::evaluate_string_function(call.name, items)?;
+                self.mark_if_derived(items, &result);
+                to_result(result)
+            }
         })
     }
 }

@@ -73,6 +73,19 @@ pub trait Storage {
     /// If the store fails.
     fn secret(&self, name: &str) -> Result<Option<Text>, BlueprintError>;
 
+    /// Returns whether a call that reads this secret stays in the result, for another deployment to evaluate.
+    fn keeps_secret_reference(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Returns whether a call that reads this capability stays in the result, because it contains a secret.
+    fn keeps_capability_reference(&self, _deployment: &str, _name: &str) -> bool {
+        false
+    }
+
+    /// Reports a string that was computed from a secret, and so is a secret too.
+    fn add_derived_secret(&self, _value: &Text) {}
+
     /// Returns the secrets contained in values from other deployments. They must be redacted from errors.
     fn external_secrets(&self) -> Vec<Text> {
         Vec::new()

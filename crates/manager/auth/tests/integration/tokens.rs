@@ -15,6 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 async fn create_token(store: &Store, expires_at: Option<&str>) -> ApiToken {
     let token = ApiToken::random();
     let new = NewToken {
+        execution: None,
         id: token.id().into(),
         user: 0,
         secret_hash: token.secret_hash(),

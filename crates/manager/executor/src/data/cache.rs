@@ -1,7 +1,7 @@
 //! Caches the deployment data of one evaluation and tracks what is missing. This module does no I/O.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use conclave_blueprint::functions::{
@@ -100,6 +100,10 @@ pub(super) struct EvaluationCache<'d> {
     /// The private or hidden secrets, and the capabilities of deployments that contain such a secret.
     pub(super) protected: HashSet<DataKey>,
     pub(super) restriction: Cell<Restriction>,
+    /// Whether the calls that read protected secrets stay unevaluated.
+    keeps_references: Cell<bool>,
+    /// The strings that functions have computed from secrets.
+    pub(super) derived_secrets: RefCell<BTreeSet<Text>>,
     /// The deployments that functions have referenced.
     used: RefCell<HashSet<String>>,
     missing: RefCell<HashSet<DataKey>>,
@@ -120,6 +124,8 @@ impl<'d> EvaluationCache<'d> {
             secrets_elsewhere: Vec::new(),
             protected: HashSet::new(),
             restriction: Cell::default(),
+            keeps_references: Cell::default(),
+            derived_secrets: RefCell::default(),
             used: RefCell::default(),
             missing: RefCell::default(),
         }
@@ -133,7 +139,20 @@ impl<'d> EvaluationCache<'d> {
     /// Returns every secret that was read, directly or through a capability.
     pub(super) fn secrets_read(&self) -> Vec<Text> {
         let own = self.secrets.values().filter_map(|secret| secret.clone().ok().flatten());
-        own.chain(self.secrets_elsewhere.iter().cloned()).collect()
+        let others = self.secrets_elsewhere.iter().cloned();
+        own.chain(others).chain(self.derived_secrets.borrow().clone()).collect()
+    }
+
+    /// Runs an evaluation whose result is passed to a child deployment, which reads protected secrets itself.
+    pub(super) fn keeping_references<T>(&self, evaluate: impl FnOnce() -> T) -> T {
+        self.keeps_references.set(true);
+        let result = evaluate();
+        self.keeps_references.set(false);
+        result
+    }
+
+    fn keeps_reference(&self, key: &DataKey) -> bool {
+        self.keeps_references.get() && self.restriction.get() == Restriction::None && self.protected.contains(key)
     }
 
     /// Returns and clears the deployments that functions have referenced.
@@ -328,6 +347,18 @@ impl Storage for EvaluationCache<'_> {
         }
         let cached = self.secrets.get(name).cloned();
         cached.unwrap_or_else(|| Err(self.miss(DataKey::Secret(name.to_owned()))))
+    }
+
+    fn keeps_secret_reference(&self, name: &str) -> bool {
+        self.keeps_reference(&DataKey::Secret(name.to_owned()))
+    }
+
+    fn keeps_capability_reference(&self, deployment: &str, name: &str) -> bool {
+        self.keeps_reference(&DataKey::Capability(deployment.to_owned(), name.to_owned()))
+    }
+
+    fn add_derived_secret(&self, value: &Text) {
+        self.derived_secrets.borrow_mut().insert(value.clone());
     }
 
     fn external_secrets(&self) -> Vec<Text> {

@@ -12,6 +12,8 @@ use serde_json::{Map, Value, json};
 
 use super::cache::{EvaluationCache, Node};
 
+const COMPONENT_OPERATIONS: &str = "cloudify_types.component";
+
 /// Returns the IDs of the instances that an operation works on.
 pub(super) fn instances(task: &OperationTask) -> Vec<String> {
     match &task.relationship {
@@ -67,7 +69,7 @@ pub(super) fn call(
     let mut described = plugin.describe();
     let properties = evaluated(&declared["properties"], &context, cache)?;
     described.insert("properties".into(), properties);
-    let fields = json!({
+    let mut fields = json!({
         "task_id": id.to_string(), "task_name": task.function, "execution_id": claim.id.to_string(),
         "workflow_id": claim.workflow, "deployment_id": claim.deployment,
         // Parameters that contain a secret are stored with their functions unevaluated.
@@ -80,6 +82,9 @@ pub(super) fn call(
         "deployment_resource_tags": evaluated(&facts.resource_tags, &EvaluationContext::default(), cache)?,
         "runtime_only_evaluation": facts.runtime_only_evaluation,
     });
+    if task.function.starts_with(COMPONENT_OPERATIONS) {
+        fields["resource_config_for_child"] = config_for_child(task, &context, cache)?;
+    }
     Ok(OperationCall {
         context: OperationContext {
             task_id: Some(id.to_string()),
@@ -102,6 +107,17 @@ pub(super) fn call(
         plugin,
         token: token.to_owned(),
     })
+}
+
+/// Returns a component's `resource_config` with references in place of private and hidden secrets.
+fn config_for_child(
+    task: &OperationTask,
+    context: &EvaluationContext,
+    cache: &EvaluationCache<'_>,
+) -> Result<Value, BlueprintError> {
+    let properties = &cache.node_row(&task.node)?.row.properties;
+    let evaluate = |values: &Value| cache.keeping_references(|| evaluated(&values["resource_config"], context, cache));
+    Ok(json!({"inputs": evaluate(&task.inputs)?, "properties": evaluate(properties)?}))
 }
 
 fn object(value: Value) -> Map<String, Value> {
@@ -146,6 +162,7 @@ fn plugin(declared: &Value, task: &OperationTask, claim: &ClaimedExecution) -> P
         package_version: field("package_version"),
         source: field("source"),
         install_arguments: field("install_arguments"),
+        allowed_uploads: None,
     }
 }
 

@@ -3,7 +3,7 @@
 //! Data that does not change during an execution is read once. Instances, secrets and the capabilities of other
 //! deployments are read when a function needs them. Functions are evaluated in rounds: [`EvaluationCache`] evaluates
 //! with the data loaded so far and records what is missing. This module then loads that data and repeats the
-//! evaluation.
+//! evaluation. Capabilities recurse through these steps, so the large ones are boxed to keep the stack small.
 
 mod cache;
 mod call;
@@ -13,15 +13,15 @@ mod runtime_properties;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use conclave_auth::Principal;
 use conclave_blueprint::functions::{
     EvaluationContext, MASK, evaluate, evaluate_capabilities, evaluate_outputs, not_found,
 };
 use conclave_blueprint::{BlueprintError, ErrorClass, Map as PlanMap, Text, Value as PlanValue};
 use conclave_operations::{NodeWithInstance, OperationCall};
 use conclave_secrets::{SecretError, Secrets};
-use conclave_store::{
-    ClaimedExecution, DeploymentInfo, SecretRow, Store, StoreError, StoredBlueprint, TenantUser, Visibility,
-};
+use conclave_store::InstanceRow;
+use conclave_store::{ClaimedExecution, DeploymentInfo, SecretRow, Store, StoreError, StoredBlueprint, TenantUser};
 use conclave_types::{ExecutionId, OperationId};
 use conclave_workflow::OperationTask;
 use futures::future::BoxFuture;
@@ -29,6 +29,7 @@ use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 
 use self::cache::{DataKey, EvaluationCache, Nodes, map, nodes};
+use crate::PropertyMask;
 use crate::secret_mask::mask_in_log;
 
 /// Number of rounds in which instances are loaded individually. An evaluation that needs more instances after that is
@@ -38,6 +39,8 @@ const SELECTIVE_LOAD_ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 100;
 /// Maximum length of a chain of deployments whose capabilities refer to each other.
 const MAX_CAPABILITY_DEPTH: usize = 20;
+
+type SecretValue = Result<Option<Text>, BlueprintError>;
 
 /// Evaluated capabilities of one deployment.
 #[derive(Default)]
@@ -50,16 +53,39 @@ struct EvaluatedCapabilities {
     protected: Vec<String>,
 }
 
-/// The recipient of evaluated values.
-#[derive(Clone, Default)]
+/// The recipient of evaluated values. It decides which secrets they may contain.
+#[derive(Clone)]
 pub enum Audience {
-    /// The manager itself, or a reader of values that the blueprint chooses to expose.
-    #[default]
-    Unrestricted,
+    /// The manager itself, which must not show the values to a user.
+    Manager,
+    /// The readers of the outputs and capabilities that a blueprint publishes.
+    Published,
     /// The operations of an execution. The secrets that they receive are masked in the execution log.
     Execution(ExecutionId),
-    /// A user. Each hidden secret for which the predicate returns false is replaced by a mask.
-    User(Arc<dyn Fn(&SecretRow) -> bool + Send + Sync>),
+    /// The caller of a request. A secret that the caller may not read is masked before any function receives it.
+    Caller(Arc<Principal>),
+    /// Every user who can see the deployment.
+    AnyReader,
+}
+
+impl Audience {
+    fn execution(&self) -> Option<ExecutionId> {
+        match self {
+            Self::Execution(id) => Some(*id),
+            Self::Caller(principal) => principal.execution.as_ref().map(|(id, _)| *id),
+            Self::Manager | Self::Published | Self::AnyReader => None,
+        }
+    }
+
+    fn may_read(&self, secret: &SecretRow) -> bool {
+        match self {
+            Self::Manager | Self::Published | Self::Execution(_) => true,
+            Self::Caller(principal) => {
+                !secret.is_hidden || principal.execution.is_some() || principal.can_access_protected(secret)
+            }
+            Self::AnyReader => secret.owner_if_protected().is_none(),
+        }
+    }
 }
 
 /// A value whose functions are evaluated.
@@ -68,7 +94,7 @@ pub struct Evaluated {
     /// The secrets that the value may contain.
     pub secrets: Vec<Text>,
     /// Whether any of those secrets is private or hidden.
-    pub(crate) is_protected: bool,
+    pub is_protected: bool,
 }
 
 /// Error from evaluating deployment data.
@@ -111,6 +137,7 @@ pub struct DeploymentData {
     /// The deployments that are already stored as dependencies of this one.
     stored_dependencies: Mutex<HashSet<String>>,
     audience: Audience,
+    property_mask: OnceCell<PropertyMask>,
     /// The secret values that the execution's log is known to mask.
     masked: Mutex<HashSet<String>>,
 }
@@ -125,17 +152,20 @@ impl DeploymentData {
         secrets: &Secrets,
         reader: TenantUser,
         deployment: &str,
+        audience: Audience,
     ) -> Result<Self, StoreError> {
         let facts = store.deployment_info_get(&reader.tenant, deployment).await?;
-        Ok(Self::new(store, secrets, reader, facts, 0))
+        Ok(Self::planned(store, secrets, reader, facts, audience))
     }
 
     /// Returns the data of a deployment that is about to be created, and has no nodes or instances yet.
-    pub fn planned(store: &Store, secrets: &Secrets, reader: TenantUser, facts: DeploymentInfo) -> Self {
-        Self::new(store, secrets, reader, facts, 0)
-    }
-
-    fn new(store: &Store, secrets: &Secrets, reader: TenantUser, facts: DeploymentInfo, depth: usize) -> Self {
+    pub fn planned(
+        store: &Store,
+        secrets: &Secrets,
+        reader: TenantUser,
+        facts: DeploymentInfo,
+        audience: Audience,
+    ) -> Self {
         Self {
             store: store.clone(),
             secrets: secrets.clone(),
@@ -143,9 +173,10 @@ impl DeploymentData {
             facts,
             nodes: OnceCell::new(),
             former_blueprints: OnceCell::new(),
-            depth,
+            depth: 0,
             stored_dependencies: Mutex::default(),
-            audience: Audience::default(),
+            audience,
+            property_mask: OnceCell::new(),
             masked: Mutex::default(),
         }
     }
@@ -160,14 +191,90 @@ impl DeploymentData {
             tenant: claim.tenant.clone(),
             user: claim.creator.clone(),
         };
-        let data = Self::load(store, secrets, reader, &claim.deployment).await?;
-        Ok(data.with_audience(Audience::Execution(claim.id)))
+        Self::load(store, secrets, reader, &claim.deployment, Audience::Execution(claim.id)).await
     }
 
-    /// Sets the recipient of the values.
-    #[must_use]
-    pub fn with_audience(self, audience: Audience) -> Self {
-        Self { audience, ..self }
+    /// Evaluates a value that is stored where every reader of the deployment sees it. The result lists a secret also
+    /// if the value contains one from a runtime property.
+    pub(crate) async fn evaluate_for_storage(&self, value: &Value) -> Result<Evaluated, DataError> {
+        let context = EvaluationContext::default();
+        let for_readers = self.for_other(self.facts.clone(), Audience::AnyReader, self.depth);
+        let masked = for_readers.evaluate(value, &context).await;
+        match (self.evaluate_with_secrets(value, &context).await, masked) {
+            (Err(error @ DataError::Store(_)), _) | (_, Err(error @ DataError::Store(_))) => Err(error),
+            // Only the error of the masked evaluation may be shown.
+            (Err(_), Err(error)) => Err(error),
+            (Err(_), Ok(_)) => {
+                let message = "a function fails on the value of a secret";
+                Err(DataError::Value(BlueprintError::new(
+                    ErrorClass::FunctionEvaluation,
+                    message,
+                    "",
+                )))
+            }
+            (Ok(evaluated), Ok(masked)) if masked == evaluated.value => Ok(evaluated),
+            (Ok(mut evaluated), _) => {
+                let text = evaluated.value.as_str().map(Text::from);
+                evaluated
+                    .secrets
+                    .push(text.unwrap_or_else(|| evaluated.value.to_string().into()));
+                Ok(evaluated)
+            }
+        }
+    }
+
+    /// Evaluates an input of a child deployment. The calls that read private or hidden secrets stay in the result.
+    ///
+    /// # Errors
+    /// Fails if a function cannot be evaluated or the database cannot be read.
+    pub async fn evaluate_for_child(&self, value: &Value, context: &EvaluationContext) -> Result<Value, DataError> {
+        let value = PlanValue::from(value);
+        let work = |cache: &EvaluationCache<'_>| cache.keeping_references(|| evaluate(&value, context, cache));
+        Ok(self.evaluate_in_rounds(&mut self.new_cache(), work).await?.to_json())
+    }
+
+    fn for_other(&self, facts: DeploymentInfo, audience: Audience, depth: usize) -> Self {
+        Self {
+            depth,
+            ..Self::planned(&self.store, &self.secrets, self.reader.clone(), facts, audience)
+        }
+    }
+
+    /// Masks what the audience may not read in runtime properties. Another deployment's are read only through its
+    /// capabilities, which it publishes.
+    fn for_audience(&self, mut rows: Vec<InstanceRow>) -> BoxFuture<'_, Result<Vec<InstanceRow>, StoreError>> {
+        Box::pin(async move {
+            let principal = match &self.audience {
+                Audience::Caller(principal) if self.depth == 0 => Some(&**principal),
+                Audience::AnyReader if self.depth == 0 => None,
+                _ => return Ok(rows),
+            };
+            let load = || PropertyMask::load(&self.store, &self.secrets, principal, &self.facts.tenant);
+            let mask = self.property_mask.get_or_try_init(load).await?;
+            for row in &mut rows {
+                mask.apply(&mut row.runtime_properties);
+            }
+            Ok(rows)
+        })
+    }
+
+    /// Masks a value in the log of the audience's execution. If it has an `owner`, it is also masked for other users in
+    /// runtime properties.
+    fn mask_in_execution_log<'a>(
+        &'a self,
+        value: &'a str,
+        owner: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let masked = || self.masked.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(id) = self.audience.execution()
+                && !masked().contains(value)
+            {
+                mask_in_log(&self.store, &self.secrets, id, value, owner).await?;
+                masked().insert(value.to_owned());
+            }
+            Ok(())
+        })
     }
 
     /// Evaluates the functions in an instance's runtime properties. Functions that need a private or hidden secret are
@@ -336,6 +443,12 @@ impl DeploymentData {
             let outcome = work(cache);
             let missing = cache.take_missing();
             if missing.is_empty() {
+                let derived = cache.derived_secrets.borrow().clone();
+                // A value may be derived from several users' secrets, so it belongs to none of them.
+                let owner = (!cache.protected.is_empty()).then_some("");
+                for value in derived {
+                    self.mask_in_execution_log(&value, owner).await?;
+                }
                 return outcome.map_err(DataError::Value);
             }
             self.load_missing(cache, missing, round).await?;
@@ -362,10 +475,7 @@ impl DeploymentData {
                         .store
                         .secret_get(&self.reader.tenant, &self.reader.user, &name)
                         .await?;
-                    if row
-                        .as_ref()
-                        .is_some_and(|row| row.is_hidden || row.visibility == Visibility::PRIVATE)
-                    {
+                    if row.as_ref().is_some_and(|row| row.owner_if_protected().is_some()) {
                         cache.protected.insert(DataKey::Secret(name.clone()));
                     }
                     let value = self.secret(row.as_ref()).await?;
@@ -380,7 +490,7 @@ impl DeploymentData {
                     cache.groups.insert(id, members);
                 }
                 DataKey::Consumers => {
-                    let consumers = self.store.deployment_consumers(self.facts.row_id).await?;
+                    let consumers = self.store.deployment_consumers(&self.reader, self.facts.row_id).await?;
                     let pairs = consumers.into_iter().map(|(id, name)| (id.into(), name.into()));
                     cache.consumers = Some(pairs.collect());
                 }
@@ -388,18 +498,19 @@ impl DeploymentData {
             }
         }
         if round >= SELECTIVE_LOAD_ROUNDS && !(instances.is_empty() && of_nodes.is_empty()) {
-            cache.add_all_instances(self.store.instances_of_nodes(self.facts.row_id, None).await?);
+            let found = self.store.instances_of_nodes(self.facts.row_id, None).await?;
+            cache.add_all_instances(self.for_audience(found).await?);
         } else {
             if !instances.is_empty() {
                 let found = self.store.instances_with_hosts(&self.facts, &instances).await?;
-                cache.add_instances(&instances, found);
+                cache.add_instances(&instances, self.for_audience(found).await?);
             }
             if !of_nodes.is_empty() {
                 let found = self
                     .store
                     .instances_of_nodes(self.facts.row_id, Some(&of_nodes))
                     .await?;
-                cache.add_instances_of(&of_nodes, found);
+                cache.add_instances_of(&of_nodes, self.for_audience(found).await?);
             }
         }
         for (deployment, names) in capabilities {
@@ -418,31 +529,27 @@ impl DeploymentData {
 
     /// Returns the value of a secret that is visible to the reader. The inner error means that the secret exists but
     /// cannot be read.
-    async fn secret(&self, row: Option<&SecretRow>) -> Result<Result<Option<Text>, BlueprintError>, StoreError> {
-        let Some(row) = row else { return Ok(Ok(None)) };
-        if row.is_hidden && matches!(&self.audience, Audience::User(may_read) if !may_read(row)) {
-            return Ok(Ok(Some(MASK.into())));
-        }
-        match self.secrets.value(row).await {
-            Ok(None) => Ok(Ok(None)),
-            Ok(Some(value)) => {
-                let masked = || self.masked.lock().unwrap_or_else(PoisonError::into_inner);
-                if let Audience::Execution(id) = self.audience
-                    && !masked().contains(&value)
-                {
-                    mask_in_log(&self.store, &self.secrets, id, &value).await?;
-                    masked().insert(value.clone());
-                }
-                Ok(Ok(Some(value.into())))
+    fn secret<'a>(&'a self, row: Option<&'a SecretRow>) -> BoxFuture<'a, Result<SecretValue, StoreError>> {
+        Box::pin(async move {
+            let Some(row) = row else { return Ok(Ok(None)) };
+            if !self.audience.may_read(row) {
+                return Ok(Ok(Some(MASK.into())));
             }
-            Err(SecretError::Store(error)) => Err(error),
-            Err(SecretError::Unavailable(reason)) => Err(StoreError::Unavailable(reason)),
-            Err(error) => Ok(Err(BlueprintError::new(
-                ErrorClass::FunctionEvaluation,
-                error.to_string(),
-                "",
-            ))),
-        }
+            match self.secrets.value(row).await {
+                Ok(None) => Ok(Ok(None)),
+                Ok(Some(value)) => {
+                    self.mask_in_execution_log(&value, row.owner_if_protected()).await?;
+                    Ok(Ok(Some(value.into())))
+                }
+                Err(SecretError::Store(error)) => Err(error),
+                Err(SecretError::Unavailable(reason)) => Err(StoreError::Unavailable(reason)),
+                Err(error) => Ok(Err(BlueprintError::new(
+                    ErrorClass::FunctionEvaluation,
+                    error.to_string(),
+                    "",
+                ))),
+            }
+        })
     }
 
     /// Evaluates capabilities in the context of another deployment. The future is boxed because capabilities can refer
@@ -474,8 +581,7 @@ impl DeploymentData {
                 }
                 Err(error) => return Err(error),
             };
-            let other = Self::new(&self.store, &self.secrets, self.reader.clone(), facts, self.depth + 1)
-                .with_audience(self.audience.clone());
+            let other = self.for_other(facts, self.audience.clone(), self.depth + 1);
             let mut result = EvaluatedCapabilities::default();
             for name in names {
                 let value = match other.facts.capabilities.get(&name) {

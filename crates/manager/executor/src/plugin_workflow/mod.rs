@@ -224,6 +224,7 @@ impl Run {
             inputs: object(parameters),
             subject: Subject::Deployment,
             plugin: PluginSpec {
+                allowed_uploads: None,
                 tenant: claim.tenant.clone(),
                 deployment: claim.deployment.clone(),
                 blueprint: claim.blueprint.clone(),

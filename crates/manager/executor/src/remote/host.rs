@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use conclave_agent_manager::AgentConfig;
 use conclave_agent_protocol::STOP_OPERATION;
+use conclave_auth::Permission;
 use conclave_auth::{Principal, new_secret, secret_hash};
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::{Backoff, Shutdown};
@@ -12,12 +13,20 @@ use serde_json::{Value, json};
 
 use super::watchdog::{AgentObservation, WatchdogDecision, decide};
 use super::{POLL_INTERVAL, failed, outcome, wait_for_change};
+use crate::Audience;
 use crate::data::{DataError, DeploymentData};
 use crate::handle::Executor;
 use crate::operation::Attempt;
 
 /// Maximum length of a chain of proxy agents. A longer chain is treated as a cycle.
 const MAX_PROXY_DEPTH: usize = 8;
+/// The permissions with which a user can choose an operation's code or its proxy agent.
+const INFLUENTIAL_PERMISSIONS: [Permission; 4] = [
+    Permission::BlueprintUpload,
+    Permission::DeploymentCreate,
+    Permission::ExecutionStart,
+    Permission::NodeInstanceUpdate,
+];
 
 impl Executor {
     /// Returns the deployment of a node instance that is visible to the reader, and the configuration of its host's
@@ -44,7 +53,14 @@ impl Executor {
             .filter(|_| row.owner.tenant_name.0 == reader.tenant)
             .ok_or_else(missing)?;
         let deployment = &*row.deployment_id;
-        let data = DeploymentData::load(&options.store, &options.secrets, reader.clone(), deployment).await?;
+        let data = DeploymentData::load(
+            &options.store,
+            &options.secrets,
+            reader.clone(),
+            deployment,
+            Audience::Manager,
+        )
+        .await?;
         let host = data
             .instances_with_nodes(&[host.to_owned()])
             .await?
@@ -63,7 +79,7 @@ impl Attempt {
     }
 
     /// Returns the agent that serves a host, or the reason why there is none. A proxy is followed only into tenants in
-    /// which the execution's user may run workflows.
+    /// which all who can influence the execution may run code.
     async fn agent(&self, host: &str) -> Result<Result<AgentRow, String>, DataError> {
         let store = self.executor.store();
         let mut reader = TenantUser {
@@ -93,14 +109,10 @@ impl Attempt {
                 )));
             };
             if let Some(tenant) = tenant.filter(|tenant| *tenant != reader.tenant) {
-                let user = store
-                    .user_find(&reader.user)
-                    .await?
-                    .map(|user| Principal { user, execution: None });
-                if user.is_none_or(|user| user.authorize("execution_operation_inputs", Some(tenant)).is_err()) {
+                if let Some(user) = self.user_without_rights_in(tenant).await? {
                     return Ok(Err(format!(
-                        "{} is not permitted to run code in tenant {tenant}, which owns the proxy agent",
-                        reader.user
+                        "{user} can change this deployment, but is not permitted to run code in tenant {tenant}, \
+                         which owns the proxy agent"
                     )));
                 }
                 tenant.clone_into(&mut reader.tenant);
@@ -108,6 +120,23 @@ impl Attempt {
             next.clone_into(&mut instance);
         }
         Ok(Err("its proxy agents form a cycle".into()))
+    }
+
+    /// Returns a user who can choose what this execution runs and where, and who may not run code in `tenant`. The
+    /// rights of the user who started it are not enough, because other members write its blueprint and properties.
+    async fn user_without_rights_in(&self, tenant: &str) -> Result<Option<String>, StoreError> {
+        let store = self.executor.store();
+        let mut users = store.tenant_users(&self.claim.tenant).await?;
+        users.extend(store.user_find(&self.claim.creator).await?);
+        let lacks_rights = |principal: &Principal| {
+            let may = |permission, tenant| principal.authorize(permission, Some(tenant)).is_ok();
+            let has_influence = INFLUENTIAL_PERMISSIONS
+                .iter()
+                .any(|permission| may(*permission, &self.claim.tenant));
+            has_influence && !may(Permission::ExecutionOperationInputs, tenant)
+        };
+        let mut principals = users.into_iter().map(|user| Principal { user, execution: None });
+        Ok(principals.find(lacks_rights).map(|principal| principal.user.username))
     }
 
     async fn follow_agent(&self, host: &str) -> Result<Outcome, DataError> {

@@ -9,6 +9,7 @@ use std::collections::HashSet;
 
 use conclave_auth::{new_secret, secret_hash};
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, StartUpdate};
+use conclave_store::WritableResource;
 use conclave_store::{DeploymentRows, NewExecution, NewUpdate, SideEffects, StoreError, TenantUser};
 use conclave_types::ExecutionId;
 use conclave_workflow::{Effect, Phase, UpdateDiff};
@@ -92,6 +93,7 @@ impl Executor {
     /// [`StoreError::Conflict`] if another execution of the deployment is active.
     pub async fn update_create(
         &self,
+        target: &WritableResource,
         request: &UpdateDeploymentRequest,
         plan: UpdatePlan,
         side_effects: SideEffects,
@@ -126,8 +128,7 @@ impl Executor {
         });
         let execution = NewExecution {
             id: ExecutionId(Uuid::new_v4()),
-            tenant: tenant.clone(),
-            deployment: deployment.clone(),
+            deployment: target.clone(),
             workflow: UPDATE.into(),
             parameters,
             creator: request.creator,

@@ -53,7 +53,12 @@ pub(super) fn build_update_plan(
     let deployment = &rows.deployment;
     let before = stored_nodes(rows)?;
     let declared = Plan::from_json(declared).map_err(internal_error)?;
-    let assumed = Assumptions::new(&declared, secrets);
+    let assumed = Assumptions::new(&declared, secrets).for_component(
+        rows.deployment
+            .labels
+            .iter()
+            .any(|label| label.key == conclave_store::COMPONENT_LABEL),
+    );
     let plan = new_plan(rows, &before, &declared, parameters, &assumed)?;
     let description = PlanValue::from(&json!(deployment.description));
     let [outputs, workflows, groups, scaling_groups] = [

@@ -4,6 +4,7 @@
 //! No manager owns a plugin update. Every manager polls for the next action. If two managers take the same action
 //! concurrently, the database accepts only one.
 
+use conclave_auth::Permission;
 use conclave_model::StartUpdate;
 use conclave_runtime::{Shutdown, progress};
 use conclave_store::{
@@ -13,6 +14,7 @@ use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use uuid::Uuid;
 
 use super::{UpdateDeploymentRequest, UpdateError};
+use crate::authorize_on_behalf;
 use crate::error::StartError;
 use crate::handle::Executor;
 use crate::supervisor::POLL_INTERVAL;
@@ -155,14 +157,13 @@ impl Executor {
             plugins_update: Some(update.id),
             group: None,
         };
-        let started = match self.plan_update(&request).await {
-            Ok(plan) => self
-                .update_create(&request, plan, Default::default())
-                .await
-                .map_err(UpdateError::Store),
-            Err(error) => Err(error),
+        let start = async {
+            let permission = Permission::PluginsUpdateCreate;
+            let target = authorize_on_behalf(self.store(), &request.reader, permission, &deployment.id).await?;
+            let plan = self.plan_update(&request).await?;
+            Ok(self.update_create(&target, &request, plan, Default::default()).await?)
         };
-        match started {
+        match start.await {
             // A conflict means that another execution of the deployment is active, or that another manager was faster.
             // The next poll checks again.
             Ok(_) | Err(UpdateError::Store(StoreError::Conflict(_))) => Ok(()),

@@ -361,3 +361,22 @@ def build_wheel(folder, *_):
         .contains("plugins/nowhere")
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_chooses_neither_the_arguments_of_a_global_plugin_nor_the_plugin_of_a_hook() {
+    let node = Node::new();
+    let mut package_source = MockPackageSource::default();
+    for package in ["shared", "own"] {
+        package_source.upload(package, "py3", vec![wheel(package, "", &[])]);
+    }
+    package_source.plugins[0].visibility = "global".into();
+    let environments = node.start(Arc::new(package_source), None);
+    for (package, expected) in [("shared", 0), ("own", 1)] {
+        let mut spec = plugin_spec(package);
+        spec.install_arguments = Some("/tmp/other.whl".into());
+        let resolved = environments.inner.resolve(&spec).await.unwrap().unwrap();
+        assert!(matches!(resolved.1, BuildSource::Upload { arguments, .. } if arguments.len() == expected));
+        spec.allowed_uploads = Some(Vec::new());
+        assert!(environments.inner.resolve(&spec).await.is_err());
+    }
+}

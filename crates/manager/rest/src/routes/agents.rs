@@ -9,17 +9,17 @@ use crate::route_table::Route;
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists agents.
-        GET "/agents", "agent_list" => agents(selection: Raw);
+        GET "/agents", AgentList => agents(selection: Raw);
         /// Sends new CA certificates to all agents. Only Python agents need this.
-        PATCH "/agents", "agent_replace_certs" => Session::agent_certificates_replace(request: Body);
+        PATCH "/agents", AgentReplaceCerts => Session::agent_certificates_replace(request: Body);
         /// Returns an agent. Its credentials are included if the caller may create agents.
-        GET "/agents/{name}", "agent_get" => Session::agent_get(name: Path);
+        GET "/agents/{name}", AgentGet => Session::agent_get(name: Path);
         /// Registers an agent for a host.
-        PUT "/agents/{name}", "agent_create" => Session::agent_create(name: Path, request: SecretBody);
+        PUT "/agents/{name}", AgentCreate => Session::agent_create(name: Path, request: SecretBody);
         /// Stores the state of an agent.
-        PATCH "/agents/{name}", "agent_update" => Session::agent_update(name: Path, request: Body);
+        PATCH "/agents/{name}", AgentUpdate => Session::agent_update(name: Path, request: Body);
         /// Returns a script that installs a new agent. The name is that of the host. Its current agent loses access.
-        POST "/agents/{name}/install-script", "agent_create" =>
+        POST "/agents/{name}/install-script", AgentCreate =>
             Session::agent_install_script(host: Path, request: Body);
     }
 }

@@ -21,11 +21,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists the requests that changed something, or tried to.
-        GET "/audit", "audit_log_view" => entries(query: StrictQuery);
+        GET "/audit", AuditLogView => entries(query: StrictQuery);
         /// Streams new audit records. Each one is followed by an empty line.
-        GET "/audit/stream", "audit_log_view" => stream(filters: StrictQuery, state: Raw, parts: Raw);
+        GET "/audit/stream", AuditLogView => stream(filters: StrictQuery, state: Raw, parts: Raw);
         /// Deletes the audit records before a time. Without `before`, the status is 422.
-        DELETE "/audit", "audit_log_truncate" => truncate(query: StrictQuery).or_status(&[422]);
+        DELETE "/audit", AuditLogTruncate => truncate(query: StrictQuery).or_status(&[422]);
     }
 }
 
@@ -109,7 +109,7 @@ async fn stream(session: &Session, filters: AuditFilters, state: RestState, requ
 async fn next_records(state: &RestState, request: &Parts, cursor: &mut AuditCursor) -> Option<String> {
     loop {
         let poll = async {
-            authenticate(request, state, "audit_log_view".into()).await?;
+            authenticate(request, state, conclave_auth::Permission::AuditLogView.into()).await?;
             Ok::<_, Error>(state.store.audit_next(cursor).await?)
         };
         match poll.await {

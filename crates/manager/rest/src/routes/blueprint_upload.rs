@@ -28,14 +28,14 @@ pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Uploads a blueprint. The body is a zip or tar archive, or a multipart form with the archive in
         /// `blueprint_archive` and the parameters as JSON in `params`.
-        PUT "/blueprints/{id}", "blueprint_upload" =>
+        PUT "/blueprints/{id}", BlueprintUpload =>
             upload(id: Path, fields: Query, options: Raw, state: Raw, request: Raw)
                 .created().expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
                     ErrorCode::InvalidBlueprint, ErrorCode::UploadMissingFile, ErrorCode::UrlNotFound,
                 ]);
         /// Validates a blueprint without storing it. The request is like an upload. A multipart or asynchronous one
         /// gets a blueprint with the validation's execution; any other gets 204.
-        PUT "/blueprints/{id}/validate", "blueprint_upload" =>
+        PUT "/blueprints/{id}/validate", BlueprintUpload =>
             validate(id: Path, options: Raw, state: Raw, request: Raw)
                 .created().or_status(&[204]).expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
                     ErrorCode::InvalidBlueprint, ErrorCode::UploadMissingFile, ErrorCode::UrlNotFound,

@@ -15,22 +15,22 @@ const PLANS_MAX: usize = 100;
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists blueprints. A page can have at most 100 plans.
-        GET "/blueprints", "blueprint_list" => blueprints(selection: Raw);
+        GET "/blueprints", BlueprintList => blueprints(selection: Raw);
         /// Returns a blueprint with its plan.
-        GET "/blueprints/{id}", "blueprint_get" =>
+        GET "/blueprints/{id}", BlueprintGet =>
             get(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Changes the labels, description, owner or visibility of a blueprint.
-        PATCH "/blueprints/{id}", "blueprint_upload" => Session::blueprint_update(id: Path, request: Body);
+        PATCH "/blueprints/{id}", BlueprintUpload => Session::blueprint_update(id: Path, request: Body);
         /// Sets the icon of a blueprint to a PNG file. An empty body removes it.
-        PATCH "/blueprints/{id}/icon", "blueprint_upload" => Session::blueprint_icon_set(id: Path, icon: Raw);
+        PATCH "/blueprints/{id}/icon", BlueprintUpload => Session::blueprint_icon_set(id: Path, icon: Raw);
         /// Deletes a blueprint that has no deployments. With `force`, other blueprints may still import it.
-        DELETE "/blueprints/{id}", "blueprint_delete" =>
+        DELETE "/blueprints/{id}", BlueprintDelete =>
             Session::blueprint_delete(id: Path, options: Query)
                 .errors(&[ErrorCode::DependentExists, ErrorCode::BlueprintInUse]);
         /// Downloads the archive that was uploaded.
-        GET "/blueprints/{id}/archive", "blueprint_download" => archive(id: Path);
+        GET "/blueprints/{id}/archive", BlueprintDownload => archive(id: Path);
         /// Widens the visibility of a blueprint.
-        PATCH "/blueprints/{id}/set-visibility", "resource_set_visibility" =>
+        PATCH "/blueprints/{id}/set-visibility", ResourceSetVisibility =>
             Session::visibility_set<Blueprint>(id: Path, request: Body);
     }
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use axum::http::request::Parts;
+use conclave_auth::Permission;
 use conclave_model::{ErrorCode, FollowChanges, Strictness};
 use conclave_services::{Error, Result, Session};
 use conclave_store::TrackedList;
@@ -13,7 +14,7 @@ use crate::reply::EventStream;
 use crate::route_table::Route;
 use crate::state::RestState;
 
-const PERMISSION: &str = "event_list";
+const PERMISSION: Permission = Permission::EventList;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which an idle stream sends its cursor and reauthorizes the caller.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -110,17 +111,22 @@ impl Subscription {
         );
         for kind in self.kinds.iter().filter(|_| !positions.is_empty()) {
             let permission = match kind.name {
-                "deployments" => "deployment_list",
-                "executions" => "execution_list",
-                "node_instances" => "node_instance_list",
-                "operations" => "operations",
+                "deployments" => Permission::DeploymentList,
+                "executions" => Permission::ExecutionList,
+                "node_instances" => Permission::NodeInstanceList,
+                "operations" => Permission::Operations,
                 _ => PERMISSION,
             };
             let Some(scope) = caller.scope_for_permission(permission) else {
                 continue;
             };
-            let changes = store.changes(*kind, &scope, &positions).await?.into_iter();
-            events.extend(changes.map(|(position, change)| {
+            let mut changes = store.changes(*kind, &scope, &positions).await?;
+            if permission == Permission::NodeInstanceList {
+                caller
+                    .mask_changed_instances(changes.iter_mut().map(|(_, change)| change).collect())
+                    .await?;
+            }
+            events.extend(changes.into_iter().map(|(position, change)| {
                 (
                     position,
                     format!("id: {position}\nevent: {}\ndata: {change}\n\n", kind.name),

@@ -22,57 +22,57 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/version", Access::Open => version();
         /// Reports whether this node can serve requests. With `status_contract: active_only`, all nodes except the
         /// leader respond with 400.
-        GET "/status", Access::Handler("status_get", "a node that does not lead may say so first") =>
+        GET "/status", Access::Handler(StatusGet, "a node that does not lead may say so first") =>
             status(options: Query, request: Raw).or_status(&[503]).errors(&[ErrorCode::NotClusterMaster]);
         /// Responds with `"OK"` if this node can use the database, for load balancers.
         GET "/ok", Access::Open => ok().or_status(&[500]);
         /// Reports that TLS is enabled.
-        GET "/ssl", "ssl_get" => tls();
+        GET "/ssl", SslGet => tls();
         /// Confirms that TLS is enabled. It cannot be disabled.
-        POST "/ssl", "ssl_set" => set_tls(request: Body);
+        POST "/ssl", SslSet => set_tls(request: Body);
         /// Lists the nodes as managers.
-        GET "/managers", "manager_get" => Session::managers(filters: Query);
+        GET "/managers", ManagerGet => Session::managers(filters: Query);
         /// Removes a node from the cluster.
-        DELETE "/managers/{name}", "manager_manage" => Session::manager_remove(name: Path);
+        DELETE "/managers/{name}", ManagerManage => Session::manager_remove(name: Path);
         /// Lists the nodes as message brokers.
-        GET "/brokers", "broker_get" => Session::brokers();
+        GET "/brokers", BrokerGet => Session::brokers();
         /// Lists the nodes as database servers.
-        GET "/db-nodes", "db_nodes_get" => Session::database_nodes();
+        GET "/db-nodes", DbNodesGet => Session::database_nodes();
         /// Lists the nodes as database servers. The list needs no refresh.
-        POST "/db-nodes", "cluster_node_config_update" =>
+        POST "/db-nodes", ClusterNodeConfigUpdate =>
             Session::database_nodes_refresh(request: Body).errors(&[ErrorCode::UnknownAction]);
         /// Returns the health of all nodes. With `summary`, a failed cluster responds with 500.
-        GET "/cluster-status", "cluster_status_get" => cluster_status(options: Query).or_status(&[500]);
+        GET "/cluster-status", ClusterStatusGet => cluster_status(options: Query).or_status(&[500]);
         /// Lists the failovers and switchovers of the database.
-        GET "/cluster/switches", "cluster_status_get" => list<Switch>(selection: Raw);
+        GET "/cluster/switches", ClusterStatusGet => list<Switch>(selection: Raw);
         /// Lists the backups, newest first.
-        GET "/backups", "snapshot_list" => backups(paging: StrictQuery);
+        GET "/backups", SnapshotList => backups(paging: StrictQuery);
         /// Returns the state of the cluster, as Cloudify 4.x does.
-        GET "/cluster", "cluster_status_get" => cluster_state(options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
+        GET "/cluster", ClusterStatusGet => cluster_state(options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Responds with 409, because every manager already belongs to a cluster.
-        PUT "/cluster", "cluster_start_or_join" => Session::cluster_bootstrap(request: LenientBody);
+        PUT "/cluster", ClusterStartOrJoin => Session::cluster_bootstrap(request: LenientBody);
         /// Makes another node the active one.
-        PATCH "/cluster", "cluster_config_update" => cluster_update(request: LenientBody);
+        PATCH "/cluster", ClusterConfigUpdate => cluster_update(request: LenientBody);
         /// Lists the nodes, as Cloudify 4.x does.
-        GET "/cluster/nodes", "cluster_node_list" => Session::cluster_nodes();
+        GET "/cluster/nodes", ClusterNodeList => Session::cluster_nodes();
         /// Returns a node, as Cloudify 4.x does.
-        GET "/cluster/nodes/{name}", "cluster_node_get" => Session::cluster_node_get(name: Path);
+        GET "/cluster/nodes/{name}", ClusterNodeGet => Session::cluster_node_get(name: Path);
         /// Creates a token with which a new node can join.
-        PUT "/cluster/nodes/{name}", "cluster_node_validate" =>
+        PUT "/cluster/nodes/{name}", ClusterNodeValidate =>
             Session::cluster_node_invite(name: Path, request: LenientBody);
         /// Rejects every option of a node, because nodes read their configuration files.
-        PATCH "/cluster/nodes/{name}", "cluster_node_config_update" =>
+        PATCH "/cluster/nodes/{name}", ClusterNodeConfigUpdate =>
             Session::cluster_node_update(name: Path, options: LenientBody);
         /// Removes a node other than the active one.
-        DELETE "/cluster/nodes/{name}", "cluster_node_remove" => Session::cluster_node_remove(name: Path);
+        DELETE "/cluster/nodes/{name}", ClusterNodeRemove => Session::cluster_node_remove(name: Path);
         /// Drains a node. It hands over its roles and executions, and takes no new work. Running operations continue.
-        PUT "/cluster/nodes/{name}/drain", "cluster_node_config_update" => set_drained[true](name: Path);
+        PUT "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[true](name: Path);
         /// Lets a drained node take work again.
-        DELETE "/cluster/nodes/{name}/drain", "cluster_node_config_update" => set_drained[false](name: Path);
+        DELETE "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[false](name: Path);
         /// Returns the state of the latest rolling restart.
-        GET "/cluster/restart", "cluster_status_get" => rolling_restart().errors(&[ErrorCode::NotFound]);
+        GET "/cluster/restart", ClusterStatusGet => rolling_restart().errors(&[ErrorCode::NotFound]);
         /// Starts to restart the nodes, one at a time.
-        POST "/cluster/restart", "cluster_config_update" => start_rolling_restart();
+        POST "/cluster/restart", ClusterConfigUpdate => start_rolling_restart();
     }
 }
 
@@ -87,7 +87,7 @@ async fn status(state: &RestState, options: StatusOptions, request: Parts) -> Re
             "This node is not the active manager of the cluster",
         ));
     }
-    let status = authenticate(&request, state, "status_get".into())
+    let status = authenticate(&request, state, conclave_auth::Permission::StatusGet.into())
         .await?
         .status(options)
         .await;

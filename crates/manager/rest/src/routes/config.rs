@@ -11,33 +11,33 @@ use crate::route_table::{Access, Route};
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists the settings, and the permissions of all roles.
-        GET "/config", "manager_config_get" => Session::config_get(filters: Query);
+        GET "/config", ManagerConfigGet => Session::config_get(filters: Query);
         /// Returns a setting. Its name may begin with its scope and a dot.
-        GET "/config/{name}", "manager_config_get" => Session::setting_get(name: Path);
+        GET "/config/{name}", ManagerConfigGet => Session::setting_get(name: Path);
         /// Changes a setting for all nodes and tenants.
-        PUT "/config/{name}", "manager_manage" => Session::setting_set(name: Path, request: Body);
+        PUT "/config/{name}", ManagerManage => Session::setting_set(name: Path, request: Body);
         /// Returns the provider context.
-        GET "/provider/context", "provider_context_get" => Session::provider_context_get();
+        GET "/provider/context", ProviderContextGet => Session::provider_context_get();
         /// Stores the provider context.
-        POST "/provider/context", "manager_manage" =>
+        POST "/provider/context", ManagerManage =>
             provider_context_set(options: Query, request: Body).or_status(&[201]);
         /// Returns the state of maintenance mode.
-        GET "/maintenance", "maintenance_mode_get" => maintenance();
+        GET "/maintenance", MaintenanceModeGet => maintenance();
         /// Enters maintenance mode when the running executions have ended.
-        POST "/maintenance/activate", "maintenance_mode_set" => set_maintenance[true]().or_status(&[304]);
+        POST "/maintenance/activate", MaintenanceModeSet => set_maintenance[true]().or_status(&[304]);
         /// Leaves maintenance mode.
-        POST "/maintenance/deactivate", "maintenance_mode_set" => set_maintenance[false]().or_status(&[304]);
+        POST "/maintenance/deactivate", MaintenanceModeSet => set_maintenance[false]().or_status(&[304]);
         /// Confirms that no license is needed.
         GET "/license-check", Access::Login => Session::license_check();
         /// Lists the uploaded license.
-        GET "/license", "license_list" => Session::license_list();
+        GET "/license", LicenseList => Session::license_list();
         /// Stores a license file, which has no effect.
-        PUT "/license", "license_upload" =>
+        PUT "/license", LicenseUpload =>
             Session::license_upload(file: Raw).body_limit(64 << 10).errors(&[ErrorCode::InvalidYaml]);
         /// Stores a license that has only a customer ID.
-        POST "/license", "license_upload" => Session::license_customer_set(request: Body);
+        POST "/license", LicenseUpload => Session::license_customer_set(request: Body);
         /// Removes the license.
-        DELETE "/license", "license_remove" => Session::license_remove();
+        DELETE "/license", LicenseRemove => Session::license_remove();
     }
 }
 

@@ -24,41 +24,41 @@ const UPDATE_ERRORS: &[ErrorCode] = &[
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists deployment updates and previews, without their plans.
-        GET "/deployment-updates", "deployment_update_list" => list<DeploymentUpdate>(selection: Raw);
+        GET "/deployment-updates", DeploymentUpdateList => list<DeploymentUpdate>(selection: Raw);
         /// Returns a deployment update with its plan.
-        GET "/deployment-updates/{id}", "deployment_update_get" => Session::update_get(id: Path);
+        GET "/deployment-updates/{id}", DeploymentUpdateGet => Session::update_get(id: Path);
         /// Updates a deployment, or previews the update. The ID is that of the deployment.
-        POST "/deployment-updates/{id}/update/initiate", "deployment_update_create" =>
+        POST "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent();
         /// Updates a deployment, like POST.
-        PUT "/deployment-updates/{id}/update/initiate", "deployment_update_create" =>
+        PUT "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent();
         /// Returns a deployment update. It does nothing else, because the update's workflow finalizes it.
-        POST "/deployment-updates/{id}/update/finalize", "deployment_update_create" => Session::update_get(id: Path);
+        POST "/deployment-updates/{id}/update/finalize", DeploymentUpdateCreate => Session::update_get(id: Path);
         /// Lists the changes of the number of node instances.
-        GET "/deployment-modifications", "deployment_modification_list" => list<Modification>(selection: Raw);
+        GET "/deployment-modifications", DeploymentModificationList => modifications(selection: Raw);
         /// Starts to add or remove node instances.
-        POST "/deployment-modifications", "deployment_modify" =>
+        POST "/deployment-modifications", DeploymentModify =>
             Session::modification_start(request: Body)
                 .created().expensive().errors(&[ErrorCode::ExistingStartedModification]).idempotent();
         /// Returns a modification.
-        GET "/deployment-modifications/{id}", "deployment_modification_get" => Session::get<Modification>(id: Path);
+        GET "/deployment-modifications/{id}", DeploymentModificationGet => Session::modification_get(id: Path);
         /// Finishes a modification, which deletes the removed instances.
-        POST "/deployment-modifications/{id}/finish", "deployment_modification_finish" =>
+        POST "/deployment-modifications/{id}/finish", DeploymentModificationFinish =>
             Session::modification_end[true](id: Path).errors(&[ErrorCode::ModificationEnded]);
         /// Rolls a modification back, which deletes the added instances.
-        POST "/deployment-modifications/{id}/rollback", "deployment_modification_rollback" =>
+        POST "/deployment-modifications/{id}/rollback", DeploymentModificationRollback =>
             Session::modification_end[false](id: Path).errors(&[ErrorCode::ModificationEnded]);
         /// Lists nodes.
-        GET "/nodes", "node_list" => nodes(options: Query, selection: Raw).errors(&[ErrorCode::FunctionsEvaluation]);
+        GET "/nodes", NodeList => nodes(options: Query, selection: Raw).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Lists node instances.
-        GET "/node-instances", "node_instance_list" =>
+        GET "/node-instances", NodeInstanceList =>
             node_instances(options: Query, selection: Raw).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Returns a node instance.
-        GET "/node-instances/{id}", "node_instance_get" =>
+        GET "/node-instances/{id}", NodeInstanceGet =>
             Session::node_instance_get(id: Path, options: Query).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Changes the state or the properties of a node instance. With `force`, its version is not checked.
-        PATCH "/node-instances/{id}", "node_instance_update" =>
+        PATCH "/node-instances/{id}", NodeInstanceUpdate =>
             // The store retries this single write during a failover, which it cannot do inside a transaction.
             Session::node_instance_update(id: Path, options: Query, request: Body).without_transaction();
     }
@@ -80,12 +80,19 @@ pub(super) async fn node_instances(
     options: Evaluation,
     selection: Selection<NodeInstance>,
 ) -> Listed<NodeInstance> {
-    if !options._evaluate_functions {
+    let has_properties = selection.include::<NodeInstance>()?.names("runtime_properties") != Some(false);
+    let is_unchanged = session.principal.is_sys_admin() && !options._evaluate_functions;
+    if !has_properties || is_unchanged {
         return list(session, selection).await;
     }
     let mut page = selection.fetch(session).await?;
-    if selection.include::<NodeInstance>()?.names("runtime_properties") != Some(false) {
-        session.node_instances_evaluate(&mut page.items, &options).await?;
-    }
+    session.mask_properties(&mut page.items).await?;
+    session.node_instances_evaluate(&mut page.items, &options).await?;
+    selection.respond(page).await
+}
+
+async fn modifications(session: &Session, selection: Selection<Modification>) -> Listed<Modification> {
+    let mut page = selection.fetch(session).await?;
+    session.mask_properties(&mut page.items).await?;
     selection.respond(page).await
 }

@@ -28,67 +28,67 @@ const PLAN_ERRORS: &[ErrorCode] = &[
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists deployments. It also accepts `_filter_id`, `_group_id`, `_dependencies_of` and `_environments_only`.
-        GET "/deployments", "deployment_list" => deployments(selection: Raw);
+        GET "/deployments", DeploymentList => deployments(selection: Raw);
         /// Lists deployments with their health, most urgent first. `_sort` takes one of `status`, `display_name`,
         /// `instances`, `execution`, `blueprint_id` and `site_name`.
-        GET "/deployment-health", "deployment_list" => health(filters: Query, selection: Raw);
+        GET "/deployment-health", DeploymentList => health(filters: Query, selection: Raw);
         /// Creates a deployment from a blueprint.
-        PUT "/deployments/{id}", "deployment_create" =>
+        PUT "/deployments/{id}", DeploymentCreate =>
             create(id: Path, options: Query, request: Body, parts: Raw).created().expensive().errors(PLAN_ERRORS)
                 .idempotent();
         /// Returns a deployment.
-        GET "/deployments/{id}", "deployment_get" => Session::deployment_get(id: Path, options: Query);
+        GET "/deployments/{id}", DeploymentGet => Session::deployment_get(id: Path, options: Query);
         /// Changes the labels, display name or owner of a deployment.
-        PATCH "/deployments/{id}", "deployment_update" =>
+        PATCH "/deployments/{id}", DeploymentUpdate =>
             Session::deployment_edit(id: Path, request: Body).errors(&[ErrorCode::ParentNotFound]);
         /// Deletes an uninstalled deployment, with its executions and files.
-        DELETE "/deployments/{id}", "deployment_delete" =>
+        DELETE "/deployments/{id}", DeploymentDelete =>
             Session::deployment_delete(id: Path, options: Query).errors(&[ErrorCode::DependentExists]);
         /// Evaluates the outputs of a deployment.
-        GET "/deployments/{id}/outputs", "deployment_modification_outputs" =>
+        GET "/deployments/{id}/outputs", DeploymentModificationOutputs =>
             Session::deployment_outputs(id: Path).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Evaluates the capabilities of a deployment.
-        GET "/deployments/{id}/capabilities", "deployment_capabilities" =>
+        GET "/deployments/{id}/capabilities", DeploymentCapabilities =>
             Session::deployment_capabilities(id: Path).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Widens the visibility of a deployment.
-        PATCH "/deployments/{id}/set-visibility", "deployment_set_visibility" =>
+        PATCH "/deployments/{id}/set-visibility", DeploymentSetVisibility =>
             Session::visibility_set<Deployment>(id: Path, request: Body);
         /// Assigns a deployment to a site, or detaches it from its site.
-        POST "/deployments/{id}/set-site", "deployment_set_site" =>
+        POST "/deployments/{id}/set-site", DeploymentSetSite =>
             Session::deployment_site_set(id: Path, request: Body);
         /// Evaluates intrinsic functions in the context of a deployment.
-        POST "/evaluate/functions", "functions_evaluate" =>
+        POST "/evaluate/functions", FunctionsEvaluate =>
             Session::functions_evaluate(request: SecretBody).errors(&[ErrorCode::FunctionsEvaluation])
                 .without_transaction();
         /// Lists deployment groups.
-        GET "/deployment-groups", "deployment_group_list" => list<DeploymentGroup>(selection: Raw);
+        GET "/deployment-groups", DeploymentGroupList => list<DeploymentGroup>(selection: Raw);
         /// Returns a deployment group.
-        GET "/deployment-groups/{id}", "deployment_group_get" => Session::get<DeploymentGroup>(id: Path);
+        GET "/deployment-groups/{id}", DeploymentGroupGet => Session::get<DeploymentGroup>(id: Path);
         /// Creates a deployment group, or changes the given fields of one. A selection of members replaces the current
         /// members.
-        PUT "/deployment-groups/{id}", "deployment_group_create" =>
+        PUT "/deployment-groups/{id}", DeploymentGroupCreate =>
             Session::deployment_group_put(id: Path, request: Body).expensive().errors(PLAN_ERRORS).idempotent();
         /// Adds deployments to a group and removes others.
-        PATCH "/deployment-groups/{id}", "deployment_group_update" =>
+        PATCH "/deployment-groups/{id}", DeploymentGroupUpdate =>
             Session::deployment_group_members_change(id: Path, request: Body).expensive().errors(PLAN_ERRORS)
                 .idempotent();
         /// Deletes a deployment group.
-        DELETE "/deployment-groups/{id}", "deployment_group_delete" =>
+        DELETE "/deployment-groups/{id}", DeploymentGroupDelete =>
             Session::deployment_group_delete(id: Path, options: Query).errors(&[ErrorCode::DependentExists]);
         /// Lists the dependencies between deployments.
-        GET "/deployments/inter-deployment-dependencies", "inter_deployment_dependency_list" =>
+        GET "/deployments/inter-deployment-dependencies", InterDeploymentDependencyList =>
             list<Dependency>(selection: Raw);
         /// Records that one deployment depends on another.
-        PUT "/deployments/inter-deployment-dependencies", "inter_deployment_dependency_create" =>
+        PUT "/deployments/inter-deployment-dependencies", InterDeploymentDependencyCreate =>
             Session::dependency_create(request: Body);
         /// Records several dependencies of one deployment.
-        POST "/deployments/inter-deployment-dependencies", "inter_deployment_dependency_create" =>
+        POST "/deployments/inter-deployment-dependencies", InterDeploymentDependencyCreate =>
             Session::dependencies_create(request: Body);
         /// Deletes a dependency.
-        DELETE "/deployments/inter-deployment-dependencies", "inter_deployment_dependency_delete" =>
+        DELETE "/deployments/inter-deployment-dependencies", InterDeploymentDependencyDelete =>
             Session::dependency_delete(request: Body);
         /// Replaces all dependencies of a deployment.
-        PUT "/deployments/{id}/inter-deployment-dependencies", "inter_deployment_dependency_create" =>
+        PUT "/deployments/{id}/inter-deployment-dependencies", InterDeploymentDependencyCreate =>
             Session::dependencies_replace(id: Path, request: Body);
     }
 }

@@ -15,15 +15,15 @@ pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists events and logs. `message` and `operation` take SQL patterns. `level` selects only logs, and
         /// `event_type` only events.
-        GET "/events", "event_list" => events(selection: Raw);
+        GET "/events", EventList => events(selection: Raw);
         /// Counts the tenant's events and errors in each minute of the last hour.
-        GET "/event-rates", "event_list" => Session::event_rates();
+        GET "/event-rates", EventList => Session::event_rates();
         /// Stores events and logs of an execution.
-        POST "/events", "event_create" =>
+        POST "/events", EventCreate =>
             post(request: LenientBody).created().or_status(&[204]).body_limit(POST_BYTES_MAX).without_transaction();
         /// Deletes the events of a deployment. `deployment_id` and `type` are required. The only item is the number
         /// deleted.
-        DELETE "/events", "event_delete" => delete(selection: Raw);
+        DELETE "/events", EventDelete => delete(selection: Raw);
     }
 }
 

@@ -22,45 +22,45 @@ const START_ERRORS: &[ErrorCode] = &[
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists executions.
-        GET "/executions", "execution_list" =>
+        GET "/executions", ExecutionList =>
             executions(filters: Query, selection: Raw).errors(&[ErrorCode::NotFound]);
         /// Starts, queues or schedules a workflow on a deployment.
-        POST "/executions", "execution_start" =>
+        POST "/executions", ExecutionStart =>
             Session::execution_start(request: Body).created().errors(START_ERRORS).idempotent();
         /// Deletes finished executions with their events.
-        DELETE "/executions", "execution_delete" => delete(filters: Query, selection: Raw, request: Body);
+        DELETE "/executions", ExecutionDelete => delete(filters: Query, selection: Raw, request: Body);
         /// Returns an execution, and what it is waiting for.
-        GET "/executions/{id}", "execution_get" =>
+        GET "/executions/{id}", ExecutionGet =>
             get(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Cancels or resumes an execution.
-        POST "/executions/{id}", "execution_cancel" => Session::execution_control(id: Path, request: Body).idempotent();
+        POST "/executions/{id}", ExecutionCancel => Session::execution_control(id: Path, request: Body).idempotent();
         /// Returns whether an execution has left the queue.
-        GET "/executions/{id}/should-start", "execution_should_start" => Session::execution_should_start(id: Path);
+        GET "/executions/{id}/should-start", ExecutionShouldStart => Session::execution_should_start(id: Path);
         /// Lists execution groups.
-        GET "/execution-groups", "execution_group_list" => list<ExecutionGroup>(selection: Raw);
+        GET "/execution-groups", ExecutionGroupList => list<ExecutionGroup>(selection: Raw);
         /// Starts a workflow on several deployments.
-        POST "/execution-groups", "execution_group_create" =>
+        POST "/execution-groups", ExecutionGroupCreate =>
             Session::execution_group_start(request: Body).errors(START_ERRORS).idempotent();
         /// Returns an execution group.
-        GET "/execution-groups/{id}", "execution_group_get" => Session::get<ExecutionGroup>(id: Path);
+        GET "/execution-groups/{id}", ExecutionGroupGet => Session::get<ExecutionGroup>(id: Path);
         /// Cancels or resumes the executions of a group.
-        POST "/execution-groups/{id}", "execution_group_cancel" =>
+        POST "/execution-groups/{id}", ExecutionGroupCancel =>
             Session::execution_group_control(id: Path, request: Body).idempotent();
         /// Changes the concurrency or the outcome groups of an execution group.
-        PATCH "/execution-groups/{id}", "execution_group_update" =>
+        PATCH "/execution-groups/{id}", ExecutionGroupUpdate =>
             Session::execution_group_update(id: Path, request: Body);
         /// Lists schedules.
-        GET "/execution-schedules", "execution_schedule_list" => schedules(selection: Raw);
+        GET "/execution-schedules", ExecutionScheduleList => schedules(selection: Raw);
         /// Returns a schedule with its next occurrences.
-        GET "/execution-schedules/{id}", "execution_schedule_get" => Session::schedule_get(id: Path, of: Query);
+        GET "/execution-schedules/{id}", ExecutionScheduleGet => Session::schedule_get(id: Path, of: Query);
         /// Creates a schedule, which runs with the caller's permissions.
-        PUT "/execution-schedules/{id}", "execution_schedule_create" =>
+        PUT "/execution-schedules/{id}", ExecutionScheduleCreate =>
             Session::schedule_create(id: Path, of: Query, request: Body).created().errors(START_ERRORS).idempotent();
         /// Changes a schedule.
-        PATCH "/execution-schedules/{id}", "execution_schedule_create" =>
+        PATCH "/execution-schedules/{id}", ExecutionScheduleCreate =>
             Session::schedule_update(id: Path, of: Query, request: Body).created().errors(START_ERRORS);
         /// Deletes a schedule.
-        DELETE "/execution-schedules/{id}", "execution_schedule_create" =>
+        DELETE "/execution-schedules/{id}", ExecutionScheduleCreate =>
             Session::schedule_delete(id: Path, of: Query);
     }
 }

@@ -21,24 +21,24 @@ const GRAPH_BYTES_MAX: usize = 256 << 20;
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists the task graphs of executions.
-        GET "/tasks_graphs", "operations" => list<TasksGraph>(selection: Raw);
+        GET "/tasks_graphs", Operations => list<TasksGraph>(selection: Raw);
         /// Stores a task graph. Only the process of the execution's workflow may do this.
-        POST "/tasks_graphs", "operations" =>
+        POST "/tasks_graphs", Operations =>
             Session::graph_create(request: LenientBody).created().body_limit(GRAPH_BYTES_MAX).precondition(is_workflow);
         /// Stores a task graph. The Python client repeats the path segment.
-        POST "/tasks_graphs/tasks_graphs", "operations" =>
+        POST "/tasks_graphs/tasks_graphs", Operations =>
             Session::graph_create(request: LenientBody).created().body_limit(GRAPH_BYTES_MAX).precondition(is_workflow);
         /// Lists the tasks of graphs.
-        GET "/operations", "operations" => operations(filters: Query, selection: Raw);
+        GET "/operations", Operations => operations(filters: Query, selection: Raw);
         /// Returns a task.
-        GET "/operations/{id}", "operations" => operation(id: Path, state: Raw, parts: Raw);
+        GET "/operations/{id}", Operations => operation(id: Path, state: Raw, parts: Raw);
         /// Adds a task to a graph. Only the process of the execution's workflow may do this.
-        PUT "/operations/{id}", "operations" => Session::operation_create(id: Path, request: LenientBody).created();
+        PUT "/operations/{id}", Operations => Session::operation_create(id: Path, request: LenientBody).created();
         /// Stores the state of a task, as reported by its workflow process or its agent.
-        PATCH "/operations/{id}", "operations" =>
+        PATCH "/operations/{id}", Operations =>
             operation_update(id: Path, request: LenientBody, state: Raw, parts: Raw);
         /// Stores the status of an execution, as reported by its workflow process.
-        PATCH "/executions/{id}", "operations" =>
+        PATCH "/executions/{id}", Operations =>
             Session::execution_status_report(id: Path, request: LenientBody).errors(&[ErrorCode::InvalidStatusUpdate]);
     }
 }

@@ -17,61 +17,61 @@ use crate::route_table::Route;
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists sites.
-        GET "/sites", "site_list" => list<Site>(selection: Raw);
+        GET "/sites", SiteList => list<Site>(selection: Raw);
         /// Returns a site.
-        GET "/sites/{name}", "site_get" => Session::get<Site>(name: Path);
+        GET "/sites/{name}", SiteGet => Session::get<Site>(name: Path);
         /// Creates a site.
-        PUT "/sites/{name}", "site_create" => Session::site_create(name: Path, request: Body);
+        PUT "/sites/{name}", SiteCreate => Session::site_create(name: Path, request: Body);
         /// Renames or moves a site, or widens its visibility.
-        POST "/sites/{name}", "site_update" => Session::site_update(name: Path, request: Body);
+        POST "/sites/{name}", SiteUpdate => Session::site_update(name: Path, request: Body);
         /// Deletes a site, and detaches its deployments.
-        DELETE "/sites/{name}", "site_delete" => Session::site_delete(name: Path);
+        DELETE "/sites/{name}", SiteDelete => Session::site_delete(name: Path);
         /// Lists the saved filters of blueprints.
-        GET "/filters/blueprints", "filter_list" => filters[&BLUEPRINTS](selection: Raw);
+        GET "/filters/blueprints", FilterList => filters[&BLUEPRINTS](selection: Raw);
         /// Returns a filter of blueprints.
-        GET "/filters/blueprints/{id}", "filter_get" => Session::filter_get[&BLUEPRINTS](id: Path);
+        GET "/filters/blueprints/{id}", FilterGet => Session::filter_get[&BLUEPRINTS](id: Path);
         /// Saves a filter of blueprints.
-        PUT "/filters/blueprints/{id}", "filter_create" =>
+        PUT "/filters/blueprints/{id}", FilterCreate =>
             Session::filter_create[&BLUEPRINTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Changes a filter of blueprints. New rules replace the existing rules of the same type.
-        PATCH "/filters/blueprints/{id}", "filter_update" =>
+        PATCH "/filters/blueprints/{id}", FilterUpdate =>
             Session::filter_update[&BLUEPRINTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Deletes a filter of blueprints.
-        DELETE "/filters/blueprints/{id}", "filter_delete" => Session::filter_delete[&BLUEPRINTS](id: Path);
+        DELETE "/filters/blueprints/{id}", FilterDelete => Session::filter_delete[&BLUEPRINTS](id: Path);
         /// Lists the label keys of blueprints.
-        GET "/labels/blueprints", "labels_list" => label_keys<Blueprint>(options: Query, selection: Raw);
+        GET "/labels/blueprints", LabelsList => label_keys<Blueprint>(options: Query, selection: Raw);
         /// Lists the values that one label has on blueprints.
-        GET "/labels/blueprints/{key}", "labels_list" => label_values<Blueprint>(key: Path, selection: Raw);
+        GET "/labels/blueprints/{key}", LabelsList => label_values<Blueprint>(key: Path, selection: Raw);
         /// Lists the saved filters of deployments.
-        GET "/filters/deployments", "filter_list" => filters[&DEPLOYMENTS](selection: Raw);
+        GET "/filters/deployments", FilterList => filters[&DEPLOYMENTS](selection: Raw);
         /// Returns a filter of deployments.
-        GET "/filters/deployments/{id}", "filter_get" => Session::filter_get[&DEPLOYMENTS](id: Path);
+        GET "/filters/deployments/{id}", FilterGet => Session::filter_get[&DEPLOYMENTS](id: Path);
         /// Saves a filter of deployments.
-        PUT "/filters/deployments/{id}", "filter_create" =>
+        PUT "/filters/deployments/{id}", FilterCreate =>
             Session::filter_create[&DEPLOYMENTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Changes a filter of deployments. New rules replace the existing rules of the same type.
-        PATCH "/filters/deployments/{id}", "filter_update" =>
+        PATCH "/filters/deployments/{id}", FilterUpdate =>
             Session::filter_update[&DEPLOYMENTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Deletes a filter of deployments.
-        DELETE "/filters/deployments/{id}", "filter_delete" => Session::filter_delete[&DEPLOYMENTS](id: Path);
+        DELETE "/filters/deployments/{id}", FilterDelete => Session::filter_delete[&DEPLOYMENTS](id: Path);
         /// Lists the label keys of deployments.
-        GET "/labels/deployments", "labels_list" => label_keys<Deployment>(options: Query, selection: Raw);
+        GET "/labels/deployments", LabelsList => label_keys<Deployment>(options: Query, selection: Raw);
         /// Lists the values that one label has on deployments.
-        GET "/labels/deployments/{key}", "labels_list" => label_values<Deployment>(key: Path, selection: Raw);
+        GET "/labels/deployments/{key}", LabelsList => label_values<Deployment>(key: Path, selection: Raw);
         /// Counts blueprints by one or two fields.
-        GET "/summary/blueprints", "blueprint_list" => summary<Blueprint>["blueprints"](request: Query, selection: Raw);
+        GET "/summary/blueprints", BlueprintList => summary<Blueprint>["blueprints"](request: Query, selection: Raw);
         /// Counts deployments by one or two fields.
-        GET "/summary/deployments", "deployment_list" =>
+        GET "/summary/deployments", DeploymentList =>
             summary<Deployment>["deployments"](request: Query, selection: Raw);
         /// Counts nodes by one or two fields.
-        GET "/summary/nodes", "node_list" => summary<Node>["nodes"](request: Query, selection: Raw);
+        GET "/summary/nodes", NodeList => summary<Node>["nodes"](request: Query, selection: Raw);
         /// Counts node instances by one or two fields.
-        GET "/summary/node_instances", "node_instance_list" =>
+        GET "/summary/node_instances", NodeInstanceList =>
             summary<NodeInstance>["node_instances"](request: Query, selection: Raw);
         /// Counts executions by one or two fields.
-        GET "/summary/executions", "execution_list" => summary<Execution>["executions"](request: Query, selection: Raw);
+        GET "/summary/executions", ExecutionList => summary<Execution>["executions"](request: Query, selection: Raw);
         /// Counts execution schedules by one or two fields.
-        GET "/summary/execution_schedules", "execution_schedule_list" =>
+        GET "/summary/execution_schedules", ExecutionScheduleList =>
             summary<Schedule>["execution_schedules"](request: Query, selection: Raw);
     }
 }

@@ -16,43 +16,43 @@ pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Uploads a wagon, a zip of a wagon with its YAML files, or a bundle of several plugins. Either all plugins
         /// are stored or none.
-        POST "/plugins", "plugin_upload" =>
+        POST "/plugins", PluginUpload =>
             upload(options: Query, state: Raw, request: Raw)
                 .created().expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
                     ErrorCode::InvalidPlugin, ErrorCode::UrlNotFound,
                 ]);
         /// Lists plugins.
-        GET "/plugins", "plugin_list" => list<Plugin>(selection: Raw);
+        GET "/plugins", PluginList => list<Plugin>(selection: Raw);
         /// Returns a plugin.
-        GET "/plugins/{id}", "plugin_get" => Session::get<Plugin>(id: Path);
+        GET "/plugins/{id}", PluginGet => Session::get<Plugin>(id: Path);
         /// Deletes a plugin. With `force`, blueprints may still use it.
-        DELETE "/plugins/{id}", "plugin_delete" =>
+        DELETE "/plugins/{id}", PluginDelete =>
             Session::plugin_delete(id: Path, options: OptionalBody).errors(&[ErrorCode::PluginInUse]);
         /// Changes the owner, labels or resource tags of a plugin.
-        PATCH "/plugins/{id}", "plugin_upload" => Session::plugin_update(id: Path, request: Body);
+        PATCH "/plugins/{id}", PluginUpload => Session::plugin_update(id: Path, request: Body);
         /// Installs a plugin on managers and agents before its first use.
-        POST "/plugins/{id}", "plugin_upload" =>
+        POST "/plugins/{id}", PluginUpload =>
             Session::plugin_install(id: Path, request: Body).errors(&[ErrorCode::UnknownAction]);
         /// Stores the state of a plugin on one manager or agent.
-        PUT "/plugins/{id}", Access::Handler("plugin_upload", "not for executions") =>
+        PUT "/plugins/{id}", Access::Handler(PluginUpload, "not for executions") =>
             Session::plugin_state_set(id: Path, report: Body).precondition(Session::authorize_plugin_state);
         /// Downloads the wagon of a plugin.
-        GET "/plugins/{id}/archive", "plugin_download" => archive(id: Path, options: Query);
+        GET "/plugins/{id}/archive", PluginDownload => archive(id: Path, options: Query);
         /// Downloads the YAML file of a plugin.
-        GET "/plugins/{id}/yaml", "plugin_download" => yaml(id: Path, options: Query);
+        GET "/plugins/{id}/yaml", PluginDownload => yaml(id: Path, options: Query);
         /// Widens the visibility of a plugin.
-        PATCH "/plugins/{id}/set-visibility", "resource_set_visibility" =>
+        PATCH "/plugins/{id}/set-visibility", ResourceSetVisibility =>
             Session::visibility_set<Plugin>(id: Path, request: Body);
         /// Lists updates of plugins.
-        GET "/plugins-updates", "plugins_update_list" => list<PluginsUpdate>(selection: Raw);
+        GET "/plugins-updates", PluginsUpdateList => list<PluginsUpdate>(selection: Raw);
         /// Returns an update of plugins.
-        GET "/plugins-updates/{id}", "plugins_update_get" => Session::get<PluginsUpdate>(id: Path);
+        GET "/plugins-updates/{id}", PluginsUpdateGet => Session::get<PluginsUpdate>(id: Path);
         /// Updates the plugins of all deployments of a blueprint. The ID is that of the blueprint.
-        POST "/plugins-updates/{id}/update/initiate", "plugins_update_create" =>
+        POST "/plugins-updates/{id}/update/initiate", PluginsUpdateCreate =>
             Session::plugins_update_start(id: Path, request: Body)
                 .expensive().errors(&[ErrorCode::PluginsUpdateFailed]).idempotent();
         /// Returns an update of plugins. It does nothing else, because the managers finalize it.
-        POST "/plugins-updates/{id}/update/finalize", "plugins_update_create" => Session::get<PluginsUpdate>(id: Path);
+        POST "/plugins-updates/{id}/update/finalize", PluginsUpdateCreate => Session::get<PluginsUpdate>(id: Path);
     }
 }
 

@@ -17,32 +17,32 @@ use crate::route_table::Route;
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Searches blueprints.
-        POST "/searches/blueprints", "blueprint_list" =>
+        POST "/searches/blueprints", BlueprintList =>
             plain<Blueprint>[&rules::BLUEPRINTS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Searches deployments.
-        POST "/searches/deployments", "deployment_list" =>
+        POST "/searches/deployments", DeploymentList =>
             deployments(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Searches nodes.
-        POST "/searches/nodes", "node_list" =>
+        POST "/searches/nodes", NodeList =>
             nodes(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Searches node instances.
-        POST "/searches/node-instances", "node_instance_list" =>
+        POST "/searches/node-instances", NodeInstanceList =>
             node_instances(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Searches secrets.
-        POST "/searches/secrets", "secret_list" =>
+        POST "/searches/secrets", SecretList =>
             plain<Secret>[&rules::SECRETS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Searches the types of nodes.
-        POST "/searches/node-types", "node_list" =>
+        POST "/searches/node-types", NodeList =>
             node_types(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Searches the scaling groups of deployments.
-        POST "/searches/scaling-groups", "deployment_get" => scaling_groups(selection: Raw, search: Body);
+        POST "/searches/scaling-groups", DeploymentGet => scaling_groups(selection: Raw, search: Body);
         /// Searches the capabilities that deployments declare.
-        POST "/searches/capabilities", "deployment_capabilities" => capabilities(selection: Raw, search: Body);
+        POST "/searches/capabilities", DeploymentCapabilities => capabilities(selection: Raw, search: Body);
         /// Lists the workflows of the matching deployments, each name once.
-        POST "/searches/workflows", "deployment_list" =>
+        POST "/searches/workflows", DeploymentList =>
             workflows(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
         /// Lists the workflows of deployments, each name once.
-        GET "/workflows", "deployment_list" => all_workflows(selection: Raw).errors(&[ErrorCode::NotFound]);
+        GET "/workflows", DeploymentList => all_workflows(selection: Raw).errors(&[ErrorCode::NotFound]);
     }
 }
 

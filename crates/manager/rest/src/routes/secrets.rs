@@ -15,36 +15,36 @@ const IMPORT_BYTES_MAX: usize = 64 << 20;
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists secrets, without their values.
-        GET "/secrets", "secret_list" => list<Secret>(selection: Raw);
+        GET "/secrets", SecretList => list<Secret>(selection: Raw);
         /// Returns a secret with its value, unless that is hidden from the caller.
-        GET "/secrets/{key}", "secret_get" =>
+        GET "/secrets/{key}", SecretGet =>
             Session::secret_get(key: Path, options: Query).errors(&[ErrorCode::FailedDependency]);
         /// Creates a secret.
-        PUT "/secrets/{key}", "secret_create" => Session::secret_create(key: Path, request: SecretBody);
+        PUT "/secrets/{key}", SecretCreate => Session::secret_create(key: Path, request: SecretBody);
         /// Changes a secret.
-        PATCH "/secrets/{key}", "secret_update" => Session::secret_update(key: Path, request: SecretBody);
+        PATCH "/secrets/{key}", SecretUpdate => Session::secret_update(key: Path, request: SecretBody);
         /// Deletes a secret.
-        DELETE "/secrets/{key}", "secret_delete" => Session::secret_delete(key: Path);
+        DELETE "/secrets/{key}", SecretDelete => Session::secret_delete(key: Path);
         /// Widens the visibility of a secret.
-        PATCH "/secrets/{key}/set-visibility", "secret_update" =>
+        PATCH "/secrets/{key}/set-visibility", SecretUpdate =>
             Session::secret_visibility_set(key: Path, request: Body);
         /// Exports secrets with their values. It omits those that are hidden from the caller.
-        GET "/secrets/share/export", "secret_export" => export(options: Query, selection: Raw).uncached();
+        GET "/secrets/share/export", SecretExport => export(options: Query, selection: Raw).uncached();
         /// Imports exported secrets. It reports each invalid one and imports the rest.
-        POST "/secrets/share/import", "secret_import" =>
+        POST "/secrets/share/import", SecretImport =>
             Session::secrets_import(request: SecretBody).body_limit(IMPORT_BYTES_MAX);
         /// Lists secrets providers.
-        GET "/secrets-providers", "secrets_provider_list" => list<SecretsProvider>(selection: Raw);
+        GET "/secrets-providers", SecretsProviderList => list<SecretsProvider>(selection: Raw);
         /// Creates a secrets provider. With `test`, it only checks the connection and responds with 204.
-        PUT "/secrets-providers", "secrets_provider_create" =>
+        PUT "/secrets-providers", SecretsProviderCreate =>
             create_provider(request: SecretBody).or_status(&[204]).errors(&[ErrorCode::FailedDependency]);
         /// Returns a secrets provider.
-        GET "/secrets-providers/{name}", "secrets_provider_get" => Session::provider_get(name: Path);
+        GET "/secrets-providers/{name}", SecretsProviderGet => Session::provider_get(name: Path);
         /// Changes a secrets provider.
-        PATCH "/secrets-providers/{name}", "secrets_provider_update" =>
+        PATCH "/secrets-providers/{name}", SecretsProviderUpdate =>
             Session::provider_update(name: Path, request: SecretBody);
         /// Deletes a secrets provider that no secret uses.
-        DELETE "/secrets-providers/{name}", "secrets_provider_delete" => Session::provider_delete(name: Path);
+        DELETE "/secrets-providers/{name}", SecretsProviderDelete => Session::provider_delete(name: Path);
     }
 }
 

@@ -22,41 +22,41 @@ const ARCHIVE_LIMITS: UploadLimits = UploadLimits {
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists snapshots.
-        GET "/snapshots", "snapshot_list" => list<Snapshot>(selection: Raw);
+        GET "/snapshots", SnapshotList => list<Snapshot>(selection: Raw);
         /// Returns a snapshot.
-        GET "/snapshots/{id}", "snapshot_get" => Session::get<Snapshot>(id: Path);
+        GET "/snapshots/{id}", SnapshotGet => Session::get<Snapshot>(id: Path);
         /// Starts to create a snapshot of all tenants, and returns its execution.
-        PUT "/snapshots/{id}", "snapshot_create" =>
+        PUT "/snapshots/{id}", SnapshotCreate =>
             Session::snapshot_create(id: Path, request: Body).created().errors(&[ErrorCode::SnapshotAction])
                 .idempotent();
         /// Sets the status of a snapshot that another program creates.
-        PATCH "/snapshots/{id}", "snapshot_status_update" => Session::snapshot_status_set(id: Path, request: Body);
+        PATCH "/snapshots/{id}", SnapshotStatusUpdate => Session::snapshot_status_set(id: Path, request: Body);
         /// Deletes a snapshot.
-        DELETE "/snapshots/{id}", "snapshot_delete" =>
+        DELETE "/snapshots/{id}", SnapshotDelete =>
             Session::snapshot_delete(id: Path).errors(&[ErrorCode::DependentExists]);
         /// Downloads a snapshot.
-        GET "/snapshots/{id}/archive", "snapshot_download" => download(id: Path).errors(&[ErrorCode::SnapshotAction]);
+        GET "/snapshots/{id}/archive", SnapshotDownload => download(id: Path).errors(&[ErrorCode::SnapshotAction]);
         /// Uploads a snapshot of Conclave or Cloudify.
-        PUT "/snapshots/{id}/archive", "snapshot_upload" =>
+        PUT "/snapshots/{id}/archive", SnapshotUpload =>
             upload(id: Path, options: Query, state: Raw, request: Raw)
                 .created().expensive().errors(&[ErrorCode::SnapshotAction, ErrorCode::UrlNotFound]);
         /// Starts to replace all data with that of a snapshot, and returns the execution. Only the first administrator
         /// may do this.
-        POST "/snapshots/{id}/restore", "snapshot_restore" =>
+        POST "/snapshots/{id}/restore", SnapshotRestore =>
             Session::snapshot_restore(id: Path, request: Body).errors(&[ErrorCode::SnapshotAction]).idempotent();
         /// Returns whether a restore is `running` or `not-running`.
         GET "/snapshot-status", Access::Open => restore_status().errors(&[ErrorCode::Unavailable]);
         /// Lists log bundles.
-        GET "/log-bundles", "log_bundle_list" => list<LogBundle>(selection: Raw);
+        GET "/log-bundles", LogBundleList => list<LogBundle>(selection: Raw);
         /// Returns a log bundle.
-        GET "/log-bundles/{id}", "log_bundle_get" => Session::get<LogBundle>(id: Path);
+        GET "/log-bundles/{id}", LogBundleGet => Session::get<LogBundle>(id: Path);
         /// Starts to collect the logs of all nodes, and returns the execution.
-        PUT "/log-bundles/{id}", "log_bundle_create" =>
+        PUT "/log-bundles/{id}", LogBundleCreate =>
             Session::log_bundle_create(id: Path, request: Body).created().idempotent();
         /// Deletes a log bundle.
-        DELETE "/log-bundles/{id}", "log_bundle_delete" => Session::log_bundle_delete(id: Path);
+        DELETE "/log-bundles/{id}", LogBundleDelete => Session::log_bundle_delete(id: Path);
         /// Downloads a log bundle.
-        GET "/log-bundles/{id}/archive", "log_bundle_download" =>
+        GET "/log-bundles/{id}/archive", LogBundleDownload =>
             download_logs(id: Path).errors(&[ErrorCode::LogBundleAction]);
     }
 }

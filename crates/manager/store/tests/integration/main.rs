@@ -1,6 +1,10 @@
 //! Integration tests of the store, in one binary so that they are linked once.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the store is tested without the crate that authorizes"
+)]
 
 mod changes;
 mod database;
@@ -10,3 +14,12 @@ mod request_transactions;
 mod snapshots;
 mod visibility;
 mod waiting;
+
+/// Returns the proof that the administrator may start executions on a deployment.
+fn writable_deployment(tenant: &str, id: &str) -> conclave_store::WritableResource {
+    let reader = conclave_store::TenantUser {
+        tenant: tenant.into(),
+        user: "admin".into(),
+    };
+    conclave_store::WritableResource::unchecked(&reader, conclave_store::Resource::DEPLOYMENTS, id)
+}

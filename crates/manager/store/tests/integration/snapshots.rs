@@ -67,8 +67,7 @@ async fn execution(store: &Store) -> ExecutionId {
     let id = ExecutionId(Uuid::now_v7());
     let new = NewExecution {
         id,
-        tenant: TENANT.into(),
-        deployment: "dep".into(),
+        deployment: crate::writable_deployment(TENANT, "dep"),
         workflow: "install".into(),
         parameters: json!({}),
         creator: 0,

@@ -168,8 +168,7 @@ async fn create_resources(store: &Store, anna: i32, visibility: Visibility) {
     store.site_create(&site(NORTH, id, visibility, anna)).await.unwrap();
     let execution = NewExecution {
         id: ExecutionId(Uuid::now_v7()),
-        tenant: NORTH.into(),
-        deployment: id.into(),
+        deployment: crate::writable_deployment(NORTH, id),
         workflow: "install".into(),
         parameters: json!({}),
         creator: anna,

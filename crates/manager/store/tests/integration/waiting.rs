@@ -40,8 +40,7 @@ async fn database_with_deployments(deployments: i32) -> (TestDatabase, Store) {
 fn execution(deployment: &str) -> NewExecution {
     NewExecution {
         id: ExecutionId(Uuid::now_v7()),
-        tenant: TENANT.into(),
-        deployment: deployment.into(),
+        deployment: crate::writable_deployment(TENANT, deployment),
         workflow: "install".into(),
         parameters: json!({}),
         creator: 0,

@@ -7,8 +7,10 @@ use conclave_attempts::CommitVerdict;
 use conclave_cluster_state::files::{ActualPathState, FilesRejection};
 use conclave_filesync::{Entry, Expected, FilePath, FileSyncError, Namespace, NewFile, PACKS_DIR};
 use conclave_store::DirectoryHead;
+use conclave_trees::Quota;
 use conclave_trees::{Change, Conflicts, ObjectWriter, Tree, import};
 
+use super::rules;
 use super::{Location, ResourceTree};
 use crate::Result;
 use crate::storage::{DeploymentKey, Storage, decode_tree, rebase};
@@ -23,15 +25,21 @@ impl Storage {
         &self,
         start: &DirectoryHead,
         changes: &[Change],
+        quota: Option<Quota>,
         writer: &mut ObjectWriter<'_>,
         base: impl Fn(&DirectoryHead) -> Result<Tree>,
     ) -> Result<u64> {
+        rules::check_names(changes)?;
         let key = DeploymentKey::of(start);
         let lock = &EDIT_LOCKS[key.number as usize % EDIT_LOCKS.len()];
         let _turn = lock.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let head = self.head(&self.node, &key)?;
-            let (tree, _) = base(&head)?.apply(changes, Conflicts::Overwrite, writer)?;
+            let old = base(&head)?;
+            let (tree, _) = old.apply(changes, Conflicts::Overwrite, writer)?;
+            if let Some(quota) = quota {
+                rules::check_quota(self, quota, changes, [old, tree])?;
+            }
             let mut commit = self.replacement(&head, tree);
             commit.base.epoch = start.position.epoch;
             match self.query(|| self.store.directory_commit(&commit))? {
@@ -62,7 +70,7 @@ impl Location {
             before: None,
             after,
         };
-        storage.edit(&self.head, &[change], writer, |head| {
+        storage.edit(&self.head, &[change], Some(self.quota), writer, |head| {
             self.check(storage, head, expected)
         })
     }
@@ -114,7 +122,9 @@ impl ResourceTree {
                 let target = rebase(path, &location.public, &location.in_tree)?;
                 changes.extend(import(source, &target, &mut writer)?);
             }
-            storage.edit(&location.head, &changes, &mut writer, |head| decode_tree(&head.tree))
+            storage.edit(&location.head, &changes, Some(location.quota), &mut writer, |head| {
+                decode_tree(&head.tree)
+            })
         };
         self.storage.run(put).await
     }

@@ -2,6 +2,7 @@
 
 mod edit;
 mod history;
+mod rules;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use conclave_filesync::{
     parse_path,
 };
 use conclave_store::DirectoryHead;
+use conclave_trees::Quota;
 use conclave_trees::{Content, ContentReader, Entries, ObjectReader, Tree};
 
 use crate::conclusion::is_outage;
@@ -31,6 +33,7 @@ const FIRST_TREE_VERSION: u64 = 1_000_000_000_000;
 #[derive(Clone)]
 pub struct ResourceTree {
     storage: Storage,
+    quota: Quota,
 }
 
 /// A path inside one of a deployment's directories.
@@ -39,6 +42,7 @@ struct Location {
     tree: Tree,
     public: FilePath,
     in_tree: FilePath,
+    quota: Quota,
 }
 
 impl Location {
@@ -83,8 +87,8 @@ fn scope(path: &FilePath) -> Option<Vec<String>> {
 }
 
 impl ResourceTree {
-    pub(crate) fn new(storage: Storage) -> Self {
-        Self { storage }
+    pub(crate) fn new(storage: Storage, quota: Quota) -> Self {
+        Self { storage, quota }
     }
 
     /// Returns the entries below a directory, at every depth. Outside a deployment, it omits those direct children for
@@ -187,6 +191,7 @@ impl ResourceTree {
             tree: decode_tree(&head.tree)?,
             head,
             public: path.clone(),
+            quota: self.quota,
             in_tree: rebase(path, &mount.public, &mount.in_tree)?,
         }))
     }

@@ -36,6 +36,7 @@ impl DumpedDirectories {
         let mut listings = Vec::new();
         for mount in key.mounts()? {
             let location = Location {
+                quota: conclave_trees::Quota::UNLIMITED,
                 head: head.clone(),
                 tree,
                 public: mount.public,
@@ -123,6 +124,6 @@ impl Storage {
                 decode_tree(&head.tree)
             }
         };
-        self.edit(&head, &changes, &mut writer, base).map(drop)
+        self.edit(&head, &changes, None, &mut writer, base).map(drop)
     }
 }

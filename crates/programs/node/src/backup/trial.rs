@@ -73,7 +73,7 @@ pub async fn trial_restore(config: &NodeConfig, repository: BackupRepository, op
     let missing = state::fetch_files(repository, system_id, &archived.snapshot, None, &*options.report).await?;
     ensure!(
         missing.is_empty(),
-        "{}. Delete the damaged objects below `chunks` and restart the primary's node, which uploads missing ones again",
+        "{}. Delete the damaged objects below `chunks` and restart the primary's node, which uploads them again",
         describe_missing_files(&missing)
     );
     if repository.owner(system_id).await? == options.owner {

@@ -121,8 +121,7 @@ impl StandaloneNode<'_> {
             secrets,
             ..
         } = self;
-        let work_dir = config.data_dir.join("uploads");
-        std::fs::create_dir_all(&work_dir).with_context(|| format!("create {}", work_dir.display()))?;
+        let work_dir = crate::data_dir::create_uploads_dir(&config.data_dir)?;
         let messaging = Messaging::start(config, identity, store, secrets, &constant(true, tasks), tasks, tasks);
         let agent_options = AgentManagerOptions {
             store: store.clone(),

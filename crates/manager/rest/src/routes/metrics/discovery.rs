@@ -34,15 +34,15 @@ impl Parameters for Exemplars {
 pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Lists the types and help texts of the managers' metrics.
-        GET "/metrics/api/v1/metadata", "status_get" => metadata(form: Raw);
+        GET "/metrics/api/v1/metadata", StatusGet => metadata(form: Raw);
         /// Returns Conclave's version, in the format of Prometheus.
-        GET "/metrics/api/v1/status/buildinfo", "status_get" => build_info();
+        GET "/metrics/api/v1/status/buildinfo", StatusGet => build_info();
         /// Returns no rule groups, because the managers evaluate no Prometheus rules.
-        GET "/metrics/api/v1/rules", "status_get" => rules();
+        GET "/metrics/api/v1/rules", StatusGet => rules();
         /// Returns no exemplars, because the managers record none.
-        GET "/metrics/api/v1/query_exemplars", "status_get" => exemplars(form: Raw);
+        GET "/metrics/api/v1/query_exemplars", StatusGet => exemplars(form: Raw);
         /// Returns no exemplars for a query that is given as a form.
-        POST "/metrics/api/v1/query_exemplars", "status_get" => exemplars(form: Raw);
+        POST "/metrics/api/v1/query_exemplars", StatusGet => exemplars(form: Raw);
     }
 }
 

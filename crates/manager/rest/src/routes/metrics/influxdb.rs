@@ -9,6 +9,7 @@ use axum::extract::{RawQuery, Request};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use base64::Engine;
+use conclave_auth::Permission;
 use conclave_metrics::{MetricsScope, ResponseFormat};
 use conclave_model::{JsonObject, Tenant};
 use conclave_services::{Error, Result, Session};
@@ -21,7 +22,7 @@ use crate::reply::Rendered;
 use crate::route_table::{Access, Route, into_router};
 use crate::state::RestState;
 
-const PERMISSION: &str = "event_list";
+const PERMISSION: Permission = Permission::EventList;
 const DATABASE_ACCESS: Access = Access::Handler(PERMISSION, "in the tenant that `db` names");
 /// Database name for the managers' own metrics. No tenant can have this name.
 const MANAGERS_DATABASE: &str = "_managers";

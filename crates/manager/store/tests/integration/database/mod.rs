@@ -122,8 +122,7 @@ async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
 fn new_execution(id: ExecutionId) -> NewExecution {
     NewExecution {
         id,
-        tenant: TENANT.into(),
-        deployment: "dep".into(),
+        deployment: crate::writable_deployment(TENANT, "dep"),
         workflow: "install".into(),
         parameters: json!({}),
         creator: 0,
@@ -700,6 +699,7 @@ async fn tokens_belong_to_users_and_expire() {
     store.user_create("guest", "hash", "default").await.unwrap();
     let guest = store.user_find("guest").await.unwrap().unwrap().id;
     let token = |id: &str, user: i32, expires_at: &str| NewToken {
+        execution: None,
         id: id.into(),
         user,
         secret_hash: format!("hash of {id}"),
@@ -724,6 +724,7 @@ async fn tokens_belong_to_users_and_expire() {
         assert!(found(id).await.unwrap().expired);
     }
     let endless = NewToken {
+        execution: None,
         expires_at: None,
         ..token("endless", guest, past)
     };
@@ -737,6 +738,7 @@ async fn tokens_belong_to_users_and_expire() {
     let duplicate = store.token_create(&token("long", 0, future)).await;
     assert!(matches!(duplicate, Err(StoreError::Conflict(_))));
     let odd = NewToken {
+        execution: None,
         description: Some("nul \0 byte".into()),
         ..token("odd", guest, future)
     };

@@ -96,7 +96,7 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     );
 
     assert_eq!(
-        store.plugin_blueprints(&one.plugin).await.unwrap(),
+        store.plugin_blueprints(&one.plugin, "admin").await.unwrap(),
         Vec::<String>::new()
     );
     let blueprint = NewBlueprint {
@@ -113,7 +113,7 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();
-    assert_eq!(store.plugin_blueprints(&one.plugin).await.unwrap(), ["uses"]);
+    assert_eq!(store.plugin_blueprints(&one.plugin, "admin").await.unwrap(), ["uses"]);
     let one_id = one.plugin.id.to_string();
     store
         .plugin_delete(&writable(&store, Resource::PLUGINS, &one_id).await)

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from typing import List, Optional
+from typing import Any, List, Optional
 
 from cloudify import ctx
 from cloudify.exceptions import NonRecoverableError
@@ -46,7 +46,7 @@ class Component:
         self.config = setting("resource_config", inputs)
         self.blueprint = self.config.get("blueprint") or {}
         self.deployment = self.config.get("deployment") or {}
-        self.declared_inputs = self.deployment.get("inputs") or {}
+        self.declared_inputs = self._inputs_for_child()
         self.child_inputs = self.declared_inputs
         self.rollback_options: Optional[Json] = None
         self.secrets = setting("secrets", inputs)
@@ -55,6 +55,30 @@ class Component:
         self.timeout = inputs.get("timeout", _executions.DEFAULT_TIMEOUT)
         self.base_id = self.deployment.get("id") or ctx.instance.id
         self._parent_parameters: Optional[Json] = None
+
+    def _inputs_for_child(self) -> Json:
+        """A child in this tenant gets references to private and hidden secrets, because viewers read its inputs."""
+        values: Json = self.deployment.get("inputs") or {}
+        references = ctx._context.get("resource_config_for_child")
+        if not references or self.manager.is_external():
+            return values
+        if self.inputs.get("resource_config"):
+            config = references["inputs"]
+        elif ctx.instance.runtime_properties.get("resource_config"):
+            return values
+        else:
+            config = references["properties"]
+        inputs = _entry(_entry(config, "deployment"), "inputs")
+        found = {name: _entry(inputs, name) for name in values}
+        if any(found[name] is None and value is not None for name, value in values.items()):
+            ctx.logger.warning("The child gets the values of secrets, because a function builds all of its inputs")
+        return {name: value if found[name] is None else found[name] for name, value in values.items()}
+
+    def _inputs_to_send(self, child: Json) -> Json:
+        """A child from an earlier release keeps the values of secrets until they change, which avoids a reinstall."""
+        values = self.deployment.get("inputs") or {}
+        unchanged = {name: value for name, value in child["inputs"].items() if (name, value) in values.items()}
+        return {**self.child_inputs, **unchanged}
 
     @property
     def created_id(self) -> Optional[str]:
@@ -266,7 +290,7 @@ class Component:
 
     def has_other_inputs(self, child: Json) -> bool:
         """The manager compares the inputs, because it converts them to their types and adds defaults."""
-        is_equal = {**child["inputs"], **self.child_inputs} == child["inputs"]
+        is_equal = {**child["inputs"], **self._inputs_to_send(child)} == child["inputs"]
         if is_equal and not self._inputs_to_reset(child, child["blueprint_id"]):
             return False
         preview = self._post_update(child, child["blueprint_id"], {"preview": True})
@@ -297,7 +321,7 @@ class Component:
         return self._post_update(child, blueprint_id, options)
 
     def _post_update(self, child: Json, blueprint_id: str, options: Json) -> Json:
-        body = dict(options, blueprint_id=blueprint_id, inputs=self.child_inputs)
+        body = dict(options, blueprint_id=blueprint_id, inputs=self._inputs_to_send(child))
         reset = self._inputs_to_reset(child, blueprint_id)
         if reset:
             body["reset_inputs"] = reset
@@ -333,6 +357,16 @@ class Component:
 
     def has_other_labels(self, child: Json) -> bool:
         return self.wanted_labels(child) != _labels(child)
+
+
+def _entry(mapping: Any, key: str) -> Any:
+    """Returns an entry of a mapping, or a reference to it if the mapping is a secret."""
+    if not isinstance(mapping, dict):
+        return None
+    if list(mapping) == ["get_secret"]:
+        path = mapping["get_secret"]
+        return {"get_secret": [*path, key] if isinstance(path, list) else [path, key]}
+    return mapping.get(key)
 
 
 def _labels(resource: Json) -> List[Json]:

@@ -1,0 +1,56 @@
+//! The optional limit on the bytes of blueprints and plugins that a tenant stores.
+
+use std::path::PathBuf;
+
+use conclave_runtime::compute;
+
+use crate::{Error, Result, Session};
+
+impl Session {
+    /// Rejects an upload whose files, in these local directories, exceed what is left of the tenant's quota.
+    pub(crate) async fn check_storage_quota(&self, directories: Vec<PathBuf>) -> Result<()> {
+        let Some(quota) = self.uploads.tenant_quota else {
+            return Ok(());
+        };
+        let tenant = self.tenant()?;
+        let mut plugins = self.store.plugins_usable(tenant, None).await?;
+        plugins.retain(|plugin| plugin.tenant == tenant);
+        let mut pending = vec![format!("blueprints/{tenant}"), format!("uploaded-blueprints/{tenant}")];
+        pending.extend(plugins.iter().map(|plugin| format!("plugins/{}", plugin.id)));
+        let files = self.files.clone();
+        let measure = move || {
+            let mut stored = 0;
+            let mut listings: Vec<_> = pending.iter().filter_map(|path| files.entry(path)).collect();
+            while let Some(listing) = listings.pop() {
+                match listing.entry.file() {
+                    Some(file) => stored += file.size,
+                    None => listings.extend(files.list(&listing.path).into_iter().flatten()),
+                }
+            }
+            local_bytes(directories).map(|new| (stored, new))
+        };
+        let (stored, new) = compute(measure).await??;
+        if stored + new > quota.saturating_mul(1 << 20) {
+            return Err(Error::illegal_action(format!(
+                "tenant {tenant} stores {stored} bytes of blueprints and plugins, so {new} more would exceed its quota \
+                 of {quota} MB (`uploads.tenant_quota`): delete some"
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn local_bytes(mut pending: Vec<PathBuf>) -> std::io::Result<u64> {
+    let mut bytes = 0;
+    while let Some(path) = pending.pop() {
+        let metadata = path.symlink_metadata()?;
+        if metadata.is_dir() {
+            for entry in path.read_dir()? {
+                pending.push(entry?.path());
+            }
+        } else {
+            bytes += metadata.len();
+        }
+    }
+    Ok(bytes)
+}
