@@ -194,7 +194,7 @@ pub async fn upload(client: &RestClient, id: &str, files: &BTreeMap<&str, String
             .and_then(|()| std::fs::write(&path, content))
             .map_err(|error| error.to_string())?;
     }
-    let archive = conclave_archive::pack_tar_gz(dir.path(), id).map_err(|error| error.to_string())?;
+    let archive = conclave_archive::pack_tar_gz(dir.path(), "blueprint").map_err(|error| error.to_string())?;
     let uploaded = client
         .expect("PUT", &format!("/api/v3.1/blueprints/{id}"), archive.into())
         .await;

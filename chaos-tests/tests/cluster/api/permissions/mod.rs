@@ -364,7 +364,7 @@ async fn check_file_access(
                 let is_visible = doc.access_level(visibility, false, relation) >= AccessLevel::Read;
                 // Users of other tenants cannot access a deployment's files.
                 let is_allowed = (is_shared_across_tenants || relation != UserRelation::OtherTenant)
-                    && (method == "GET" || role != Some("viewer"));
+                    && (is_shared_across_tenants || !matches!(role, Some("viewer" | "operations")));
                 let (access, response) = send_request(
                     &user.client(HOME_TENANT),
                     method,

@@ -33,7 +33,12 @@ pub async fn check_scripts_come_from_blueprint(users: &[TestUser]) {
     ]);
     upload(&anna, "spoken", &files).await.unwrap();
     let path = format!("/resources/deployments/{HOME_TENANT}/spoken/say.sh");
-    otto.expect("PUT", &path, logging_script("otto").into()).await.unwrap();
+    otto.expect("PUT", &path, logging_script("otto").into())
+        .await
+        .unwrap_err();
+    anna.expect("PUT", &path, logging_script("a file").into())
+        .await
+        .unwrap();
     let execution = install(&otto, "spoken", "spoken").await.unwrap();
     wait_for("an install", Duration::from_secs(60), || async {
         let path = format!("/api/v3.1/executions/{execution}");
