@@ -47,9 +47,10 @@ pub(crate) async fn connect(server: &LocalServer) -> Result<Client, BackupError>
 /// time once the WAL is archived up to that position, because PostgreSQL stops at the first later commit.
 pub(crate) async fn commit_marker(database: &Client) -> Result<RecoveryPoint, BackupError> {
     const ACTION: &str = "mark the WAL";
+    // PostgreSQL does not flush the commit of a transaction that wrote nothing, so the flush position may precede it.
     let sql = "BEGIN; SET LOCAL synchronous_commit = local;
         SELECT ceil(extract(epoch FROM clock_timestamp()))::bigint - 1, txid_current();
-        COMMIT; SELECT pg_current_wal_flush_lsn()";
+        COMMIT; SELECT pg_current_wal_insert_lsn()";
     let messages = tokio::time::timeout(QUERY_TIMEOUT, database.simple_query(sql)).await;
     let messages = messages.map_err(|_| BackupError::Timeout(ACTION))?;
     let messages = messages.map_err(BackupError::query(ACTION))?;
