@@ -1,16 +1,17 @@
 """An event hook."""
 
+import os
+
+import requests
 from cloudify.manager import get_rest_client
-from cloudify_rest_client.exceptions import CloudifyClientError
 
 
 def record(context, prefix):
     if context["deployment_id"]:
         key = "-".join([prefix, context["workflow_id"], context["event_type"]])
         client = get_rest_client()
-        try:
-            client.users.list()
-            value = "the token has the rights of an administrator"
-        except CloudifyClientError:
-            value = context["execution_id"]
-        client.secrets.create(key, value)
+        # Cloudify's client would retry the 403 for a minute.
+        url = client._client.url + "/users"
+        users = requests.get(url, headers=client._client.headers, verify=os.environ["LOCAL_REST_CERT_FILE"])
+        is_confined = users.status_code == 403
+        client.secrets.create(key, context["execution_id"] if is_confined else "the token can list all users")

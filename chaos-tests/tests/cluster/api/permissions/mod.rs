@@ -362,9 +362,10 @@ async fn check_file_access(
                 let role = user.role(HOME_TENANT);
                 let relation = user.relation(HOME_TENANT);
                 let is_visible = doc.access_level(visibility, false, relation) >= AccessLevel::Read;
-                // Users of other tenants cannot access a deployment's files.
-                let is_allowed = (is_shared_across_tenants || relation != UserRelation::OtherTenant)
-                    && (is_shared_across_tenants || !matches!(role, Some("viewer" | "operations")));
+                // Only the roles of its tenant that can run code access a deployment's files.
+                let can_run_code =
+                    relation != UserRelation::OtherTenant && !matches!(role, Some("viewer" | "operations"));
+                let is_allowed = is_shared_across_tenants || can_run_code;
                 let (access, response) = send_request(
                     &user.client(HOME_TENANT),
                     method,
