@@ -11,6 +11,7 @@ use crate::faults::backup::{BackupDir, set_section};
 const FIRINGS: &str = "/executions?workflow_id=execute_operation&deployment_id=app";
 
 #[test]
+#[ignore = "extended suite `full`; it needs two clusters and a host"]
 fn a_host_is_healed_only_after_its_agent_has_reached_the_restored_cluster() {
     with_testbed(1, 2, async |testbed| check(testbed).await);
 }

@@ -52,8 +52,11 @@ async fn a_node_that_differs_is_reported_at_once_and_writes_nothing() {
         );
         make_active(&test, 3).await;
         let objects = files_below(&backups.target());
-        let cause = test.wait_for_cause(3, "archive_failing").await;
-        assert!(cause["why"].as_str().unwrap().contains(expected), "{cause}");
+        // The previous primary may briefly report that its server has stopped.
+        let is_expected =
+            |cause: &Value| cause["code"] == "archive_failing" && cause["why"].to_string().contains(expected);
+        let has_cause = |status: &Value| status["causes"].as_array().unwrap().iter().any(is_expected);
+        test.wait_for_status(3, "the failing archive", has_cause).await;
         assert!(test.conclave(3, &["backup", "create"]).is_err());
         test.assert_status_matches_writes(&[3], &[]).await;
         let (_, metrics) = test.consul(3).get("/metrics").await.unwrap();
