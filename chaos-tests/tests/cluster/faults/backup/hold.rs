@@ -1,4 +1,4 @@
-//! A cluster that was restored from another cluster's backups does not act by itself.
+//! A cluster that was restored from another cluster's backups starts nothing automatically.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

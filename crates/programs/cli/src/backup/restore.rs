@@ -127,7 +127,7 @@ impl RestoreCommand {
         Ok(())
     }
 
-    /// Checks the secrets of the recovered database, and keeps it from acting by itself.
+    /// Checks the secrets of the recovered database, and keeps its work from starting automatically.
     async fn adapt_database(
         &self,
         server: &RecoveredServer,
