@@ -17,7 +17,8 @@ async fn cluster(verify_interval: u64) -> TestCluster {
     config.insert("database".into(), json!({"verify_interval": verify_interval}));
     let test = TestCluster::three_with(config).await;
     make_active(&test, 1).await;
-    let fill = "CREATE TABLE treasure AS SELECT generate_series(1, 10000) AS n; SELECT count(*) FROM treasure";
+    // Autovacuum would change the cached copy of the damaged page, and the next checkpoint would overwrite the damage.
+    let fill = "CREATE TABLE treasure WITH (autovacuum_enabled = false) AS SELECT generate_series(1, 10000) AS n";
     test.database(1).run(fill).await.unwrap();
     test
 }
