@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use conclave_agent_protocol::AgentSettings;
 use conclave_operations::{OperationCall, OperationServices, ServiceError, Subject};
 use conclave_runtime::{Backoff, clock};
-use conclave_store::{AgentChange, AgentRow, retry_on_unavailable};
+use conclave_store::{AgentChange, AgentRow, ClaimedExecution, retry_on_unavailable};
 use conclave_worker::ManagementWorker;
 use serde_json::{Value, json};
 
@@ -59,6 +59,7 @@ impl AgentLifecycleStep {
 
 struct HostOperation<'a> {
     manager: &'a AgentManager,
+    claim: &'a ClaimedExecution,
     call: &'a OperationCall,
     services: &'a dyn OperationServices,
     runner: &'a ManagementWorker,
@@ -73,6 +74,7 @@ impl AgentManager {
     /// [`AgentManagerError::NonRecoverable`] if a retry cannot succeed.
     pub async fn run_lifecycle_step(
         &self,
+        claim: &ClaimedExecution,
         step: AgentLifecycleStep,
         call: &OperationCall,
         services: &dyn OperationServices,
@@ -87,11 +89,12 @@ impl AgentManager {
             target,
             &[call.inputs.get(AGENT_PROPERTY), call.inputs.get("agent_config")],
         );
-        let agent = retry_on_unavailable(|| self.options.store.agent_get(&call.plugin.tenant, &config.host)).await?;
+        let agent = retry_on_unavailable(|| self.options.store.agent_get(&claim.tenant, &config.host)).await?;
         let agent = agent.filter(|agent| agent.host == config.host);
         let is_agentless = config.install_method()? == "none" || config.proxy().is_some();
         let host = HostOperation {
             manager: self,
+            claim,
             call,
             services,
             runner,
@@ -211,7 +214,7 @@ impl HostOperation<'_> {
     async fn install(&self) -> Result<(), AgentManagerError> {
         let (agent, settings) = self
             .manager
-            .register(&self.call.plugin.tenant, &self.call.plugin.deployment, &self.config)
+            .register(self.claim, &self.claim.deployment, &self.config)
             .await?;
         self.set_state(&agent, "created").await?;
         self.store_agent_properties(&agent, &settings).await?;

@@ -3,7 +3,10 @@
 use conclave_agent_protocol::{AgentSettings, Heartbeat, HeartbeatResponse, SETUP_TOKEN_PREFIX, SetupResponse};
 use conclave_auth::{new_secret, secret_hash};
 use conclave_messaging::{AgentAccount, topology};
-use conclave_store::{AgentChange, AgentRow, EncryptedValueKind, EncryptedValueLocation, retry_on_unavailable};
+use conclave_model::DeploymentId;
+use conclave_store::{
+    AgentChange, AgentRow, EncryptedValueKind, EncryptedValueLocation, ObjectAuthority, retry_on_unavailable,
+};
 use uuid::Uuid;
 
 use crate::{AgentConfig, AgentManager, AgentManagerError};
@@ -34,10 +37,11 @@ impl AgentManager {
     /// [`AgentManagerError::NonRecoverable`] if the configuration is invalid or unsupported.
     pub async fn register(
         &self,
-        tenant: &str,
-        deployment: &str,
+        by: &dyn ObjectAuthority<DeploymentId>,
+        deployment: &DeploymentId,
         config: &AgentConfig,
     ) -> Result<(AgentRow, AgentSettings), AgentManagerError> {
+        let tenant = by.tenant_of(deployment)?;
         let store = &self.options.store;
         let previous = retry_on_unavailable(|| store.agent_get(tenant, &config.host))
             .await?
@@ -71,7 +75,7 @@ impl AgentManager {
             host_key: previous.and_then(|agent| agent.host_key),
             ..AgentRow::default()
         };
-        retry_on_unavailable(|| store.agent_put(&agent)).await?;
+        retry_on_unavailable(|| store.agent_put(by, deployment, &agent)).await?;
         Ok((agent, settings))
     }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use conclave_model::TenantName;
 use conclave_runtime::Tasks;
 use conclave_store::{Coalescer, Store, StoreError, TokenRow, UserRow};
 use conclave_types::ExecutionId;
@@ -46,7 +47,7 @@ pub struct Authenticator {
     recently_used_tokens: Cache<String, ()>,
     user_lookups: Arc<Coalescer<Option<UserRow>>>,
     token_lookups: Arc<Coalescer<Option<TokenRow>>>,
-    execution_lookups: Arc<Coalescer<Option<(UserRow, ExecutionId, String)>>>,
+    execution_lookups: Arc<Coalescer<Option<(UserRow, ExecutionId, TenantName)>>>,
     login_attempts: Arc<Coalescer<LoginResult>>,
     /// Serializes logins, keyed by lower-case user name and client address.
     login_locks: Arc<KeyedLock<(String, IpAddr)>>,

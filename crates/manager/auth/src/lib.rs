@@ -20,6 +20,6 @@ pub use error::AuthError;
 pub use ldap::{Ldap, LdapError, LdapSettings};
 pub use password::{hash_password, imported_password, new_secret, secret_hash};
 pub use permissions::{Permission, ROLES, Role};
-pub use principal::Principal;
+pub use principal::{Principal, operator_authority};
 pub use tenant_pool::{TenantPermit, TenantPool};
 pub use token::ApiToken;

@@ -1,7 +1,9 @@
 //! Authorization checks for an authenticated caller.
 
+use conclave_model::{TenantName, Username};
 use conclave_store::{
-    Resource, SecretRow, Store, StoreError, TenantScope, TenantUser, UserRow, Visibility, WritableResource,
+    ObjectId, SecretRow, Store, StoreError, TenantScope, TenantUser, UserRow, Visibility, WritableAccount,
+    WritableCluster, WritableResource, WritableScope, WritableTenant,
 };
 use conclave_types::ExecutionId;
 
@@ -12,7 +14,17 @@ use crate::{AuthError, Permission};
 pub struct Principal {
     pub user: UserRow,
     /// The execution and its tenant, if the request is made on behalf of an execution.
-    pub execution: Option<(ExecutionId, String)>,
+    pub execution: Option<(ExecutionId, TenantName)>,
+}
+
+/// Returns the authority of an operator who runs a command as root on a node. It acts as the first administrator.
+#[must_use]
+pub fn operator_authority() -> WritableCluster {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "clippy.toml restricts the callers of this function instead"
+    )]
+    WritableCluster::unchecked("admin".into(), 0)
 }
 
 impl Principal {
@@ -34,7 +46,7 @@ impl Principal {
 
     /// Returns the tenants in which the caller has a role. A system administrator can also access other tenants.
     #[must_use]
-    pub fn tenants(&self) -> Vec<String> {
+    pub fn tenants(&self) -> Vec<TenantName> {
         match &self.execution {
             Some((_, execution_tenant)) => vec![execution_tenant.clone()],
             None => self.user.tenants.keys().cloned().collect(),
@@ -58,7 +70,7 @@ impl Principal {
 
     /// Returns the caller's identity for reading resources in `tenant`.
     #[must_use]
-    pub fn reader(&self, tenant: &str) -> TenantUser {
+    pub fn reader(&self, tenant: &TenantName) -> TenantUser {
         TenantUser {
             tenant: tenant.to_owned(),
             user: self.user.username.clone(),
@@ -69,7 +81,7 @@ impl Principal {
     ///
     /// # Errors
     /// [`AuthError::Forbidden`].
-    pub fn global_visibility(&self, tenant: Option<&str>) -> Result<Visibility, AuthError> {
+    pub fn global_visibility(&self, tenant: Option<&TenantName>) -> Result<Visibility, AuthError> {
         self.authorize(Permission::CreateGlobalResource, tenant)?;
         #[expect(clippy::disallowed_methods, reason = "this is the only permitted call")]
         Ok(Visibility::global())
@@ -79,7 +91,7 @@ impl Principal {
     ///
     /// # Errors
     /// [`AuthError::Forbidden`].
-    pub fn authorize(&self, permission: Permission, tenant: Option<&str>) -> Result<(), AuthError> {
+    pub fn authorize(&self, permission: Permission, tenant: Option<&TenantName>) -> Result<(), AuthError> {
         if self.is_bootstrap_admin()
             || self
                 .roles(tenant)
@@ -104,25 +116,81 @@ impl Principal {
     ///
     /// # Errors
     /// [`StoreError::Forbidden`], or [`StoreError::NotFound`] if the object is not visible.
-    pub async fn authorize_change(
+    pub async fn authorize_change<Id: ObjectId>(
         &self,
         store: &Store,
         permission: Permission,
-        tenant: &str,
-        resource: Resource,
-        id: &str,
-    ) -> Result<WritableResource, StoreError> {
+        tenant: &TenantName,
+        id: &Id,
+    ) -> Result<WritableResource<Id>, StoreError> {
+        store
+            .writable_resource(self.authorize_in(permission, tenant)?, id)
+            .await
+    }
+
+    /// Returns the proof that the caller may use `permission` to create objects in a tenant, or to change its members.
+    ///
+    /// # Errors
+    /// [`StoreError::Forbidden`] if the caller lacks the permission there.
+    pub fn authorize_in(&self, permission: Permission, tenant: &TenantName) -> Result<WritableTenant, StoreError> {
         let permitted = self.authorize(permission, Some(tenant));
         permitted.map_err(|error| StoreError::Forbidden(error.to_string()))?;
-        #[expect(clippy::disallowed_methods, reason = "this is the only permitted call")]
-        store.writable_resource(&self.reader(tenant), resource, id).await
+        #[expect(clippy::disallowed_methods, reason = "the permission has just been checked")]
+        Ok(WritableTenant::unchecked(self.reader(tenant), self.user.id))
+    }
+
+    /// Returns the proof that the caller may delete the objects that it can see. Without a tenant, the proof covers all
+    /// tenants in which the caller has `permission`.
+    ///
+    /// # Errors
+    /// Fails if the caller lacks the permission in `tenant`.
+    pub fn authorize_scope(
+        &self,
+        permission: Permission,
+        tenant: Option<&TenantName>,
+    ) -> Result<WritableScope, StoreError> {
+        let scope = match tenant {
+            Some(tenant) => self.authorize_in(permission, tenant)?.reader().into(),
+            None => self.visible_scope(permission),
+        };
+        #[expect(clippy::disallowed_methods, reason = "the permission has just been checked")]
+        Ok(WritableScope::unchecked(scope))
+    }
+
+    /// Returns the proof that the caller may use `permission` on what belongs to no tenant. A role in the request's
+    /// `tenant` counts, because some of these permissions belong to tenants' managers.
+    ///
+    /// # Errors
+    /// Fails if the caller lacks the permission.
+    pub fn authorize_cluster(
+        &self,
+        permission: Permission,
+        tenant: Option<&TenantName>,
+    ) -> Result<WritableCluster, AuthError> {
+        self.authorize(permission, tenant)?;
+        #[expect(clippy::disallowed_methods, reason = "the permission has just been checked")]
+        Ok(WritableCluster::unchecked(self.user.username.clone(), self.user.id))
+    }
+
+    /// Returns the proof for the caller's own password and tokens.
+    ///
+    /// # Errors
+    /// Fails for an execution, because what it would create outlives it.
+    pub fn own_account(&self) -> Result<WritableAccount, AuthError> {
+        if let Some((id, _)) = &self.execution {
+            return Err(AuthError::Forbidden(format!(
+                "execution `{id}` is not permitted to do this: it requires the user's password or API token"
+            )));
+        }
+        #[expect(clippy::disallowed_methods, reason = "the caller has authenticated as this user")]
+        Ok(WritableAccount::unchecked(&self.user))
     }
 
     /// Returns a user on whose behalf a manager starts work.
     ///
     /// # Errors
     /// [`StoreError::Forbidden`] if the user is deleted or not active.
-    pub async fn of_user(store: &Store, username: &str) -> Result<Self, StoreError> {
+    pub async fn of_user(store: &Store, username: &Username) -> Result<Self, StoreError> {
         let user = store.user_find(username).await?.filter(|user| user.active);
         let user = user.ok_or_else(|| StoreError::Forbidden(format!("user `{username}` is not active")))?;
         Ok(Self { user, execution: None })
@@ -139,7 +207,7 @@ impl Principal {
 
     /// Returns whether the caller is the code of an execution in this tenant.
     #[must_use]
-    pub fn is_execution_in(&self, tenant: &str) -> bool {
+    pub fn is_execution_in(&self, tenant: &TenantName) -> bool {
         self.execution.as_ref().is_some_and(|(_, own)| own == tenant)
     }
 
@@ -151,7 +219,7 @@ impl Principal {
     }
 
     /// Returns the caller's effective roles in a tenant, or system-wide if there is no tenant.
-    fn roles(&self, tenant: Option<&str>) -> Vec<&str> {
+    fn roles(&self, tenant: Option<&TenantName>) -> Vec<&str> {
         let in_tenant = tenant.and_then(|tenant| self.user.tenants.get(tenant));
         let in_tenant = in_tenant.into_iter().flatten().map(String::as_str);
         match &self.execution {
@@ -169,7 +237,6 @@ impl Principal {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use uuid::Uuid;
 
@@ -179,7 +246,7 @@ mod tests {
         let roles = |roles: &[&str]| roles.iter().map(|role| (*role).to_owned()).collect();
         let tenants = tenants
             .iter()
-            .map(|(tenant, role_names)| ((*tenant).to_owned(), roles(role_names)));
+            .map(|(tenant, role_names)| ((*tenant).into(), roles(role_names)));
         let user = UserRow {
             id,
             username: "u".into(),
@@ -188,7 +255,7 @@ mod tests {
             active: true,
             failed_login_addresses: Vec::new(),
             permission_changes: Default::default(),
-            tenants: tenants.collect::<BTreeMap<_, _>>(),
+            tenants: tenants.collect(),
         };
         Principal { user, execution: None }
     }
@@ -196,8 +263,8 @@ mod tests {
     #[test]
     fn tenant_role_applies_only_in_that_tenant() {
         let user = principal(5, "default", &[("a", &["viewer", "user"])]);
-        assert!(user.authorize(Permission::BlueprintUpload, Some("a")).is_ok());
-        assert!(user.authorize(Permission::BlueprintUpload, Some("b")).is_err());
+        assert!(user.authorize(Permission::BlueprintUpload, Some(&"a".into())).is_ok());
+        assert!(user.authorize(Permission::BlueprintUpload, Some(&"b".into())).is_err());
         assert!(user.authorize(Permission::BlueprintUpload, None).is_err());
         assert!(
             principal(0, "default", &[])
@@ -210,8 +277,10 @@ mod tests {
                 .is_ok()
         );
         assert!(
-            user.global_visibility(Some("a")).is_err()
-                && principal(6, "sys_admin", &[]).global_visibility(Some("a")).is_ok()
+            user.global_visibility(Some(&"a".into())).is_err()
+                && principal(6, "sys_admin", &[])
+                    .global_visibility(Some(&"a".into()))
+                    .is_ok()
         );
     }
 
@@ -242,21 +311,37 @@ mod tests {
             principal
         };
         let admin_execution = as_execution(principal(0, "sys_admin", &[("b", &["manager"])]));
-        assert!(admin_execution.authorize(Permission::SecretCreate, Some("a")).is_ok());
-        assert!(admin_execution.authorize(Permission::SecretGet, Some("b")).is_err());
-        assert!(admin_execution.authorize(Permission::UserCreate, Some("a")).is_err());
+        assert!(
+            admin_execution
+                .authorize(Permission::SecretCreate, Some(&"a".into()))
+                .is_ok()
+        );
+        assert!(
+            admin_execution
+                .authorize(Permission::SecretGet, Some(&"b".into()))
+                .is_err()
+        );
+        assert!(
+            admin_execution
+                .authorize(Permission::UserCreate, Some(&"a".into()))
+                .is_err()
+        );
         assert!(admin_execution.authorize(Permission::SnapshotDownload, None).is_err());
         assert!(admin_execution.authorize(Permission::VersionGet, None).is_ok());
         assert_eq!(
             (admin_execution.is_sys_admin(), admin_execution.tenants()),
-            (false, vec!["a".to_owned()])
+            (false, vec!["a".into()])
         );
         let viewer_execution = as_execution(principal(5, "default", &[("a", &["viewer"])]));
         assert!(
             viewer_execution
-                .authorize(Permission::NodeInstanceUpdate, Some("a"))
+                .authorize(Permission::NodeInstanceUpdate, Some(&"a".into()))
                 .is_ok()
         );
-        assert!(viewer_execution.authorize(Permission::SecretCreate, Some("a")).is_err());
+        assert!(
+            viewer_execution
+                .authorize(Permission::SecretCreate, Some(&"a".into()))
+                .is_err()
+        );
     }
 }

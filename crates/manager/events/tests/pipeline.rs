@@ -9,6 +9,7 @@ use conclave_events::{EventPipeline, EventSink, PipelineOptions, PipelineStatus}
 use conclave_messaging::{Message, Publisher, topology};
 use conclave_runtime::{Tasks, clock};
 use conclave_store::{ListQuery, NewBlueprint, Resource, Store, TenantScope, Visibility};
+use conclave_testkit::proofs;
 use conclave_testkit::{TestBroker, TestDatabase};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
@@ -39,10 +40,9 @@ impl Fixture {
     /// Creates an execution with this ID by uploading a blueprint.
     async fn create_execution(&self, id: ExecutionId) -> ExecutionId {
         let blueprint = NewBlueprint {
-            tenant: TENANT.into(),
-            id: format!("bp-{id}"),
+            tenant: proofs::tenant(TENANT),
+            id: format!("bp-{id}").into(),
             visibility: Visibility::TENANT,
-            creator: 0,
             main_file_name: "blueprint.yaml".into(),
             description: None,
             plan: Ok(json!({"nodes": []})),

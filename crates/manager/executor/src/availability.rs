@@ -1,7 +1,7 @@
 //! Evaluates the `availability_rules` of a blueprint's custom workflows. Built-in workflows are always available, as in
 //! release 1.
 
-use conclave_model::Workflow;
+use conclave_model::{DeploymentId, TenantName, Workflow};
 use conclave_store::{Store, StoreError};
 use serde_json::Value;
 
@@ -13,8 +13,8 @@ use crate::parameters::BUILTIN;
 /// Fails if the database cannot be read.
 pub async fn violated_availability_rule(
     store: &Store,
-    tenant: &str,
-    deployment: &str,
+    tenant: &TenantName,
+    deployment: &DeploymentId,
     workflow: &Workflow,
 ) -> Result<Option<String>, StoreError> {
     let rules = &workflow.availability_rules;

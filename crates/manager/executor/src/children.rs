@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use conclave_auth::Principal;
+use conclave_model::ExecutionGroupId;
 use conclave_store::{Resource, StoreError};
 use conclave_types::ExecutionStatus;
 use conclave_workflow::{GraphOutcome, Phase};
@@ -27,8 +28,8 @@ impl Run {
             None => self.start_children().await?,
             // Resuming this execution also resumes the failed child executions.
             Some(progress) if progress.is_finished && self.claim.resume => {
-                let tenant = self.claim.tenant.clone();
-                self.retry(|| self.executor.group_resume(&tenant, group, false)).await?;
+                self.retry(|| self.executor.group_resume(&self.claim, ExecutionGroupId(group), false))
+                    .await?;
             }
             Some(_) => {}
         }
@@ -69,7 +70,7 @@ impl Run {
                 .visibility_by_id(Resource::DEPLOYMENTS, &scope, Some(&claim.tenant), None)
         };
         let visible = self.retry(visible).await?;
-        if descendants.iter().any(|id| visible.get(id) == Some(&false)) {
+        if descendants.iter().any(|id| visible.get(id.as_str()) == Some(&false)) {
             return Err(StopReason::Fatal(crate::AFFECTS_PRIVATE_DEPLOYMENT.into()));
         }
         for deployment in [&claim.deployment].into_iter().chain(&descendants) {
@@ -118,8 +119,8 @@ impl Run {
                 ExecutionStatus::ForceCancelling => "force-cancel",
                 _ => "kill",
             };
-            let (tenant, group) = (self.claim.tenant.clone(), self.claim.id.0);
-            self.retry(|| self.executor.group_cancel(&tenant, group, action))
+            let group = ExecutionGroupId(self.claim.id.0);
+            self.retry(|| self.executor.group_cancel(&self.claim, group, action))
                 .await?;
         }
         checked

@@ -56,7 +56,7 @@ impl Executor {
                 && store.schedule_rewind(&schedule, next).await?
             {
                 let StoredSchedule { id, deployment, .. } = &schedule;
-                tracing::warn!(schedule = id, deployment, %next, "a clock was ahead; the schedule continues earlier");
+                tracing::warn!(schedule = id, %deployment, %next, "a clock was ahead; the schedule continues earlier");
             }
         }
         Ok(())

@@ -79,7 +79,7 @@ impl Attempt {
         match self.executor.store().is_component_execution(&self.claim, id).await {
             Ok(true) => {
                 // This is rejected if the execution has ended or is already being cancelled.
-                if let Err(error) = self.executor.cancel(tenant, id, action).await {
+                if let Err(error) = self.executor.cancel(&self.claim, id, action).await {
                     tracing::debug!(%error, "the execution of a component was not cancelled");
                 }
             }

@@ -3,8 +3,9 @@
 use conclave_auth::{new_secret, secret_hash};
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{contains_calls, redact_secrets};
-use conclave_store::WritableResource;
+use conclave_model::DeploymentId;
 use conclave_store::{NewExecution, TenantUser, request_transaction};
+use conclave_store::{ObjectAuthority, WritableResource};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
@@ -22,7 +23,7 @@ use crate::parameters::{self, DeploymentSearch, ResolvedParameter};
 pub struct StartExecutionRequest {
     /// The deployment, with the proof that the user may start executions on it. Functions in the parameters can read
     /// only what is visible to that user.
-    pub deployment: WritableResource,
+    pub deployment: WritableResource<DeploymentId>,
     /// The workflow's name.
     pub workflow: String,
     /// The parameters as the user passed them.
@@ -60,7 +61,7 @@ impl Executor {
             let known: Vec<_> = current.workflows.iter().map(|known| known.name.as_str()).collect();
             return Err(StartError::UnknownWorkflow {
                 workflow: workflow.clone(),
-                deployment: deployment.to_owned(),
+                deployment: deployment.to_string(),
                 known: known.join(", "),
             });
         };
@@ -91,7 +92,7 @@ impl Executor {
         };
         let (checked, external) = {
             let mut search = DeploymentSearch {
-                deployment: deployment.to_owned(),
+                deployment: deployment.to_string(),
                 ..DeploymentSearch::default()
             };
             search.names.add_keys("scaling_group", &current.scaling_groups);
@@ -100,7 +101,7 @@ impl Executor {
             (checked, search.external.into_inner())
         };
         for reference in external {
-            if !self.inner.options.lookup.exists(&reader, &reference).await? {
+            if !self.inner.options.lookup.exists(reader, &reference).await? {
                 let message = format!(
                     "Parameter {} does not meet its constraints: {}",
                     reference.name,
@@ -117,7 +118,7 @@ impl Executor {
     async fn evaluate(
         &self,
         reader: TenantUser,
-        deployment: &str,
+        deployment: &DeploymentId,
         raw: Map<String, Value>,
     ) -> Result<Vec<(String, ResolvedParameter)>, StartError> {
         let options = &self.inner.options;
@@ -156,17 +157,22 @@ impl Executor {
     ///
     /// # Errors
     /// [`StartError::Illegal`] if the execution's status does not allow it.
-    pub async fn cancel(&self, tenant: &str, id: ExecutionId, action: &str) -> Result<(), StartError> {
+    pub async fn cancel(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionId>,
+        id: ExecutionId,
+        action: &str,
+    ) -> Result<(), StartError> {
         let (from, to) = cancel_transition(action);
-        let row = self.store().execution_get(tenant, id).await?;
-        if self.store().held_executions_cancel(&[id]).await? > 0 {
+        let row = self.store().execution_get(by.tenant_of(&id)?, id).await?;
+        if self.store().held_execution_cancel(by, id).await? {
             return Ok(());
         }
         // No manager runs the execution yet, so it can be marked as cancelled immediately.
         let waiting = [ExecutionStatus::Scheduled, ExecutionStatus::Queued];
         if self
             .store()
-            .execution_status_change(id, &waiting, ExecutionStatus::Cancelled)
+            .execution_status_change(by, id, &waiting, ExecutionStatus::Cancelled)
             .await?
         {
             let executor = self.clone();
@@ -174,7 +180,7 @@ impl Executor {
             request_transaction::after_commit(fire_hook).await;
             return Ok(());
         }
-        if !self.store().execution_status_change(id, from, to).await? {
+        if !self.store().execution_status_change(by, id, from, to).await? {
             return Err(StartError::Illegal(format!(
                 "Can't {action} execution {id} because it's in status {}",
                 row.status
@@ -187,11 +193,16 @@ impl Executor {
     ///
     /// # Errors
     /// [`StartError::NotResumable`] if the execution's status does not allow it.
-    pub async fn resume(&self, tenant: &str, id: ExecutionId, force: bool) -> Result<(), StartError> {
-        let row = self.store().execution_get(tenant, id).await?;
+    pub async fn resume(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionId>,
+        id: ExecutionId,
+        force: bool,
+    ) -> Result<(), StartError> {
+        let row = self.store().execution_get(by.tenant_of(&id)?, id).await?;
         if !self
             .store()
-            .execution_resume(id, &secret_hash(&new_secret(32)), force)
+            .execution_resume(by, id, &secret_hash(&new_secret(32)), force)
             .await?
         {
             let verb = if force { "force-resume" } else { "resume" };

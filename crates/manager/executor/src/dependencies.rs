@@ -26,7 +26,7 @@ impl Run {
                 ..EvaluationContext::default()
             };
             match data.evaluate(&dependency.function, &context).await {
-                Ok(Value::String(target)) if target != claim.deployment => {
+                Ok(Value::String(target)) if target != *claim.deployment => {
                     match store.dependency_set_target(claim, dependency.id, &target).await {
                         Err(StoreError::Conflict(reason)) => cycle = Some(reason),
                         stored => stored?,

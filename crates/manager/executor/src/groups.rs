@@ -2,7 +2,8 @@
 
 use conclave_auth::{Permission, Principal};
 use conclave_auth::{new_secret, secret_hash};
-use conclave_store::{GroupExecution, NewExecution, NewExecutionGroup, Resource, Store, StoreError};
+use conclave_model::{DeploymentGroupId, DeploymentId, ExecutionGroupId, TenantName};
+use conclave_store::{GroupExecution, NewExecution, NewExecutionGroup, ObjectAuthority, Store, StoreError};
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Map, Value};
 use uuid::Uuid;
@@ -19,13 +20,13 @@ const PREPARE_CONCURRENCY: usize = 8;
 pub struct ExecutionGroupRequest {
     /// The requesting user, who is authorized for each deployment.
     pub principal: Principal,
-    pub tenant: String,
+    pub tenant: TenantName,
     /// The workflow's name.
     pub workflow: String,
     /// A deployment group whose members are all included.
-    pub deployment_group: Option<String>,
+    pub deployment_group: Option<DeploymentGroupId>,
     /// Deployment IDs.
-    pub deployments: Vec<String>,
+    pub deployments: Vec<DeploymentId>,
     /// Parameters for all deployments.
     pub default_parameters: Map<String, Value>,
     /// Parameters by deployment ID. They override `default_parameters`.
@@ -47,11 +48,9 @@ impl ExecutionGroupRequest {
         parameters
     }
 
-    async fn execution_request(&self, store: &Store, id: &str) -> Result<StartExecutionRequest, StoreError> {
+    async fn execution_request(&self, store: &Store, id: &DeploymentId) -> Result<StartExecutionRequest, StoreError> {
         let permission = Permission::ExecutionGroupCreate;
-        let checked = self
-            .principal
-            .authorize_change(store, permission, &self.tenant, Resource::DEPLOYMENTS, id);
+        let checked = self.principal.authorize_change(store, permission, &self.tenant, id);
         let deployment = checked.await?;
         Ok(StartExecutionRequest {
             workflow: self.workflow.clone(),
@@ -125,7 +124,10 @@ impl Executor {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment group does not exist.
-    pub async fn group_deployments(&self, group_request: &ExecutionGroupRequest) -> Result<Vec<String>, StoreError> {
+    pub async fn group_deployments(
+        &self,
+        group_request: &ExecutionGroupRequest,
+    ) -> Result<Vec<DeploymentId>, StoreError> {
         let mut deployments = group_request.deployments.clone();
         if let Some(group) = &group_request.deployment_group {
             let members = self
@@ -158,10 +160,10 @@ impl Executor {
         let members = prepared.into_iter().map(|(execution, rejection)| {
             group_member(id, execution, rejection.map(|rejection| rejection.to_string()))
         });
+        let principal = &group_request.principal;
         let new = NewExecutionGroup {
             id,
-            tenant: group_request.tenant.clone(),
-            creator: group_request.principal.user.id,
+            tenant: principal.authorize_in(Permission::ExecutionGroupCreate, &group_request.tenant)?,
             workflow: group_request.workflow.clone(),
             deployment_group: group_request.deployment_group.clone(),
             concurrency: group_request.concurrency,
@@ -177,7 +179,7 @@ impl Executor {
         &self,
         id: Uuid,
         group_request: &ExecutionGroupRequest,
-        rejected: Vec<(String, String)>,
+        rejected: Vec<(DeploymentId, String)>,
     ) -> Result<(), StoreError> {
         let mut members = Vec::new();
         for (deployment, reason) in rejected {
@@ -192,21 +194,27 @@ impl Executor {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist.
-    pub async fn group_cancel(&self, tenant: &str, id: Uuid, action: &str) -> Result<(), StoreError> {
+    pub async fn group_cancel(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionGroupId>,
+        id: ExecutionGroupId,
+        action: &str,
+    ) -> Result<(), StoreError> {
         let (from, to) = cancel_transition(action);
-        self.store().execution_group_cancel(tenant, id, from, to).await
+        self.store().execution_group_cancel(by, id, from, to).await
     }
 
     /// Resumes a group's failed and cancelled executions, within the group's concurrency limit.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist.
-    pub async fn group_resume(&self, tenant: &str, id: Uuid, force: bool) -> Result<(), StoreError> {
-        for execution in self.store().execution_group_unfinished(tenant, id).await? {
-            let token = secret_hash(&new_secret(32));
-            // The result is ignored: an execution that was resumed concurrently runs as well.
-            self.store().execution_resume(execution, &token, force).await?;
-        }
-        Ok(())
+    pub async fn group_resume(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionGroupId>,
+        id: ExecutionGroupId,
+        force: bool,
+    ) -> Result<(), StoreError> {
+        let new_token_hash = || secret_hash(&new_secret(32));
+        self.store().execution_group_resume(by, id, new_token_hash, force).await
     }
 }

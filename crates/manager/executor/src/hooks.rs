@@ -126,7 +126,7 @@ impl Executor {
         let Some(hook) = hooks.into_iter().find(|hook| hook.event_type == event) else {
             return Ok(());
         };
-        let tenant = execution.owner.tenant_name.to_string();
+        let tenant = execution.owner.tenant_name.clone();
         let creator = execution.owner.created_by.as_ref();
         let creator = creator.ok_or("the user who started the execution no longer exists")?;
         let (first, rest) = hook.implementation.split_once('.').unwrap_or_default();
@@ -144,14 +144,12 @@ impl Executor {
         let _permit = self.inner.hook_permits.acquire(&tenant).await?;
         let token = ApiToken::random();
         let new = NewToken {
-            execution: Some((id, tenant.clone())),
             id: token.id().to_owned(),
-            user: user.id,
             secret_hash: token.secret_hash(),
             description: Some(format!("hook {} of execution {id}", hook.implementation)),
             expires_at: Some(clock::now() + TIMEOUT),
         };
-        store.token_create(&new).await?;
+        store.hook_token_create(user.id, id, &tenant, &new).await?;
         let hook_context = json!({
             "message_type": "hook", "event_type": event, "timestamp": timestamp, "arguments": null, "rest_token": token.value(),
             "is_system_workflow": execution.is_system_workflow, "blueprint_id": execution.blueprint_id,
@@ -169,7 +167,7 @@ impl Executor {
             ]),
             subject: Subject::Deployment,
             plugin: PluginSpec {
-                tenant,
+                tenant: tenant.0,
                 package_name: package,
                 allowed_uploads: Some(uploads),
                 ..PluginSpec::default()
@@ -180,7 +178,7 @@ impl Executor {
             .worker()
             .run_hook(call, &HookLog, &self.inner.tasks.shutdown())
             .await;
-        store.token_delete(&new.id, None).await?;
+        store.hook_token_delete(&new.id).await?;
         match outcome {
             Outcome::Failed(error) => {
                 Err(format!("{}: {}: {}", hook.implementation, error.type_name, error.message).into())

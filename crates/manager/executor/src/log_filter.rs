@@ -140,7 +140,9 @@ impl LineFilter for LogFilter {
             let Some((tenant, mask)) = contexts.get(&line.execution_id) else {
                 return false;
             };
-            let bucket = buckets.entry(tenant.clone()).or_insert_with(|| TokenBucket::full(now));
+            let bucket = buckets
+                .entry(tenant.to_string())
+                .or_insert_with(|| TokenBucket::full(now));
             match (bucket.take(size(line), self.bytes_per_hour, now), mask) {
                 (LineAction::Drop, _) => return false,
                 (LineAction::Notice, _) => *line = self.notice(tenant, line),

@@ -6,6 +6,7 @@ use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
 use conclave_blueprint::modification::{Changes, Modification, ModificationInput, modify};
 use conclave_blueprint::topology::Instance;
 use conclave_blueprint::{Map, Plan, Value as PlanValue};
+use conclave_model::DeploymentId;
 use conclave_store::{DeploymentRows, NewInstance, NewModification, WritableResource};
 use conclave_workflow::{Effect, Phase, Program, Scaling, Topology};
 use serde_json::{Value, json};
@@ -89,8 +90,7 @@ impl Executor {
     /// Fails if the deployment has no such nodes or groups, or if another modification of it is in progress.
     pub async fn modification_create(
         &self,
-        deployment: &WritableResource,
-        creator: i32,
+        deployment: &WritableResource<DeploymentId>,
         nodes: Value,
         context: Value,
     ) -> Result<Uuid, UpdateError> {
@@ -98,7 +98,7 @@ impl Executor {
         let rows = store.deployment_rows_get(tenant, deployment.id()).await?;
         let stored = store.blueprint_plan_get(tenant, &rows.deployment.blueprint_id).await?;
         let new = plan(rows, stored, nodes, context).await?;
-        Ok(store.modification_create(deployment, creator, &new).await?)
+        Ok(store.modification_create(deployment, &new).await?)
     }
 }
 

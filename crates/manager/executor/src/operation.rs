@@ -125,6 +125,7 @@ impl Attempt {
         let operation = async {
             match stop
                 .run_until(Box::pin(options.agent_manager.run_lifecycle_step(
+                    &self.claim,
                     step,
                     &call,
                     &services,

@@ -1,7 +1,8 @@
 //! Checks a user's permissions at the time that work starts on behalf of that user.
 
 use conclave_auth::{Permission, Principal};
-use conclave_store::{Resource, Store, StoreError, TenantUser, WritableResource};
+use conclave_model::DeploymentId;
+use conclave_store::{Store, StoreError, TenantUser, WritableResource};
 
 /// The reason for rejecting a request whose side effects reach a deployment that the user cannot see.
 pub const AFFECTS_PRIVATE_DEPLOYMENT: &str =
@@ -15,10 +16,10 @@ pub async fn authorize_on_behalf(
     store: &Store,
     owner: &TenantUser,
     permission: Permission,
-    deployment: &str,
-) -> Result<WritableResource, StoreError> {
+    deployment: &DeploymentId,
+) -> Result<WritableResource<DeploymentId>, StoreError> {
     let principal = Principal::of_user(store, &owner.user).await?;
-    let checked = principal.authorize_change(store, permission, &owner.tenant, Resource::DEPLOYMENTS, deployment);
+    let checked = principal.authorize_change(store, permission, &owner.tenant, deployment);
     checked.await.map_err(|error| match error {
         StoreError::NotFound(_) => StoreError::Forbidden(format!("user `{}` cannot see the deployment", owner.user)),
         other => other,

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use conclave_auth::{Permission, Principal};
 use conclave_blueprint::Text;
 use conclave_blueprint::functions::MASK;
+use conclave_model::TenantName;
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::{Store, StoreError};
 use regex::Regex;
@@ -33,7 +34,7 @@ impl PropertyMask {
         store: &Store,
         secrets: &Secrets,
         caller: Option<&Principal>,
-        tenant: &str,
+        tenant: &TenantName,
     ) -> Result<Self, StoreError> {
         if caller.is_some_and(|caller| caller.is_execution_in(tenant) || caller.is_sys_admin()) {
             return Ok(Self::default());

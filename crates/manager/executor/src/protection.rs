@@ -1,5 +1,6 @@
 //! Keeps built-in workflows from uninstalling protected instances (docs/deletion-protection.md).
 
+use conclave_model::DeploymentId;
 use conclave_store::Protections;
 use conclave_workflow::Engine;
 
@@ -7,7 +8,7 @@ use crate::run::{Run, StopReason, now_ms};
 
 impl Run {
     /// Returns the protections of a deployment in this tenant. A dry run removes nothing, so it has none.
-    pub(crate) async fn protections(&self, deployment: &str) -> Result<Protections, StopReason> {
+    pub(crate) async fn protections(&self, deployment: &DeploymentId) -> Result<Protections, StopReason> {
         if self.claim.is_dry_run {
             return Ok(Protections::default());
         }

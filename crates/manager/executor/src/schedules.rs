@@ -2,7 +2,7 @@
 //! concurrently, the database accepts only one.
 
 use conclave_auth::Permission;
-use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, Strictness, parse};
+use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, DeploymentId, ExecutionArguments, Strictness, parse};
 use conclave_runtime::{Shutdown, progress};
 use conclave_schedules::{DueAction, DueSchedule, Timetable, decide};
 use conclave_store::WritableResource;
@@ -16,7 +16,7 @@ use crate::permissions::authorize_on_behalf;
 use crate::supervisor::POLL_INTERVAL;
 
 /// Builds the request for one occurrence. The execution is queued if another execution of the deployment is active.
-fn request(deployment: WritableResource, creator: i32, terms: &ScheduleSpec) -> StartExecutionRequest {
+fn request(deployment: WritableResource<DeploymentId>, creator: i32, terms: &ScheduleSpec) -> StartExecutionRequest {
     // An imported schedule may have arguments of any form.
     let arguments: ExecutionArguments = parse("", terms.arguments.clone(), Strictness::Lenient).unwrap_or_default();
     StartExecutionRequest {
@@ -40,7 +40,7 @@ impl Executor {
     /// See [`StartError`].
     pub async fn schedule_check(
         &self,
-        deployment: WritableResource,
+        deployment: WritableResource<DeploymentId>,
         creator: i32,
         terms: &ScheduleSpec,
     ) -> Result<(), StartError> {
@@ -65,7 +65,7 @@ impl Executor {
                 Err(error) if error.is_transient() => return Err(error),
                 // A failing schedule does not block the others.
                 Err(error) => {
-                    tracing::warn!(schedule = schedule.id, deployment = schedule.deployment, %error, "failed to evaluate a schedule")
+                    tracing::warn!(schedule = schedule.id, deployment = %schedule.deployment, %error, "failed to evaluate a schedule")
                 }
                 Ok(()) => {}
             }
@@ -78,7 +78,7 @@ impl Executor {
         let missed = async |why: &str, next| {
             tracing::warn!(
                 schedule = schedule.id,
-                deployment = schedule.deployment,
+                deployment = %schedule.deployment,
                 why,
                 "failed to start a scheduled execution"
             );

@@ -3,6 +3,7 @@
 use aho_corasick::{AhoCorasick, MatchKind};
 use conclave_blueprint::Text;
 use conclave_blueprint::functions::{MASK, secret_parts};
+use conclave_model::TenantName;
 use conclave_operations::OperationError;
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::{EncryptedValueKind, EncryptedValueLocation, LogContext, Store, StoreError};
@@ -19,7 +20,7 @@ fn associated_data(execution: ExecutionId) -> EncryptedValueLocation {
     EncryptedValueLocation {
         kind: EncryptedValueKind::Value,
         // No tenant has this name.
-        tenant: String::new(),
+        tenant: TenantName::default(),
         name: execution.to_string(),
     }
 }
@@ -27,7 +28,7 @@ fn associated_data(execution: ExecutionId) -> EncryptedValueLocation {
 pub(crate) fn used_secret_location() -> EncryptedValueLocation {
     EncryptedValueLocation {
         kind: EncryptedValueKind::Value,
-        tenant: String::new(),
+        tenant: TenantName::default(),
         name: "used by a deployment".into(),
     }
 }

@@ -225,12 +225,13 @@ impl OperationServices for Services {
             runtime_properties: Some(Value::Object(properties.clone())),
             ..InstancePatch::default()
         };
+        let instance = id.into();
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
         let mut unknown_outcomes = 0;
         loop {
             let update = self
                 .store
-                .node_instance_update_retry(&self.claim.tenant, id, &patch, unknown_outcomes);
+                .node_instance_update_retry(&self.claim, &instance, &patch, unknown_outcomes);
             match update.await {
                 Ok(version) => return Ok(version),
                 Err(StoreError::NotFound(missing)) => return Err(ServiceError::NotFound(missing)),

@@ -13,6 +13,7 @@ use conclave_store::{
     Store, StoreError, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
 use imbl::OrdMap;
 use serde_json::{Value, json};
@@ -47,12 +48,11 @@ fn global() -> Visibility {
 
 async fn store(server: &TestDatabase) -> Store {
     let store = server.store().await;
-    store.tenant_create("far").await.unwrap();
+    store.tenant_create(&proofs::cluster(), &"far".into()).await.unwrap();
     let blueprint = NewBlueprint {
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         id: "bp".into(),
         visibility: global(),
-        creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: None,
         plan: Ok(json!({"nodes": []})),
@@ -90,7 +90,7 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
     let mut instances: Vec<NewInstance> = (1..=3).map(|index| instance("bed", index, on_host.clone())).collect();
     instances.push(instance("host", 1, json!([])));
     let deployment = NewDeployment {
-        tenant: tenant.into(),
+        tenant: proofs::tenant(tenant),
         id: id.into(),
         display_name: format!("The {id}"),
         blueprint: "bp".into(),
@@ -125,7 +125,10 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
         ..InstancePatch::default()
     };
     let host = format!("host_{id}1");
-    store.node_instance_update(tenant, &host, &patch).await.unwrap();
+    store
+        .node_instance_update(&proofs::object(tenant, &host), &host.into(), &patch)
+        .await
+        .unwrap();
 }
 
 fn reader(tenant: &str, user: &str) -> TenantUser {
@@ -155,7 +158,7 @@ async fn functions_read_their_deployment_and_others() {
         &store,
         &secrets,
         reader(TENANT, "admin"),
-        "plant",
+        &"plant".into(),
         conclave_executor::Audience::Manager,
     )
     .await
@@ -178,7 +181,7 @@ async fn functions_read_their_deployment_and_others() {
         ..GroupChange::default()
     };
     store
-        .deployment_group_put(&reader(TENANT, "admin"), "all", 0, &group)
+        .deployment_group_put(&proofs::tenant(TENANT), &"all".into(), &group)
         .await
         .unwrap();
     let none = EvaluationContext::default();
@@ -203,7 +206,7 @@ async fn functions_read_their_deployment_and_others() {
         &store,
         &secrets,
         reader(TENANT, "admin"),
-        "env",
+        &"env".into(),
         conclave_executor::Audience::Manager,
     )
     .await
@@ -271,13 +274,18 @@ async fn functions_read_their_deployment_and_others() {
     // Deployment visibility depends on the user and the tenant.
     deploy(&store, TENANT, "hidden", Visibility::PRIVATE, json!({})).await;
     deploy(&store, "far", "theirs", Visibility::TENANT, json!({})).await;
-    store.user_create("guest", "hash", "default").await.unwrap();
+    store
+        .user_create(&proofs::cluster(), &"guest".into(), "hash", "default")
+        .await
+        .unwrap();
     for (user, id, is_visible) in [
         ("admin", "hidden", true),
         ("guest", "hidden", false),
         ("admin", "theirs", false),
     ] {
-        let found = store.deployment_info_get_visible(&reader(TENANT, user), id).await;
+        let found = store
+            .deployment_info_get_visible(&reader(TENANT, user), &id.into())
+            .await;
         assert_eq!(found.is_ok(), is_visible, "{user} {id}");
         assert!(is_visible || matches!(found, Err(StoreError::NotFound(_))));
     }

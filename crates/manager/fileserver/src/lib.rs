@@ -141,11 +141,8 @@ impl FileServer {
                 }
                 result => {
                     let (principal, filter) = result?;
-                    let caller = principal
-                        .tenants()
-                        .into_iter()
-                        .next()
-                        .unwrap_or(principal.user.username);
+                    let first_tenant = principal.tenants().into_iter().next();
+                    let caller = first_tenant.map_or(principal.user.username.0, |tenant| tenant.0);
                     return Ok(AuthorizedRead { target, filter, caller });
                 }
             }
@@ -164,6 +161,7 @@ impl FileServer {
         let Some(tenant) = target.writable_tenant() else {
             return Err(FileServerError::ReadOnly(target.path.to_string()));
         };
+        let tenant = &tenant.into();
         self.visibility_filter(&principal, &target).await?;
         principal.authorize(Permission::DeploymentUpdate, Some(tenant))?;
         // Operations load scripts, templates and modules from these files, so writing them amounts to running code.

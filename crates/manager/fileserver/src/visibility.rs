@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_filesync::FilePath;
+use conclave_model::TenantName;
 use conclave_store::{Resource, TenantScope};
 
 use crate::FileServer;
@@ -55,6 +56,7 @@ impl FileServer {
             ReadAccess::Public | ReadAccess::Authenticated => {}
             ReadAccess::Administrators => principal.authorize(Permission::SnapshotDownload, None)?,
             ReadAccess::InTenant(tenant) => {
+                let tenant = &tenant.as_str().into();
                 self.tenant_exists(tenant).await?;
                 principal.authorize(READ_PERMISSION, Some(tenant))?;
             }
@@ -97,6 +99,7 @@ impl FileServer {
                 exists_in_database: false,
             });
         };
+        let tenant = &TenantName::from(tenant);
         self.tenant_exists(tenant).await?;
         let allowed = principal.authorize(READ_PERMISSION, Some(tenant));
         // Plugins store secrets in a deployment's files.
@@ -130,7 +133,7 @@ impl FileServer {
         }
     }
 
-    async fn tenant_exists(&self, tenant: &str) -> Result<(), FileServerError> {
+    async fn tenant_exists(&self, tenant: &TenantName) -> Result<(), FileServerError> {
         if self.store.tenant_exists(tenant).await? {
             Ok(())
         } else {

@@ -67,7 +67,7 @@ impl Metrics {
         }
         let owner = TenantUser {
             tenant: deployment.tenant.clone(),
-            user: username.clone(),
+            user: username.as_str().into(),
         };
         let target = match authorize_on_behalf(store, &owner, Permission::ExecutionStart, &deployment.id).await {
             Err(StoreError::Forbidden(_)) => {
@@ -123,7 +123,7 @@ impl Metrics {
         };
         if store.policy_fire(conditions, &executions, &events).await? {
             tracing::info!(
-                deployment = deployment.id,
+                deployment = %deployment.id,
                 policy = policy.name,
                 instance = firing.instance,
                 "a policy has started a workflow"
@@ -152,7 +152,7 @@ impl Metrics {
     /// manager reports it.
     pub(crate) async fn report_failure(&self, deployment: &PolicyDeployment, text: String) {
         let Some(creation) = deployment.creation else {
-            return tracing::warn!(deployment = deployment.id, text);
+            return tracing::warn!(deployment = %deployment.id, text);
         };
         let mut hasher = DefaultHasher::new();
         (creation, &text).hash(&mut hasher);
@@ -163,7 +163,7 @@ impl Metrics {
             .events_insert(&[self.event(id, creation, "trigger_failed", text.clone())])
             .await
         {
-            tracing::warn!(%error, deployment = deployment.id, text);
+            tracing::warn!(%error, deployment = %deployment.id, text);
         }
     }
 }

@@ -168,7 +168,7 @@ impl Metrics {
         let MetricsScope::Tenant(name) = scope else {
             return self.influx.query(crate::scrape::MANAGERS_KEY, parameters, format).await;
         };
-        let tenant_key = self.options.store.tenant_unique_key(name).await?;
+        let tenant_key = self.options.store.tenant_unique_key(&name.into()).await?;
         if format == ResponseFormat::Json {
             match self.query_rollups(&tenant_key, parameters).await {
                 Ok(Some(response)) => return Ok((200, response)),

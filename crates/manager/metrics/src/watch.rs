@@ -155,7 +155,7 @@ impl Metrics {
                 Ok(None) => {}
                 Err(_) if source.contains("://") => {}
                 Err(error) => {
-                    tracing::info!(%error, deployment = deployment.id, source, "a policy is waiting for its source file");
+                    tracing::info!(%error, deployment = %deployment.id, source, "a policy is waiting for its source file");
                     return None;
                 }
             }

@@ -140,7 +140,7 @@ pub struct StartExecutionGroup {
     pub workflow_id: String,
     /// Either this or `deployment_ids` is required.
     pub deployment_group_id: Option<DeploymentGroupId>,
-    pub deployment_ids: Option<Vec<String>>,
+    pub deployment_ids: Option<Vec<DeploymentId>>,
     #[serde(default)]
     pub default_parameters: JsonObject,
     /// Parameters by deployment ID.

@@ -3,10 +3,12 @@
 //! Any string can be looked up, because a snapshot may have imported names that are no longer accepted. The name of a
 //! resource that is being created is a [`New`], which only exists if it is valid.
 
-use std::borrow::Cow;
+use std::borrow::{Borrow, Cow};
 use std::ops::Deref;
 
+use bytes::BytesMut;
 use conclave_types::uuid_id;
+use postgres_types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -27,6 +29,8 @@ const DIRECTORY_NAME_MAX: usize = 255;
 /// The longest name that can be the name of an archive.
 const ARCHIVE_NAME_MAX: usize = DIRECTORY_NAME_MAX - ".tar.bz2".len();
 
+type SqlError = Box<dyn std::error::Error + Sync + Send>;
+
 macro_rules! names {
     ($($name:ident $argument:literal $example:literal { $($rule:item)* })*) => {$(
         #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
@@ -41,6 +45,59 @@ macro_rules! names {
         impl From<String> for $name {
             fn from(text: String) -> Self {
                 Self(text)
+            }
+        }
+
+        impl From<&str> for $name {
+            fn from(text: &str) -> Self {
+                Self(text.to_owned())
+            }
+        }
+
+        impl $name {
+            #[must_use]
+            pub fn as_str(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl Borrow<str> for $name {
+            fn borrow(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl PartialEq<str> for $name {
+            fn eq(&self, other: &str) -> bool {
+                self.0 == other
+            }
+        }
+
+        impl PartialEq<&str> for $name {
+            fn eq(&self, other: &&str) -> bool {
+                self.0 == *other
+            }
+        }
+
+        impl ToSql for $name {
+            fn to_sql(&self, column: &Type, out: &mut BytesMut) -> Result<IsNull, SqlError> {
+                self.0.to_sql(column, out)
+            }
+
+            fn accepts(column: &Type) -> bool {
+                <String as ToSql>::accepts(column)
+            }
+
+            to_sql_checked!();
+        }
+
+        impl FromSql<'_> for $name {
+            fn from_sql(column: &Type, raw: &[u8]) -> Result<Self, SqlError> {
+                String::from_sql(column, raw).map(Self)
+            }
+
+            fn accepts(column: &Type) -> bool {
+                <String as FromSql>::accepts(column)
             }
         }
 

@@ -156,7 +156,7 @@ impl FromRequestParts<RestState> for TaskCaller {
 }
 
 async fn task(State(state): State<RestState>, caller: TaskCaller, body: Body) -> Result<Bytes, Rejection> {
-    let (request, _charge) = read_task_request(&state, Payer::Tenant(caller.agent.tenant.clone()), body).await?;
+    let (request, _charge) = read_task_request(&state, Payer::Tenant(caller.agent.tenant.to_string()), body).await?;
     Ok(state
         .executor
         .serve_task(Some(&caller.agent), &caller.task, &caller.token, request)

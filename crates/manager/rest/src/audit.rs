@@ -59,10 +59,10 @@ impl PendingAuditRecord {
         let id = last_path_parameter(path, parts.uri.path()).map(|id| id.replace('\0', "<NUL>"));
         let identifier = AuditSubject {
             id,
-            tenant_name: caller.tenant.clone(),
+            tenant_name: caller.tenant.as_deref().map(str::to_owned),
         };
         Some(Self(AuditRecord {
-            creator: caller.principal.user.username.clone(),
+            creator: caller.principal.user.username.to_string(),
             execution,
             operation: operation(&parts.method, path),
             kind: path.split('/').nth(1).unwrap_or_default().replace('-', "_"),

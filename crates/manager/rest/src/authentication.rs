@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::http::Method;
 use axum::http::request::Parts;
-use conclave_model::List;
+use conclave_model::{List, TenantName};
 use conclave_services::{Error, Result, Session};
 use conclave_store::request_transaction;
 
@@ -34,7 +34,7 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
         .or(principal.execution.as_ref().map(|(_, tenant)| tenant.as_str()))
         .map(str::to_owned);
     let span = tracing::Span::current();
-    span.record("user", &principal.user.username)
+    span.record("user", principal.user.username.as_str())
         .record("tenant", tenant.as_deref());
     if let Some((execution, _)) = &principal.execution {
         span.record("execution", tracing::field::display(execution));
@@ -51,7 +51,8 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
             )));
         }
     }
-    let preconditions = state.store.request_preconditions(tenant.as_deref()).await?;
+    let tenant = tenant.map(TenantName);
+    let preconditions = state.store.request_preconditions(tenant.as_ref()).await?;
     if let Some(tenant) = tenant.as_ref().filter(|_| !preconditions.tenant_exists) {
         return Err(Error::forbidden(format!(
             "Authorization failed: unknown tenant `{tenant}`"

@@ -25,7 +25,7 @@ pub(crate) async fn call_once(mut request: Incoming) -> Result<Response> {
     let session = request.session().await?;
     let key = IdempotencyKey {
         user_id: session.principal.user.id,
-        username: session.username().to_owned(),
+        username: session.username().to_string(),
         tenant: session.tenant.clone().unwrap_or_default(),
         key,
     };

@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::body::{Bytes, to_bytes};
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
+use conclave_model::TenantName;
 use conclave_services::{Error, Session};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
@@ -29,7 +30,7 @@ pub struct ListCache(ResponseCache<Key>);
 struct Key {
     uri: Uri,
     principal: conclave_auth::Principal,
-    tenant: Option<String>,
+    tenant: Option<TenantName>,
     revision: i64,
 }
 

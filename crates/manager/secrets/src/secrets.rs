@@ -66,19 +66,6 @@ impl Secrets {
         self.progress.borrow().clone()
     }
 
-    /// Returns the value of the secret `key` in a tenant, as `get_secret` does. The string is JSON if the secret has a
-    /// schema. Returns `None` if no such secret is visible to `username`. A private secret is only visible to its
-    /// creator and to administrators.
-    ///
-    /// # Errors
-    /// Fails if the secret is temporarily unavailable or corrupt.
-    pub async fn read(&self, tenant: &str, username: &str, key: &str) -> Result<Option<String>, SecretError> {
-        match self.store.secret_get(tenant, username, key).await? {
-            Some(secret) => self.value(&secret).await,
-            None => Ok(None),
-        }
-    }
-
     /// Returns the value of a stored secret, fetching it from its external provider if it has one.
     ///
     /// # Errors
@@ -87,7 +74,7 @@ impl Secrets {
         let location = |kind| EncryptedValueLocation {
             kind,
             tenant: secret.tenant.clone(),
-            name: secret.key.clone(),
+            name: secret.key.to_string(),
         };
         if let Some(row) = secret.provider.as_ref().filter(|row| row.kind != "local") {
             let provider = self.provider(row).await?;

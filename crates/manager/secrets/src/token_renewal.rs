@@ -53,7 +53,7 @@ impl Secrets {
             Ok(ttl) => ttl.map_or(MAX_DELAY, |ttl| MAX_DELAY.min(ttl / 3)),
             Err(reason) => {
                 tracing::warn!(
-                    tenant = row.tenant,
+                    tenant = %row.tenant,
                     provider = row.name,
                     reason,
                     "failed to renew a Vault token; retrying"

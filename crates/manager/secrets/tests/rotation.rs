@@ -10,6 +10,7 @@ use conclave_net::ClusterKey;
 use conclave_secrets::{SecretError, Secrets, SettingsStore};
 use conclave_store::{EncryptedValueKind, EncryptedValueLocation, NewSecret, Store};
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use imbl::OrdMap;
 use serde_json::Value;
 use uuid::Uuid;
@@ -110,16 +111,22 @@ async fn create(secrets: &Secrets, store: &Store, key: &str, value: &str) {
     let ciphertext = secrets.encrypt(&location(key), value).await.unwrap();
     assert!(!String::from_utf8_lossy(&ciphertext).contains(value));
     let new = NewSecret {
-        tenant: TENANT.into(),
         key: key.into(),
         value: Some(ciphertext),
         ..NewSecret::default()
     };
-    store.secret_create(&new).await.unwrap();
+    store.secret_create(&proofs::tenant(TENANT), &new).await.unwrap();
 }
 
-async fn read(secrets: &Secrets, key: &str) -> Option<String> {
-    secrets.read(TENANT, "admin", key).await.unwrap()
+async fn stored(store: &Store, key: &str) -> Option<conclave_store::SecretRow> {
+    store
+        .secret_get(proofs::tenant(TENANT).reader(), &key.into())
+        .await
+        .unwrap()
+}
+
+async fn read(secrets: &Secrets, store: &Store, key: &str) -> Option<String> {
+    secrets.value(&stored(store, key).await?).await.unwrap()
 }
 
 #[tokio::test]
@@ -132,9 +139,9 @@ async fn interrupted_key_rotation_resumes_without_data_loss() {
         create(&other, &fixture.store, "b", "value-2")
     );
     for secrets in [&one, &other] {
-        assert_eq!(read(secrets, "a").await.as_deref(), Some("value-1"));
-        assert_eq!(read(secrets, "b").await.as_deref(), Some("value-2"));
-        assert_eq!(read(secrets, "c").await, None);
+        assert_eq!(read(secrets, &fixture.store, "a").await.as_deref(), Some("value-1"));
+        assert_eq!(read(secrets, &fixture.store, "b").await.as_deref(), Some("value-2"));
+        assert_eq!(read(secrets, &fixture.store, "c").await, None);
     }
     for number in 0..450 {
         create(
@@ -153,7 +160,10 @@ async fn interrupted_key_rotation_resumes_without_data_loss() {
     assert_eq!(fixture.keys(), before);
     let leader = fixture.node(1);
     let stopped = tokio::time::timeout(Duration::from_millis(60), leader.run_key_rotation()).await;
-    assert_eq!(read(&one, "many-449").await.as_deref(), Some("of many 449"));
+    assert_eq!(
+        read(&one, &fixture.store, "many-449").await.as_deref(),
+        Some("of many 449")
+    );
     // The next leader resumes with the same key, and a third leader has nothing left to do.
     let next = fixture.node(usize::from(fixture.keys() == before));
     next.run_key_rotation().await.unwrap();
@@ -172,7 +182,7 @@ async fn interrupted_key_rotation_resumes_without_data_loss() {
         ("many-0", "of many 0"),
         ("many-449", "of many 449"),
     ] {
-        assert_eq!(read(&one, key).await.as_deref(), Some(value));
+        assert_eq!(read(&one, &fixture.store, key).await.as_deref(), Some(value));
     }
 }
 
@@ -195,12 +205,16 @@ async fn ciphertext_decrypts_only_in_its_own_row() {
             .await
             .unwrap()
     );
-    let error = secrets.read(TENANT, "admin", "mine").await.unwrap_err().to_string();
+    let mine = stored(&fixture.store, "mine").await.unwrap();
+    let error = secrets.value(&mine).await.unwrap_err().to_string();
     assert!(error.contains("`mine`") && !error.contains("value-"), "{error}");
     // A value that cannot be decrypted does not prevent the others from being re-encrypted.
     fixture.request_rotation();
     let leader = fixture.node(1);
     leader.run_key_rotation().await.unwrap();
     assert_eq!((leader.rotation().reencrypted, leader.rotation().unreadable), (1, 1));
-    assert_eq!(read(&secrets, "theirs").await.as_deref(), Some("value-2"));
+    assert_eq!(
+        read(&secrets, &fixture.store, "theirs").await.as_deref(),
+        Some("value-2")
+    );
 }

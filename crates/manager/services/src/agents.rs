@@ -9,7 +9,7 @@ use conclave_model::{
     NodeInstanceId, ReplaceAgentCertificates, ReplacedAgentCertificates, UpdateAgent,
 };
 use conclave_secrets::SecretError;
-use conclave_store::{AgentChange, AgentRow, Resource};
+use conclave_store::{AgentChange, AgentRow};
 use futures::StreamExt;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ use crate::{Error, Result, Session};
 impl Session {
     pub async fn agent_get(&self, name: New<AgentName>) -> Result<AgentDetails> {
         let agent: Agent = self.read(&name).await?;
-        let may_set_up = self.authorize(Permission::AgentCreate).is_ok() && *agent.tenant_name == *self.tenant()?;
+        let may_set_up = self.authorize(Permission::AgentCreate).is_ok() && agent.tenant_name == *self.tenant()?;
         let row = self.store.agent_find(&agent.rabbitmq_exchange).await?;
         let mut details = AgentDetails {
             agent,
@@ -60,20 +60,18 @@ impl Session {
             }
             None => {}
         }
-        let (agent, _) = self
-            .agent_manager
-            .register(&reader.tenant, &deployment, &config)
-            .await?;
+        let target = self.modifiable(&deployment).await?;
+        self.agent_manager.register(&target, &deployment, &config).await?;
         let change = AgentChange {
             ip: request.ip.as_deref(),
             ..change(&request.status)
         };
-        self.store.agent_update(&agent.queue, change).await?;
+        self.store.agent_change(&self.modifiable(&*name).await?, change).await?;
         Ok(CreatedAgent::New(self.agent_get(name).await?.into()))
     }
 
     pub async fn agent_update(&self, name: New<AgentName>, request: UpdateAgent) -> Result<Agent> {
-        self.modifiable(Resource::AGENTS, &name).await?;
+        let target = self.modifiable(&*name).await?;
         let agent: Agent = self.read(&name).await?;
         if agent.state == AgentState::Deleted {
             return Err(Error::illegal_action(format!(
@@ -81,9 +79,7 @@ impl Session {
                 agent.name
             )));
         }
-        self.store
-            .agent_update(&agent.rabbitmq_exchange, change(&request))
-            .await?;
+        self.store.agent_change(&target, change(&request)).await?;
         self.read(&name).await
     }
 
@@ -95,10 +91,8 @@ impl Session {
     ) -> Result<InstallScript> {
         let (reader, overrides) = (self.reader()?, request.agent_config.map(Value::Object));
         let (deployment, config) = self.executor.agent_config(&reader, &host, overrides.as_ref()).await?;
-        let (_, settings) = self
-            .agent_manager
-            .register(&reader.tenant, &deployment, &config)
-            .await?;
+        let target = self.modifiable(&deployment).await?;
+        let (_, settings) = self.agent_manager.register(&target, &deployment, &config).await?;
         Ok(InstallScript {
             script: self.agent_manager.install_script(&settings),
             link: self.agent_manager.install_link(&settings),

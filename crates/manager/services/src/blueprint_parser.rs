@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use conclave_archive::{ArchiveKind, Limits, single_dir, unpack};
 use conclave_blueprint::{Plan, Resolver, parse};
-use conclave_model::ErrorCode;
+use conclave_model::{BlueprintId, ErrorCode, TenantName};
 use conclave_runtime::compute;
 use conclave_store::{StoreError, TenantUser};
 use serde_json::Value;
@@ -49,7 +49,7 @@ impl Session {
 
 impl Services {
     /// Returns the plan of a blueprint. The caller must check visibility.
-    pub async fn plan(&self, tenant: &str, id: &str) -> Result<Plan> {
+    pub async fn plan(&self, tenant: &TenantName, id: &BlueprintId) -> Result<Plan> {
         let text = self.store.blueprint_plan_text(tenant, id).await?;
         let plan = compute(move || Plan::from_json_str(&text)).await?;
         plan.map_err(|error| Error::internal(format!("the plan of blueprint {id} cannot be read: {error}")))

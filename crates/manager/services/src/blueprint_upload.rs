@@ -54,7 +54,7 @@ impl Session {
             .get(&TenantScope::All, &new.upload_execution.to_string())
             .await?;
         Ok(Some(Blueprint {
-            id: new.id.into(),
+            id: new.id,
             owner: execution.owner.clone(),
             created_at: execution.created_at,
             updated_at: execution.created_at,
@@ -93,11 +93,11 @@ impl Session {
         self.check_storage_quota(vec![root.clone(), archive_dir.clone()])
             .await?;
         let resource = ResourceWithFiles::Blueprint {
-            tenant: new.tenant.clone(),
-            id: new.id.clone(),
+            tenant: new.tenant.name().clone(),
+            id: new.id.to_string(),
         };
         self.remove_files_unless_created(resource).await?;
-        let staged = StagedFiles::stage(self, &new.tenant, id, root, archive_dir).await?;
+        let staged = StagedFiles::stage(self, new.tenant.name(), id, root, archive_dir).await?;
         let store = self.store.clone();
         let created = on_blocking_pool(async move { Ok(store.blueprint_create(&new).await?) }).await;
         if let Err(error) = created {
@@ -119,7 +119,7 @@ impl Session {
     /// then has a row with the reason, and no files.
     async fn parse_upload(
         &self,
-        id: &str,
+        id: &BlueprintId,
         options: UploadBlueprint,
         archive: &Path,
     ) -> Result<(NewBlueprint, Option<Unpacked>)> {
@@ -148,10 +148,9 @@ impl Session {
             Err(error) => return Err(error),
         };
         let new = NewBlueprint {
-            tenant: reader.tenant,
+            tenant: self.writable_tenant()?,
             id: id.to_owned(),
             visibility: visibility.unwrap_or_default(),
-            creator: self.user_id(),
             main_file_name,
             description: plan
                 .as_ref()

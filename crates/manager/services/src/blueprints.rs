@@ -4,7 +4,7 @@ use conclave_archive::ArchiveKind;
 use conclave_blueprint::Plan;
 use conclave_filesync::{Expected, FileReader};
 use conclave_model::{Blueprint, BlueprintId, BlueprintState, ErrorCode, Force, UpdateBlueprint};
-use conclave_store::{BlueprintChange, Resource, ResourceWithFiles, StoreError};
+use conclave_store::{BlueprintChange, ResourceWithFiles, StoreError};
 
 use crate::labels::Labels;
 use crate::{Error, Result, Session};
@@ -47,7 +47,7 @@ impl Session {
     }
 
     pub async fn blueprint_update(&self, id: BlueprintId, request: UpdateBlueprint) -> Result<Blueprint> {
-        let target = self.modifiable(Resource::BLUEPRINTS, &id).await?;
+        let target = self.modifiable(&id).await?;
         let mut change = BlueprintChange {
             labels: None,
             description: request.description,
@@ -68,7 +68,7 @@ impl Session {
 
     /// Stores `icon.png` in the blueprint's files. An empty icon removes it.
     pub async fn blueprint_icon_set(&self, id: BlueprintId, icon: Vec<u8>) -> Result<Blueprint> {
-        let target = self.modifiable(Resource::BLUEPRINTS, &id).await?;
+        let target = self.modifiable(&id).await?;
         let path = format!("blueprints/{}/{id}/icon.png", target.tenant());
         if icon.is_empty() {
             self.files.remove(&path).await?;
@@ -83,7 +83,7 @@ impl Session {
     }
 
     pub async fn blueprint_delete(&self, id: BlueprintId, options: Force) -> Result<Blueprint> {
-        let target = self.modifiable(Resource::BLUEPRINTS, &id).await?;
+        let target = self.modifiable(&id).await?;
         let blueprint = self.read(&id).await?;
         self.store.blueprint_delete(&target, options.force).await?;
         let files = ResourceWithFiles::Blueprint {

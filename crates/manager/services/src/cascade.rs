@@ -3,14 +3,14 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use conclave_executor::StartExecutionRequest;
-use conclave_model::{Deployment, Execution, ExecutionAction, ExecutionStatus};
+use conclave_model::{Deployment, DeploymentId, Execution, ExecutionAction, ExecutionStatus};
 use conclave_store::{ListQuery, NewExecution};
 
 use crate::{Result, Session};
 
 impl Session {
     /// Returns the components that a workflow of this deployment cascades to, at any depth.
-    async fn cascade_targets(&self, deployment: &str, workflow: &str) -> Result<BTreeSet<String>> {
+    async fn cascade_targets(&self, deployment: &DeploymentId, workflow: &str) -> Result<BTreeSet<DeploymentId>> {
         let (mut found, mut next) = (BTreeSet::new(), VecDeque::from([deployment.to_owned()]));
         while let Some(parent) = next.pop_front() {
             let children = self.store.component_deployments(self.tenant()?, &parent).await?;

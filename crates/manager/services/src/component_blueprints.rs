@@ -130,6 +130,7 @@ impl Session {
     }
 
     async fn stored_child_blueprint(&self, id: &str) -> Result<ChildBlueprint> {
+        let id = &BlueprintId::from(id);
         let blueprint = self.usable_blueprint(id).await?;
         Ok(ChildBlueprint {
             plan: self.store.blueprint_plan_get(&blueprint.owner.tenant_name, id).await?,

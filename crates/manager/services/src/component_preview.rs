@@ -10,7 +10,7 @@ use conclave_executor::Audience;
 use conclave_executor::{
     Assumptions, DataError, DeploymentData, Executor, PlannedComponent, Preview, ReplayableSuffix, preview_creation,
 };
-use conclave_model::{AffectedInstances, Deployment, ErrorCode, InstanceAction, JsonObject, StartUpdate};
+use conclave_model::{AffectedInstances, Deployment, DeploymentId, ErrorCode, InstanceAction, JsonObject, StartUpdate};
 use conclave_runtime::compute;
 use conclave_store::{DeploymentInfo, DeploymentRows};
 use futures::FutureExt;
@@ -54,7 +54,7 @@ struct Parent {
 /// A component's settings, with their functions evaluated.
 struct Settings {
     blueprint: BlueprintConfig,
-    child_id: String,
+    child_id: DeploymentId,
     is_adopted: bool,
     inputs: JsonObject,
     /// The inputs that cannot be evaluated yet.
@@ -78,7 +78,7 @@ impl Session {
     /// Completes the preview of an update that gives `deployment` this blueprint and these inputs.
     pub(crate) async fn preview_tree(
         &self,
-        deployment: &str,
+        deployment: &DeploymentId,
         blueprint: &str,
         inputs: &Value,
         parameters: &StartUpdate,
@@ -87,7 +87,7 @@ impl Session {
         let reader = self.reader()?;
         let mut info = self.store.deployment_info_get(&reader.tenant, deployment).await?;
         info.inputs = inputs.clone();
-        let mut secrets = self.store.secret_keys(&reader.tenant, &reader.user).await?;
+        let mut secrets = self.store.secret_keys(&reader).await?;
         secrets.insert(UNKNOWN.to_owned());
         let root = Parent {
             info,
@@ -176,7 +176,7 @@ impl TreeWalk<'_> {
     async fn record(
         &mut self,
         shown_as: Option<&str>,
-        owner: &str,
+        owner: &DeploymentId,
         mut group: AffectedInstances,
         condition: Option<&str>,
     ) -> Result<()> {
@@ -221,7 +221,7 @@ impl TreeWalk<'_> {
         }
         self.found.possibly_affected.push(AffectedInstances {
             action: InstanceAction::Update,
-            deployment_id: (parent.depth > 0).then(|| parent.info.id.clone().into()),
+            deployment_id: (parent.depth > 0).then(|| parent.info.id.clone()),
             node_id: component.node_id.clone(),
             instance_ids: vec![component.instance_id.clone()],
             reason: format!("If it differs. Its child may then lose instances, which cannot be listed: {cause}."),
@@ -361,7 +361,7 @@ impl TreeWalk<'_> {
         let id = &settings.child_id;
         let has_suffix = &component.settings["resource_config"]["deployment"]["auto_inc_suffix"];
         let mut removed = self.found.affected.iter().filter(|group| is_destructive(group));
-        let becomes_free = component.former_child.as_ref() == Some(id)
+        let becomes_free = component.former_child.as_deref() == Some(id.as_str())
             || removed.any(|group| group.deployment_id.as_deref() == Some(id));
         match (settings.is_adopted, exists) {
             (true, false) => Err(Error::bad_request(format!(
@@ -441,7 +441,7 @@ impl TreeWalk<'_> {
         let declared_id = identity[1].as_str().filter(|id| !id.is_empty());
         let mut settings = Settings {
             blueprint,
-            child_id: created_id.or(declared_id).unwrap_or(&component.instance_id).to_owned(),
+            child_id: created_id.or(declared_id).unwrap_or(&component.instance_id).into(),
             is_adopted: identity[2] == true,
             inputs: JsonObject::default(),
             unknown_inputs: Vec::new(),

@@ -2,7 +2,7 @@
 
 use conclave_blueprint::Value as PlanValue;
 use conclave_executor::{UpdateDeploymentRequest, UpdatePlan};
-use conclave_model::{Deployment, ErrorCode, Schedule};
+use conclave_model::{BlueprintId, Deployment, ErrorCode, Schedule, TenantName};
 use conclave_runtime::clock;
 use conclave_store::{ListQuery, TenantScope};
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::schedule_spec::parse_default_schedules;
 use crate::{Error, Result, Services};
 
-async fn declared_schedules(service: &Services, tenant: &str, blueprint: &str) -> Result<Value> {
+async fn declared_schedules(service: &Services, tenant: &TenantName, blueprint: &BlueprintId) -> Result<Value> {
     let plan = service.plan(tenant, blueprint).await?;
     Ok(PlanValue::from(plan.deployment_settings).to_json()["default_schedules"].take())
 }

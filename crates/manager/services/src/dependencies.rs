@@ -4,7 +4,7 @@ use conclave_model::{
     CreateDependencies, CreateDependency, CreatedDependency, DeleteDependency, Dependency, DependencyId, DeploymentId,
     List, ReplaceDependencies,
 };
-use conclave_store::{NewDependency, Resource};
+use conclave_store::{NewDependency, WritableResource};
 
 use crate::{Error, Result, Session};
 
@@ -18,7 +18,9 @@ impl Session {
             &new.external_target,
         ) {
             // The target must exist now. Later it may be deleted and recreated.
-            self.store.deployment_info_get_visible(&self.reader()?, target).await?;
+            self.store
+                .deployment_info_get_visible(&self.reader()?, &target.as_str().into())
+                .await?;
         }
         let id = self.store_dependencies(source, &[new], false).await?.items.remove(0).id;
         self.get(id).await
@@ -46,15 +48,14 @@ impl Session {
     ) -> Result<List<CreatedDependency>> {
         // An external source is a deployment of another manager.
         let is_external = new.first().is_some_and(|first| first.external_source.is_some());
-        let source = source.as_deref().filter(|_| !is_external);
-        if let Some(source) = source {
-            self.modifiable(Resource::DEPLOYMENTS, source).await?;
-        } else if !is_external && !new.is_empty() {
+        let source = source.as_ref().filter(|_| !is_external);
+        let source = self.modifiable_source(source).await?;
+        if source.is_none() && !is_external && !new.is_empty() {
             return Err(Error::bad_request("the source deployment is missing"));
         }
         let ids = self
             .store
-            .dependencies_create(self.tenant()?, self.user_id(), source, new, replace)
+            .dependencies_create(&self.writable_tenant()?, source.as_ref(), new, replace)
             .await?;
         Ok(List::complete(
             ids.into_iter()
@@ -66,16 +67,21 @@ impl Session {
     pub async fn dependency_delete(&self, DeleteDependency { dependency, .. }: DeleteDependency) -> Result<()> {
         let source = dependency
             .source_deployment
-            .as_deref()
+            .as_ref()
             .filter(|_| dependency.external_source.is_none());
-        if let Some(source) = source {
-            self.modifiable(Resource::DEPLOYMENTS, source).await?;
-        }
+        let source = self.modifiable_source(source).await?;
         let (creator, target) = (&dependency.dependency_creator, dependency.target_deployment.as_deref());
         Ok(self
             .store
-            .dependency_delete(self.tenant()?, creator, source, target)
+            .dependency_delete(&self.writable_tenant()?, creator, source.as_ref(), target)
             .await?)
+    }
+
+    async fn modifiable_source(&self, source: Option<&DeploymentId>) -> Result<Option<WritableResource<DeploymentId>>> {
+        match source {
+            Some(source) => self.modifiable(source).await.map(Some),
+            None => Ok(None),
+        }
     }
 }
 

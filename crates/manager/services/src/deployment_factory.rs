@@ -5,7 +5,9 @@ use conclave_blueprint::functions::{EvaluationContext, contains_calls};
 use conclave_blueprint::{Map as PlanMap, Plan, Value as PlanValue};
 use conclave_executor::Audience;
 use conclave_executor::{Assumptions, DeploymentData, ReplayableSuffix, new_dependencies, new_instances, new_node};
-use conclave_model::{DeploymentGroupId, DeploymentId, DeploymentSettings, ErrorCode, Label, New, SiteName, non_empty};
+use conclave_model::{
+    BlueprintId, DeploymentGroupId, DeploymentId, DeploymentSettings, ErrorCode, Label, New, SiteName, non_empty,
+};
 use conclave_runtime::clock;
 use conclave_store::COMPONENT_LABEL;
 use conclave_store::{DeploymentInfo, NewDeployment, StoreError, StoredBlueprint, TenantUser, Visibility};
@@ -24,26 +26,30 @@ const BUILT_INTO_AGENTS: &str = "cloudify-diamond-plugin";
 /// A loaded blueprint from which one user creates deployments.
 pub(crate) struct DeploymentFactory {
     session: Session,
-    blueprint: String,
+    blueprint: BlueprintId,
     plan: Plan,
 }
 
 impl Session {
     /// Loads a blueprint that the caller can see and returns a factory for its deployments.
-    pub(crate) async fn deployment_factory(&self, id: &str) -> Result<DeploymentFactory> {
+    pub(crate) async fn deployment_factory(&self, id: &BlueprintId) -> Result<DeploymentFactory> {
         let blueprint = self.usable_blueprint(id).await?;
         Ok(DeploymentFactory {
             // A global blueprint may belong to another tenant.
             plan: self.plan(&blueprint.owner.tenant_name, id).await?,
             session: self.clone(),
-            blueprint: id.to_owned(),
+            blueprint: id.clone(),
         })
     }
 
     /// Checks that every parent deployment named in `labels` is visible to the caller.
     pub(crate) async fn check_parents(&self, labels: &Labels) -> Result<()> {
         for parent in labels.values(PARENT_KEY) {
-            match self.store.deployment_info_get_visible(&self.reader()?, parent).await {
+            match self
+                .store
+                .deployment_info_get_visible(&self.reader()?, &parent.into())
+                .await
+            {
                 Err(StoreError::NotFound(_)) => {
                     let message =
                         format!("there is a parent named using label `{PARENT_KEY}` that does not exist: {parent}");
@@ -71,7 +77,7 @@ impl DeploymentFactory {
     /// tenant with thousands of instances, so this retries until none of the IDs is in use.
     async fn build_plan(&self, mut request: DeploymentRequest, is_component: bool) -> Result<DeploymentPlan> {
         let (service, reader) = (&self.session, &self.session.reader()?);
-        let secrets = service.store.secret_keys(&reader.tenant, &reader.user).await?;
+        let secrets = service.store.secret_keys(reader).await?;
         let mut suffixes = ReplayableSuffix::default();
         loop {
             let assumptions = Assumptions::new(&self.plan, &secrets).for_component(is_component);
@@ -134,7 +140,9 @@ impl DeploymentFactory {
         visibility: Visibility,
         group_labels: &[Label],
     ) -> Result<NewDeployment> {
-        let (service, reader, id) = (&self.session, &self.session.reader()?, &***id);
+        let service = &self.session;
+        let reader = &service.reader()?;
+        let id: &DeploymentId = id;
         let (tenant, username) = (reader.tenant.clone(), &reader.user);
         let site = non_empty(request.site_name)
             .map(|name| New::<SiteName>::parse(name.0))
@@ -161,7 +169,7 @@ impl DeploymentFactory {
             row_id: 0,
             tenant: tenant.clone(),
             id: id.to_owned(),
-            display_name: id.to_owned(),
+            display_name: id.to_string(),
             blueprint: StoredBlueprint {
                 tenant: tenant.clone(),
                 id: self.blueprint.clone(),
@@ -189,7 +197,7 @@ impl DeploymentFactory {
         let private_owner = service.owner_of_private_parent(&labels).await?;
         let workflows = section(&planned.plan.workflows);
         Ok(NewDeployment {
-            tenant,
+            tenant: service.writable_tenant()?,
             id: id.to_owned(),
             display_name: display_name(chosen_name.as_deref().unwrap_or(id))?,
             blueprint: self.blueprint.clone(),

@@ -5,7 +5,7 @@ use conclave_model::{
     ChangeGroupMembers, DeleteDeploymentGroup, Deployment, DeploymentGroup, DeploymentGroupId, DeploymentId,
     DeploymentSettings, ErrorCode, GroupIds, MemberSelection, New, NewGroupMember, PutDeploymentGroup, non_empty,
 };
-use conclave_store::{GroupChange, GroupMembers, ListQuery, Resource};
+use conclave_store::{GroupChange, GroupMembers, ListQuery};
 use uuid::Uuid;
 
 use crate::deployment_factory::DeploymentFactory;
@@ -42,7 +42,7 @@ impl Session {
         let write = async move {
             session
                 .store
-                .deployment_group_put(&session.reader()?, &id, session.user_id(), &change)
+                .deployment_group_put(&session.writable_tenant()?, &id, &change)
                 .await?;
             session.create_members(&id, request.new_deployments).await?;
             session.read(&id).await
@@ -55,7 +55,7 @@ impl Session {
         id: DeploymentGroupId,
         request: ChangeGroupMembers,
     ) -> Result<DeploymentGroup> {
-        self.modifiable(Resource::DEPLOYMENT_GROUPS, &id).await?;
+        let target = self.modifiable(&id).await?;
         check_count(&request.add.new_deployments)?;
         let added = self.resolve_members(request.add.members).await?.unwrap_or_default();
         let removed = self.resolve_members(request.remove).await?.unwrap_or_default();
@@ -63,7 +63,7 @@ impl Session {
         let write = async move {
             session
                 .store
-                .deployment_group_members_change(&session.reader()?, &id, &added, &removed)
+                .deployment_group_members_change(&target, &added, &removed)
                 .await?;
             session.create_members(&id, request.add.new_deployments).await?;
             session.get(id).await
@@ -72,7 +72,7 @@ impl Session {
     }
 
     pub async fn deployment_group_delete(&self, id: DeploymentGroupId, request: DeleteDeploymentGroup) -> Result<()> {
-        let target = self.modifiable(Resource::DEPLOYMENT_GROUPS, &id).await?;
+        let target = self.modifiable(&id).await?;
         if request.delete_deployments {
             self.authorize(Permission::DeploymentDelete)?;
             for member in self.get::<DeploymentGroup>(id).await?.deployment_ids {
@@ -125,11 +125,12 @@ impl Session {
     ///
     /// The time grows with the number of deployments, so this must run on the blocking pool. The caller moves there
     /// before it locks the group, because the pool may be full of requests that would wait for that lock.
-    async fn create_members(&self, id: &str, new: Vec<NewGroupMember>) -> Result<()> {
+    async fn create_members(&self, id: &DeploymentGroupId, new: Vec<NewGroupMember>) -> Result<()> {
         if new.is_empty() {
             return Ok(());
         }
-        let (group, reader): (DeploymentGroup, _) = (self.read(id).await?, self.reader()?);
+        let target = self.modifiable(id).await?;
+        let group: DeploymentGroup = self.read(id).await?;
         let missing = || {
             Error::conflict(format!(
                 "group {id} has no default blueprint for new deployments: set one first"
@@ -151,7 +152,7 @@ impl Session {
                 );
             }
             self.store
-                .deployment_group_extend(&reader, &group.id, &deployments, execution_group)
+                .deployment_group_extend(&target, &deployments, execution_group)
                 .await?;
         }
         Ok(())

@@ -6,8 +6,8 @@ use conclave_model::{
     Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstanceId, StartUpdate, Strictness, UpdateId,
 };
 use conclave_store::COMPONENT_LABEL;
+use conclave_store::SideEffects;
 use conclave_store::WritableResource;
-use conclave_store::{Resource, SideEffects};
 use uuid::Uuid;
 
 use crate::component_preview::{TreePreview, uninstalled_instances};
@@ -16,7 +16,7 @@ use crate::{Error, Result, Session, default_schedules, input_references};
 
 /// An update that has passed all validation.
 struct PlannedUpdate {
-    target: WritableResource,
+    target: WritableResource<DeploymentId>,
     request: UpdateDeploymentRequest,
     plan: UpdatePlan,
     side_effects: SideEffects,
@@ -31,7 +31,7 @@ impl Session {
             plan,
             side_effects,
             preview,
-        } = self.plan_update(deployment.0, request).await?;
+        } = self.plan_update(deployment, request).await?;
         let id = self.executor.update_create(&target, &request, plan, side_effects).await;
         let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingRunningExecution))?;
         Ok(DeploymentUpdate {
@@ -88,8 +88,8 @@ impl Session {
     }
 
     /// Validates an update, and computes its plan and its changes to labels and schedules.
-    async fn plan_update(&self, deployment: String, parameters: StartUpdate) -> Result<PlannedUpdate> {
-        let target = self.modifiable(Resource::DEPLOYMENTS, &deployment).await?;
+    async fn plan_update(&self, deployment: DeploymentId, parameters: StartUpdate) -> Result<PlannedUpdate> {
+        let target = self.modifiable(&deployment).await?;
         let (reader, current): (_, Deployment) = (self.reader()?, self.read(&deployment).await?);
         if let Some(blueprint) = &parameters.blueprint_id {
             self.usable_blueprint(blueprint).await?;
@@ -107,10 +107,8 @@ impl Session {
                 )));
             }
         }
-        let creator = self.user_id();
         let request = UpdateDeploymentRequest {
             reader,
-            creator,
             deployment,
             parameters,
             plugins_update: None,
@@ -150,7 +148,10 @@ impl Session {
         let preview = Box::pin(preview).await?;
         if !request.parameters.preview {
             for (deployment, instances) in uninstalled_instances(&request.deployment, &preview) {
-                let protections = self.store.protections(&request.reader.tenant, deployment).await?;
+                let protections = self
+                    .store
+                    .protections(&request.reader.tenant, &deployment.into())
+                    .await?;
                 protections.check_uninstall(instances)?;
             }
         }

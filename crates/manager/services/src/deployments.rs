@@ -5,7 +5,7 @@ use conclave_model::{
     CreateDeployment, DeleteDeployment, Deployment, DeploymentId, ErrorCode, GetDeploymentOptions, New, SetSite,
     SiteName, UpdateDeployment, non_empty,
 };
-use conclave_store::{DeploymentChange, Resource, ResourceWithFiles};
+use conclave_store::{DeploymentChange, ResourceWithFiles};
 
 use crate::deployment_factory::display_name;
 use crate::labels::Labels;
@@ -13,7 +13,7 @@ use crate::{Error, Result, Session, on_blocking_pool};
 
 impl Session {
     /// Returns a deployment, with the current availability of its workflows.
-    async fn deployment(&self, id: &str) -> Result<Deployment> {
+    async fn deployment(&self, id: &DeploymentId) -> Result<Deployment> {
         let mut deployment: Deployment = self.read(id).await?;
         for workflow in &mut deployment.workflows {
             let violated = violated_availability_rule(&self.store, &deployment.owner.tenant_name, id, workflow);
@@ -54,7 +54,7 @@ impl Session {
 
     /// Changes the fields that need no deployment update.
     pub async fn deployment_edit(&self, id: DeploymentId, request: UpdateDeployment) -> Result<Deployment> {
-        let target = self.modifiable(Resource::DEPLOYMENTS, &id).await?;
+        let target = self.modifiable(&id).await?;
         let mut change = DeploymentChange {
             labels: None,
             display_name: request.display_name.as_deref().map(display_name).transpose()?,
@@ -78,18 +78,18 @@ impl Session {
         let site = non_empty(request.site_name)
             .map(|name| New::<SiteName>::parse(name.0))
             .transpose()?;
-        let target = self.modifiable(Resource::DEPLOYMENTS, &id).await?;
+        let target = self.modifiable(&id).await?;
         if site.is_some() == request.detach_site {
             return Err(Error::bad_request("either site_name or detach_site=true is required"));
         }
-        let site = site.as_ref().map(|name| &***name);
-        self.store.deployment_site_set(&target, self.user_id(), site).await?;
+        let site = site.as_deref();
+        self.store.deployment_site_set(&target, site).await?;
         self.deployment(&id).await
     }
 
     pub async fn deployment_delete(&self, id: DeploymentId, options: DeleteDeployment) -> Result<Deployment> {
         let deployment = self.deployment(&id).await?;
-        let (target, mut targets) = (self.modifiable(Resource::DEPLOYMENTS, &id).await?, Vec::new());
+        let (target, mut targets) = (self.modifiable(&id).await?, Vec::new());
         if options.recursive {
             for child in self.store.deployment_descendants(target.tenant(), &id).await? {
                 targets.push(self.affected_deployment(&child).await?);
@@ -103,7 +103,7 @@ impl Session {
             deleted.map_err(|error| Error::from(error).conflict_as(ErrorCode::DependentExists))?;
             let files = ResourceWithFiles::Deployment {
                 tenant: target.tenant().to_owned(),
-                id: target.id().to_owned(),
+                id: target.id().to_string(),
             };
             self.remove_files_on_commit(files).await?;
         }

@@ -18,7 +18,7 @@ use crate::{Result, Session};
 type LoadedDeployments = HashMap<(TenantName, DeploymentId), DeploymentData>;
 
 impl Session {
-    async fn deployment_data(&self, id: &str, audience: Audience) -> Result<DeploymentData> {
+    async fn deployment_data(&self, id: &DeploymentId, audience: Audience) -> Result<DeploymentData> {
         let reader = self.reader()?;
         self.store.deployment_info_get_visible(&reader, id).await?;
         Ok(DeploymentData::load(&self.store, &self.secrets, reader, id, audience).await?)

@@ -3,7 +3,7 @@
 use conclave_events::{EventOrigin, parse_posted};
 use conclave_model::{EventClass, EventRate, ExecutionGroup, ExecutionId, List, PostEvents};
 use conclave_runtime::clock;
-use conclave_store::{ListQuery, Resource};
+use conclave_store::ListQuery;
 
 use crate::{Error, Result, Session};
 
@@ -53,10 +53,7 @@ impl Session {
                 "execution_id: the token belongs to execution {own}"
             ))),
             (Some((own, _)), _) => Ok(*own),
-            (None, Some(requested)) => self
-                .modifiable(Resource::EXECUTIONS, &requested.to_string())
-                .await
-                .map(|_| requested),
+            (None, Some(requested)) => self.modifiable(&requested).await.map(|_| requested),
             (None, None) => Err(Error::conflict("execution_id is missing")),
         }
     }
@@ -74,7 +71,7 @@ impl Session {
                 "type: cloudify_event is required; cloudify_log may be added",
             ));
         }
-        Ok(self.store.events_delete(query).await?)
+        Ok(self.store.events_delete(&self.writable_scope()?, query).await?)
     }
 
     pub async fn event_rates(&self) -> Result<List<EventRate>> {

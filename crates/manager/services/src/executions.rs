@@ -42,7 +42,7 @@ impl Session {
             non_empty(Some(value)).ok_or_else(|| Error::bad_request(format!("{name} is missing")))?;
         }
         self.authorize_operation_inputs(&request.parameters)?;
-        let deployment = self.modifiable(Resource::DEPLOYMENTS, &request.deployment_id).await?;
+        let deployment = self.modifiable(&request.deployment_id).await?;
         self.reject_protected_uninstall(&request).await?;
         if request.workflow_id == "uninstall" && request.parameters.get("recursive") == Some(&Value::Bool(true)) {
             let descendants = self.store.deployment_descendants(deployment.tenant(), deployment.id());
@@ -120,11 +120,11 @@ impl Session {
     }
 
     pub(crate) async fn control_one(&self, id: ExecutionId, action: &ExecutionAction) -> Result<()> {
-        let target = self.modifiable(Resource::EXECUTIONS, &id.to_string()).await?;
+        let target = self.modifiable(&id).await?;
         match action {
-            ExecutionAction::Resume => self.executor.resume(target.tenant(), id, false).await?,
-            ExecutionAction::ForceResume => self.executor.resume(target.tenant(), id, true).await?,
-            cancel => self.executor.cancel(target.tenant(), id, cancel.as_str()).await?,
+            ExecutionAction::Resume => self.executor.resume(&target, id, false).await?,
+            ExecutionAction::ForceResume => self.executor.resume(&target, id, true).await?,
+            cancel => self.executor.cancel(&target, id, cancel.as_str()).await?,
         }
         Ok(())
     }
@@ -142,18 +142,23 @@ impl Session {
             .transpose()?;
         let count = self
             .store
-            .executions_delete(query, until, request.keep_last.unwrap_or_default())
+            .executions_delete(
+                &self.writable_scope()?,
+                query,
+                until,
+                request.keep_last.unwrap_or_default(),
+            )
             .await?;
         Ok(DeletedExecutions { count })
     }
 
     pub async fn execution_group_start(&self, request: StartExecutionGroup) -> Result<ExecutionGroup> {
-        let deployment_group = non_empty(request.deployment_group_id).map(|id| id.0);
+        let deployment_group = non_empty(request.deployment_group_id);
         if request.deployment_ids.is_none() && deployment_group.is_none() {
             return Err(Error::bad_request("deployment_group_id is missing"));
         }
         for deployment in request.deployment_ids.iter().flatten() {
-            self.modifiable(Resource::DEPLOYMENTS, deployment).await?;
+            self.modifiable(deployment).await?;
         }
         let per_deployment = request.parameters.values().filter_map(Value::as_object);
         for parameters in per_deployment.chain([&request.default_parameters]) {
@@ -179,9 +184,9 @@ impl Session {
     }
 
     /// Checks that the caller may change a group and all of its executions.
-    async fn modifiable_group(&self, id: ExecutionGroupId) -> Result<WritableResource> {
+    async fn modifiable_group(&self, id: ExecutionGroupId) -> Result<WritableResource<ExecutionGroupId>> {
+        let target = self.modifiable(&id).await?;
         let id = id.to_string();
-        let target = self.modifiable(Resource::EXECUTION_GROUPS, &id).await?;
         let count = async |scope| {
             let mut query = ListQuery::all(scope).with("execution_group_id", &id);
             query.size = Some(1);
@@ -202,13 +207,9 @@ impl Session {
     ) -> Result<ExecutionGroup> {
         let target = self.modifiable_group(id).await?;
         match action {
-            ExecutionAction::Resume => self.executor.group_resume(target.tenant(), id.0, false).await?,
-            ExecutionAction::ForceResume => self.executor.group_resume(target.tenant(), id.0, true).await?,
-            cancel => {
-                self.executor
-                    .group_cancel(target.tenant(), id.0, cancel.as_str())
-                    .await?
-            }
+            ExecutionAction::Resume => self.executor.group_resume(&target, id, false).await?,
+            ExecutionAction::ForceResume => self.executor.group_resume(&target, id, true).await?,
+            cancel => self.executor.group_cancel(&target, id, cancel.as_str()).await?,
         }
         self.get(id).await
     }
@@ -224,9 +225,7 @@ impl Session {
             success_group: request.success_group_id,
             failure_group: request.failure_group_id,
         };
-        self.store
-            .execution_group_change(target.tenant(), id.0, &change)
-            .await?;
+        self.store.execution_group_change(&target, &change).await?;
         self.get(id).await
     }
 }

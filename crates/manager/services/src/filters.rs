@@ -1,13 +1,20 @@
 //! Saved filters of blueprints and deployments.
 
 use conclave_model::{Filter, FilterId, New, PutFilter};
-use conclave_store::NewFilter;
+use conclave_store::{FilterKey, NewFilter};
 
 use crate::rules::{self, SearchTarget};
 use crate::{Error, Result, Session};
 
 /// ID prefix reserved for built-in filters.
 const RESERVED_PREFIX: &str = "csys-";
+
+fn filter_key(subject: &SearchTarget, id: &FilterId) -> Result<FilterKey> {
+    Ok(FilterKey {
+        filters: subject.filters()?,
+        id: id.clone(),
+    })
+}
 
 impl Session {
     pub async fn filter_get(&self, subject: &SearchTarget, id: FilterId) -> Result<Filter> {
@@ -21,11 +28,10 @@ impl Session {
             return Err(Error::bad_request("filter_rules are missing"));
         }
         let new = NewFilter {
-            tenant: self.tenant()?.to_owned(),
-            id: id.to_string(),
+            tenant: self.writable_tenant()?,
+            id: FilterId::clone(&id),
             visibility: self.visibility(&request.visibility)?.unwrap_or_default(),
             rules: rules::to_json(&rules),
-            creator: self.user_id(),
         };
         self.store.filter_create(subject.filters()?, &new).await?;
         self.filter_get(subject, id.into_inner()).await
@@ -34,7 +40,7 @@ impl Session {
     /// New label rules replace the existing label rules, and new attribute rules replace the existing attribute rules.
     pub async fn filter_update(&self, subject: &SearchTarget, id: FilterId, request: PutFilter) -> Result<Filter> {
         reject_reserved(&id)?;
-        let target = self.modifiable(subject.filters()?, &id).await?;
+        let target = self.modifiable(&filter_key(subject, &id)?).await?;
         let rules = request
             .filter_rules
             .map(|rules| subject.parse_rules(&rules))
@@ -50,7 +56,7 @@ impl Session {
 
     pub async fn filter_delete(&self, subject: &SearchTarget, id: FilterId) -> Result<()> {
         reject_reserved(&id)?;
-        let target = self.modifiable(subject.filters()?, &id).await?;
+        let target = self.modifiable(&filter_key(subject, &id)?).await?;
         Ok(self.store.filter_delete(&target).await?)
     }
 }

@@ -8,12 +8,10 @@ use crate::{Error, Result, Session};
 
 impl Session {
     pub async fn log_bundle_create(&self, id: New<LogBundleId>, _: CreateLogBundle) -> Result<Execution> {
-        let (tenant, execution) = (
-            self.tenant.as_deref().unwrap_or("default_tenant"),
-            ExecutionId(Uuid::now_v7()),
-        );
+        let tenant = self.tenant.clone().unwrap_or_else(|| "default_tenant".into());
+        let execution = ExecutionId(Uuid::now_v7());
         self.store
-            .log_bundle_create(&id, tenant, &self.principal.user, execution, &self.node_names())
+            .log_bundle_create(&self.writable_cluster()?, &id, &tenant, execution, &self.node_names())
             .await?;
         Ok(self.store.get(&TenantScope::All, &execution.to_string()).await?)
     }
@@ -30,7 +28,7 @@ impl Session {
 
     pub async fn log_bundle_delete(&self, id: LogBundleId) -> Result<LogBundle> {
         let bundle = self.read(&id).await?;
-        self.store.log_bundle_delete(&id).await?;
+        self.store.log_bundle_delete(&self.writable_cluster()?, &id).await?;
         Ok(bundle)
     }
 }

@@ -17,7 +17,7 @@ impl Session {
 
     pub async fn token_get(&self, id: TokenId) -> Result<Token> {
         let token: Token = self.read(&id).await?;
-        if self.has_own_tokens_only() && *token.username != *self.username() {
+        if self.has_own_tokens_only() && token.username != *self.username() {
             return Err(StoreError::not_found("Token", id).into());
         }
         Ok(token)
@@ -25,32 +25,31 @@ impl Session {
 
     /// Creates a token. Only this response contains its full value, because only a hash of the secret is stored.
     pub async fn token_create(&self, request: CreateToken) -> Result<Token> {
-        self.reject_execution_token()?;
+        let account = self.principal.own_account()?;
         let expires_at = request
             .expiration_date
             .map(|text| parse_expiry(&text, clock::now()))
             .transpose();
         let token = ApiToken::random();
         let new = NewToken {
-            execution: None,
             id: token.id().to_owned(),
-            user: self.user_id(),
             secret_hash: token.secret_hash(),
             description: request.description,
             expires_at: expires_at.map_err(|reason| Error::bad_request(format!("expiration_date: {reason}")))?,
         };
         Ok(Token {
             value: token.value(),
-            ..self.store.token_create(&new).await?
+            ..self.store.token_create(&account, &new).await?
         })
     }
 
     pub async fn token_delete(&self, id: TokenId) -> Result<()> {
-        self.reject_execution_token()?;
-        Ok(self
-            .store
-            .token_delete(&id, self.has_own_tokens_only().then_some(self.user_id()))
-            .await?)
+        let account = self.principal.own_account()?;
+        if self.has_own_tokens_only() {
+            return Ok(self.store.token_delete(&account, &id).await?);
+        }
+        let cluster = self.authorize_cluster(Permission::ManageOthersTokens)?;
+        Ok(self.store.token_revoke(&cluster, &id).await?)
     }
 
     pub async fn identity_providers(&self) -> Result<&'static str> {
@@ -89,7 +88,7 @@ impl Session {
             is_active_directory: request.ldap_is_active_directory.unwrap_or_default(),
             nested_levels: request.ldap_nested_levels.unwrap_or(1),
         };
-        match self.ldap.enable(&settings).await {
+        match self.ldap.enable(&self.writable_cluster()?, &settings).await {
             Ok(()) => Ok(request),
             Err(LdapError::Store(error)) => Err(error.into()),
             Err(LdapError::Secret(error)) => Err(error.into()),
@@ -99,6 +98,6 @@ impl Session {
 
     pub async fn ldap_disable(&self) -> Result<()> {
         self.reject_execution_token()?;
-        Ok(self.ldap.disable().await?)
+        Ok(self.ldap.disable(&self.writable_cluster()?).await?)
     }
 }

@@ -27,7 +27,7 @@ impl HasRuntimeProperties for Modification {
 }
 
 impl Session {
-    pub(crate) async fn property_mask(&self, tenant: &str) -> Result<PropertyMask> {
+    pub(crate) async fn property_mask(&self, tenant: &TenantName) -> Result<PropertyMask> {
         Ok(PropertyMask::load(&self.store, &self.secrets, Some(&self.principal), tenant).await?)
     }
 

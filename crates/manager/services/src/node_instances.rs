@@ -4,7 +4,7 @@ use conclave_model::{
     ErrorCode, Evaluation, Force, Modification, ModificationId, NodeInstance, NodeInstanceId, StartModification,
     UpdateNodeInstance,
 };
-use conclave_store::{InstancePatch, Resource, StoreError, retry_on_unavailable};
+use conclave_store::{InstancePatch, StoreError, retry_on_unavailable};
 
 use crate::{Error, Result, Session};
 
@@ -29,7 +29,7 @@ impl Session {
             system_properties: request.system_properties.map(Into::into),
             force: options.force,
         };
-        let target = self.modifiable(Resource::NODE_INSTANCES, &id).await?;
+        let target = self.modifiable(&id).await?;
         let mask = self.property_mask(target.tenant()).await?;
         if let Some(written) = patch
             .runtime_properties
@@ -43,7 +43,7 @@ impl Session {
                 ));
             }
         }
-        self.store.node_instance_update(target.tenant(), &id, &patch).await?;
+        self.store.node_instance_update(&target, &id, &patch).await?;
         // The update is committed, so the read is retried. A 503 at this point would make the client repeat the update.
         let scope = self.scope();
         let read = retry_on_unavailable(|| self.store.get(&scope, &id));
@@ -55,12 +55,9 @@ impl Session {
 
     /// Starts a modification for the workflow of a plugin. Built-in workflows call the executor directly.
     pub async fn modification_start(&self, request: StartModification) -> Result<Modification> {
-        let deployment = self.modifiable(Resource::DEPLOYMENTS, &request.deployment_id).await?;
+        let deployment = self.modifiable(&request.deployment_id).await?;
         let (nodes, context) = (request.nodes.into(), request.context.into());
-        let id = self
-            .executor
-            .modification_create(&deployment, self.user_id(), nodes, context)
-            .await;
+        let id = self.executor.modification_create(&deployment, nodes, context).await;
         let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingStartedModification))?;
         self.modification_get(ModificationId(id)).await
     }
@@ -72,9 +69,7 @@ impl Session {
     /// Finishes a modification, or rolls it back.
     pub async fn modification_end(&self, is_finished: bool, id: ModificationId) -> Result<Modification> {
         let modification: Modification = self.get(id).await?;
-        let deployment = self
-            .modifiable(Resource::DEPLOYMENTS, &modification.deployment_id)
-            .await?;
+        let deployment = self.modifiable(&modification.deployment_id).await?;
         let ended = self.store.modification_end_by_id(&deployment, id.0, is_finished).await;
         ended.map_err(|error| Error::from(error).conflict_as(ErrorCode::ModificationEnded))?;
         self.modification_get(id).await

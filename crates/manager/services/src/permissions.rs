@@ -49,7 +49,9 @@ impl Session {
                 "{role} already has the permission {permission}"
             )));
         }
-        self.store.permission_set(&role, &permission, true).await?;
+        self.store
+            .permission_set(&self.writable_cluster()?, &role, &permission, true)
+            .await?;
         Ok(HeldPermission { role, permission })
     }
 
@@ -60,7 +62,10 @@ impl Session {
                 "{role} does not have the permission {permission}"
             )));
         }
-        Ok(self.store.permission_set(&role, &permission, false).await?)
+        Ok(self
+            .store
+            .permission_set(&self.writable_cluster()?, &role, &permission, false)
+            .await?)
     }
 }
 

@@ -24,7 +24,8 @@ impl Session {
         upload: UploadPlugin,
         parsed: Vec<UploadedPlugin>,
     ) -> Result<UploadedPlugins> {
-        let (tenant, visibility) = (self.tenant()?, self.visibility(&upload.visibility)?.unwrap_or_default());
+        let tenant = self.writable_tenant()?;
+        let visibility = self.visibility(&upload.visibility)?.unwrap_or_default();
         let directories = parsed.iter().map(|plugin| plugin.dir.clone());
         self.check_storage_quota(directories.collect()).await?;
         let is_bundle = !matches!(parsed.as_slice(), [single] if !single.is_bundled);
@@ -36,7 +37,7 @@ impl Session {
             trees.push((format!("plugins/{id}").into_bytes(), plugin.dir, Expected::Nothing));
             let plugin = PluginRow {
                 id,
-                tenant: tenant.to_owned(),
+                tenant: tenant.name().clone(),
                 visibility,
                 title: upload.title.clone().unwrap_or_else(|| plugin.package.name.clone()),
                 package: plugin.package,
@@ -47,13 +48,12 @@ impl Session {
             };
             new.push(NewPlugin {
                 plugin,
-                creator: self.user_id(),
                 uploaded_at: None,
             });
         }
         self.files.put_trees(trees).await?;
         let ids: Vec<Uuid> = new.iter().map(|new| new.plugin.id).collect();
-        self.store.plugins_create(&new).await?;
+        self.store.plugins_create(&tenant, &new).await?;
         let mut stored = Vec::new();
         for id in ids {
             stored.push(self.get(PluginId(id)).await?);

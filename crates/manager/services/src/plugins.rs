@@ -3,9 +3,9 @@
 use conclave_auth::Permission;
 use conclave_model::{
     DownloadPluginYaml, ErrorCode, Force, InstallPlugin, InstallationState, Plugin, PluginId, PluginInstallation,
-    UpdatePlugin, non_empty,
+    TenantName, UpdatePlugin, non_empty,
 };
-use conclave_store::{AgentRow, PluginHost, PluginPatch, PluginRow, Resource, ResourceWithFiles, StoreError};
+use conclave_store::{AgentRow, PluginHost, PluginPatch, PluginRow, ResourceWithFiles, StoreError, WritableTenant};
 
 use crate::{Error, Result, Session};
 
@@ -45,7 +45,7 @@ impl Session {
             blueprint_labels: request.blueprint_labels.map(Into::into),
             resource_tags: request.resource_tags.map(Into::into),
         };
-        let target = self.modifiable(Resource::PLUGINS, &id.to_string()).await?;
+        let target = self.modifiable(&id).await?;
         self.store.plugin_patch(&target, &patch).await?;
         self.get(id).await
     }
@@ -73,7 +73,7 @@ impl Session {
     }
 
     pub async fn plugin_delete(&self, id: PluginId, options: Force) -> Result<Plugin> {
-        let target = self.modifiable(Resource::PLUGINS, &id.to_string()).await?;
+        let target = self.modifiable(&id).await?;
         let (row, plugin): (_, Plugin) = (self.plugin_row(id).await?, self.get(id).await?);
         if !options.force {
             self.reject_if_used(&row).await?;
@@ -95,7 +95,7 @@ impl Session {
     }
 
     /// Returns an agent that has started and is not a Python agent.
-    async fn started_agent(&self, tenant: &str, name: &str) -> Result<Option<AgentRow>> {
+    async fn started_agent(&self, tenant: &TenantName, name: &str) -> Result<Option<AgentRow>> {
         Ok(self
             .store
             .agent_get(tenant, name)
@@ -104,17 +104,17 @@ impl Session {
     }
 
     /// An execution may report the state of any plugin that it can use.
-    pub fn authorize_plugin_state(&self) -> Result<()> {
-        self.authorize(if self.principal.execution.is_some() {
-            Permission::PluginGet
-        } else {
-            Permission::PluginUpload
-        })
+    pub fn authorize_plugin_state(&self) -> Result<WritableTenant> {
+        let permission = match self.principal.execution {
+            Some(_) => Permission::PluginGet,
+            None => Permission::PluginUpload,
+        };
+        Ok(self.principal.authorize_in(permission, self.tenant()?)?)
     }
 
     /// Stores the state of a plugin's environment, as reported by an agent or another program that installs plugins.
     pub async fn plugin_state_set(&self, id: PluginId, report: PluginInstallation) -> Result<Plugin> {
-        self.authorize_plugin_state()?;
+        let reporter = self.authorize_plugin_state()?;
         let host = match (non_empty(report.manager), non_empty(report.agent)) {
             (Some(manager), None) => PluginHost::Manager(manager),
             (None, Some(agent)) => PluginHost::Agent(agent),
@@ -124,7 +124,7 @@ impl Session {
         let plugin = self.plugin_row(id).await?;
         let tenant = self.tenant()?;
         // Another tenant reports the state of a global plugin only for its own agents.
-        if plugin.tenant != tenant {
+        if plugin.tenant != *tenant {
             let agent = match &host {
                 PluginHost::Agent(name) => self.store.agent_get(tenant, name).await?,
                 PluginHost::Manager(_) => None,
@@ -136,7 +136,13 @@ impl Session {
             }
         }
         self.store
-            .plugin_state_set(id.0, &host, report.state.as_str(), non_empty(report.error.as_deref()))
+            .plugin_state_change(
+                &reporter,
+                id.0,
+                &host,
+                report.state.as_str(),
+                non_empty(report.error.as_deref()),
+            )
             .await?;
         self.get(id).await
     }
@@ -148,7 +154,7 @@ impl Session {
         }
         let mut agents = Vec::new();
         for name in request.agents {
-            let target = self.modifiable(Resource::AGENTS, &name).await?;
+            let target = self.modifiable(&name).await?;
             agents.push(self.started_agent(target.tenant(), &name).await?.ok_or_else(|| {
                 Error::illegal_action(format!(
                     "agent {name} has not started, or is a Python agent: it will install the plugin on first use"
@@ -172,7 +178,13 @@ impl Session {
             .collect::<Vec<_>>()
         {
             self.store
-                .plugin_state_set(id.0, &host, InstallationState::PendingInstall.as_str(), None)
+                .plugin_state_change(
+                    &self.writable_tenant()?,
+                    id.0,
+                    &host,
+                    InstallationState::PendingInstall.as_str(),
+                    None,
+                )
                 .await?;
         }
         for agent in agents {

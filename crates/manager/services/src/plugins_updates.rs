@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use conclave_auth::Permission;
-use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate};
+use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate, TenantName};
 use conclave_store::{BlueprintDeployment, NewPluginsUpdate, Resource, request_transaction};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -21,7 +21,7 @@ const PLUGIN_LIST_KEYS: [&str; 3] = [
 #[derive(Default)]
 struct OtherTenants {
     /// The tenants that are part of the update, each with the reason if their deployments cannot be updated.
-    included: Vec<(String, Option<String>)>,
+    included: Vec<(TenantName, Option<String>)>,
     /// A message for each tenant that is left out.
     skipped: Vec<String>,
 }
@@ -35,8 +35,8 @@ impl Session {
         all_tenants: bool,
     ) -> Result<OtherTenants> {
         let own_tenant = self.tenant()?;
-        let mut counts = BTreeMap::<&str, usize>::new();
-        for deployment in deployments.iter().filter(|deployment| deployment.tenant != own_tenant) {
+        let mut counts = BTreeMap::<&TenantName, usize>::new();
+        for deployment in deployments.iter().filter(|deployment| deployment.tenant != *own_tenant) {
             *counts.entry(&deployment.tenant).or_default() += 1;
         }
         let mut others = OtherTenants::default();
@@ -62,7 +62,11 @@ impl Session {
     }
 
     /// Describes a package that the blueprint's tenant has uploaded, and that another tenant cannot use.
-    async fn unusable_package(&self, tenant: &str, versions: &HashMap<String, String>) -> Result<Option<String>> {
+    async fn unusable_package(
+        &self,
+        tenant: &TenantName,
+        versions: &HashMap<String, String>,
+    ) -> Result<Option<String>> {
         let own = self.store.plugins_usable(self.tenant()?, None).await?;
         let theirs = self.store.plugins_usable(tenant, None).await?;
         let packages = own.iter().map(|plugin| &plugin.package);
@@ -90,7 +94,7 @@ impl Session {
             ));
         }
         let reader = self.reader()?;
-        self.modifiable(Resource::BLUEPRINTS, &blueprint).await?;
+        self.modifiable(&blueprint).await?;
         let current = packages(&self.store.blueprint_plan_get(&reader.tenant, &blueprint).await?);
         let mut requested = request
             .plugin_names
@@ -135,9 +139,8 @@ impl Session {
         let new = NewPluginsUpdate {
             id: Uuid::new_v4(),
             execution: ExecutionId(Uuid::new_v4()),
-            tenant: reader.tenant,
-            blueprint: blueprint.0,
-            creator: self.user_id(),
+            tenant: self.writable_tenant()?,
+            blueprint,
             is_forced: request.force,
             auto_correct_types: request.auto_correct_types,
             all_tenants: request.all_tenants,

@@ -16,7 +16,11 @@ impl Session {
         let Some(first) = required.first() else { return Ok(()) };
         let mut parents = Vec::new();
         for id in labels.values(PARENT_KEY) {
-            parents.push(self.store.deployment_info_get_visible(&self.reader()?, id).await?);
+            parents.push(
+                self.store
+                    .deployment_info_get_visible(&self.reader()?, &id.into())
+                    .await?,
+            );
         }
         let Some(parent) = parents.first() else {
             return Err(Error::bad_request(format!(

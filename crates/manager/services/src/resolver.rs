@@ -75,8 +75,8 @@ impl<T: ResourceTree> ManagerResolver<T> {
     pub(crate) fn new(root: &Path, tree: T, blueprints: Vec<StoredBlueprint>, tenant: &str) -> Self {
         let mut by_id: HashMap<String, StoredBlueprint> = HashMap::new();
         for blueprint in blueprints {
-            if blueprint.tenant == tenant || !by_id.contains_key(&blueprint.id) {
-                by_id.insert(blueprint.id.clone(), blueprint);
+            if blueprint.tenant == tenant || !by_id.contains_key(blueprint.id.as_str()) {
+                by_id.insert(blueprint.id.to_string(), blueprint);
             }
         }
         Self {

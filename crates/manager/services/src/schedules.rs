@@ -1,10 +1,10 @@
 //! Schedules of deployments (docs/schedules.md).
 
 use conclave_auth::Permission;
-use conclave_model::{New, OfDeployment, PutSchedule, Schedule, ScheduleId};
+use conclave_model::{DeploymentId, New, OfDeployment, PutSchedule, Schedule, ScheduleId};
 use conclave_runtime::clock;
 use conclave_schedules::Timetable;
-use conclave_store::{ListQuery, Resource, ScheduleSpec, StoreError, StoredSchedule, WritableResource};
+use conclave_store::{ListQuery, ScheduleSpec, StoreError, StoredSchedule, WritableResource};
 
 use crate::schedule_spec::{new_schedule_spec, update_schedule_spec};
 use crate::{Error, Result, Session};
@@ -33,9 +33,7 @@ impl Session {
         self.authorize_operation_inputs(&request.parameters)?;
         let (spec, creator) = (new_schedule_spec(request, clock::now())?, self.user_id());
         self.executor.schedule_check(deployment.clone(), creator, &spec).await?;
-        self.store
-            .schedule_create(deployment.tenant(), deployment.id(), creator, &id, &spec)
-            .await?;
+        self.store.schedule_create(&deployment, &id, &spec).await?;
         self.schedule_get(id.into_inner(), of).await
     }
 
@@ -55,7 +53,7 @@ impl Session {
                     .await?;
             }
             // An occurrence may have started in the meantime. In that case, the loop retries with the new state.
-            if self.store.schedule_change(&stored, &spec).await? {
+            if self.store.schedule_change(&deployment, &stored, &spec).await? {
                 return self.schedule_get(id, of).await;
             }
         }
@@ -63,15 +61,12 @@ impl Session {
 
     pub async fn schedule_delete(&self, id: ScheduleId, of: OfDeployment) -> Result<()> {
         let deployment = self.scheduled_deployment(&of).await?;
-        Ok(self
-            .store
-            .schedule_delete(deployment.tenant(), deployment.id(), &id)
-            .await?)
+        Ok(self.store.schedule_delete(&deployment, &id).await?)
     }
 
-    async fn scheduled_deployment(&self, of: &OfDeployment) -> Result<WritableResource> {
+    async fn scheduled_deployment(&self, of: &OfDeployment) -> Result<WritableResource<DeploymentId>> {
         self.reject_execution_token()?;
-        self.modifiable(Resource::DEPLOYMENTS, &of.deployment_id).await
+        self.modifiable(&of.deployment_id).await
     }
 
     /// Checks that the caller may make this change. A schedule runs with its creator's permissions, so users who may have

@@ -2,10 +2,10 @@
 
 use conclave_model::{
     CreateSecret, GetSecretOptions, JsonObject, New, SecretKey, SecretSettings, SecretWithValue, SetVisibility,
-    UpdateSecret, non_empty,
+    TenantName, UpdateSecret, non_empty,
 };
 use conclave_store::{
-    EncryptedValueKind, EncryptedValueLocation, NewSecret, Resource, SecretChange, SecretRow, StoreError, Visibility,
+    EncryptedValueKind, EncryptedValueLocation, NewSecret, SecretChange, SecretRow, StoreError, Visibility,
     WritableResource,
 };
 use serde_json::Value;
@@ -13,17 +13,17 @@ use serde_json::Value;
 use crate::{Error, Result, Session};
 
 impl Session {
-    async fn secret_row(&self, key: &str) -> Result<Option<SecretRow>> {
-        Ok(self.store.secret_get(self.tenant()?, self.username(), key).await?)
+    async fn secret_row(&self, key: &SecretKey) -> Result<Option<SecretRow>> {
+        Ok(self.store.secret_get(&self.reader()?, key).await?)
     }
 
     /// Finds a secret that the caller may change or delete.
-    async fn modifiable_secret(&self, key: &str) -> Result<(WritableResource, SecretRow)> {
+    async fn modifiable_secret(&self, key: &SecretKey) -> Result<(WritableResource<SecretKey>, SecretRow)> {
         let secret = self
             .secret_row(key)
             .await?
             .ok_or_else(|| StoreError::not_found("Secret", key))?;
-        let target = self.modifiable(Resource::SECRETS, key).await?;
+        let target = self.modifiable(key).await?;
         if secret.is_hidden && !self.can_access_hidden(&secret) {
             return Err(Error::forbidden(format!(
                 "User `{}` is not permitted to modify the hidden value secret `{key}`",
@@ -33,7 +33,7 @@ impl Session {
         Ok((target, secret))
     }
 
-    async fn secret_without_value(&self, key: &str) -> Result<SecretWithValue> {
+    async fn secret_without_value(&self, key: &SecretKey) -> Result<SecretWithValue> {
         Ok(SecretWithValue {
             secret: self.read(key).await?,
             value: "".into(),
@@ -93,8 +93,8 @@ impl Session {
     /// Validates settings and converts them to their stored form.
     async fn secret_change(
         &self,
-        tenant: &str,
-        key: &str,
+        tenant: &TenantName,
+        key: &SecretKey,
         settings: &SecretSettings,
         schema: Option<&Value>,
     ) -> Result<SecretChange> {
@@ -104,7 +104,12 @@ impl Session {
             ..SecretChange::default()
         };
         if let Some(name) = non_empty(settings.provider_name.as_deref()) {
-            change.provider = Some(self.store.provider_get(tenant, self.username(), name).await?.row);
+            change.provider = Some(
+                self.store
+                    .provider_get(&self.principal.reader(tenant), &name.into())
+                    .await?
+                    .row,
+            );
         }
         let options = location(EncryptedValueKind::ProviderOptions, tenant, key);
         change.provider_options = self.encrypt_object(options, &settings.provider_options).await?;
@@ -132,8 +137,7 @@ impl Session {
         if !request.update_if_exists || self.secret_row(&key).await?.is_none() {
             let stored = self.secret_change(tenant, &key, &settings, schema.as_ref()).await?;
             let new = NewSecret {
-                tenant: tenant.to_owned(),
-                key: key.to_string(),
+                key: key.clone(),
                 value: stored.value,
                 schema: schema.clone(),
                 is_hidden: stored.is_hidden.unwrap_or_default(),
@@ -143,7 +147,7 @@ impl Session {
                 provider_options: stored.provider_options,
                 ..NewSecret::default()
             };
-            match self.store.secret_create(&new).await {
+            match self.store.secret_create(&self.writable_tenant()?, &new).await {
                 // Either a concurrent request created the secret, which can now be updated, or it is another user's
                 // private secret.
                 Err(conflict @ StoreError::Conflict(_)) if request.update_if_exists => {
@@ -209,10 +213,10 @@ impl Session {
     }
 }
 
-pub(crate) fn location(kind: EncryptedValueKind, tenant: &str, name: &str) -> EncryptedValueLocation {
+pub(crate) fn location(kind: EncryptedValueKind, tenant: &TenantName, name: &str) -> EncryptedValueLocation {
     EncryptedValueLocation {
         kind,
-        tenant: tenant.to_owned(),
+        tenant: tenant.clone(),
         name: name.to_owned(),
     }
 }

@@ -4,14 +4,14 @@ use conclave_auth::Permission;
 use conclave_model::{CreateProvider, JsonObject, New, ProviderName, ProviderSettings, SecretsProvider};
 use conclave_secrets::{Provider, SecretError};
 use conclave_store::EncryptedValueKind::ProviderConnection;
-use conclave_store::{NewProvider, ProviderRow, Resource, Visibility};
+use conclave_store::{NewProvider, ProviderRow, Visibility};
 
 use crate::secrets::location;
 use crate::{Error, Result, Session};
 
 impl Session {
     async fn provider_row(&self, name: &str) -> Result<ProviderRow> {
-        Ok(self.store.provider_get(self.tenant()?, self.username(), name).await?)
+        Ok(self.store.provider_get(&self.reader()?, &name.into()).await?)
     }
 
     async fn provider_connection(&self, row: &ProviderRow) -> Result<JsonObject> {
@@ -61,18 +61,17 @@ impl Session {
         let connection = location(ProviderConnection, tenant, &name);
         let new = NewProvider {
             connection: self.encrypt_object(connection, &settings.connection_parameters).await?,
-            tenant: tenant.to_owned(),
-            name: name.to_string(),
+            tenant: self.writable_tenant()?,
+            name: name.clone(),
             kind,
             visibility: self.visibility(&settings.visibility)?.unwrap_or_default(),
-            creator: self.user_id(),
         };
         self.store.provider_create(&new).await?;
         self.get(name).await.map(Some)
     }
 
     pub async fn provider_update(&self, name: ProviderName, settings: ProviderSettings) -> Result<SecretsProvider> {
-        let target = self.modifiable(Resource::SECRETS_PROVIDERS, &name).await?;
+        let target = self.modifiable(&name).await?;
         let (row, kind) = (self.provider_row(&name).await?, settings.type_name.as_deref());
         if settings.name.is_some_and(|other| other != name) {
             return Err(Error::bad_request("name: a secrets provider cannot be renamed"));
@@ -96,7 +95,7 @@ impl Session {
     }
 
     pub async fn provider_delete(&self, name: ProviderName) -> Result<SecretsProvider> {
-        let target = self.modifiable(Resource::SECRETS_PROVIDERS, &name).await?;
+        let target = self.modifiable(&name).await?;
         let provider = self.get(name).await?;
         self.store.provider_delete(&target).await?;
         Ok(provider)

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use conclave_auth::Permission;
 use conclave_model::{
     ExportSecrets, ExportedSecret, ImportSecrets, JsonObject, New, Secret, SecretKey, SecretsImport, Strictness,
-    non_empty, parse_bool,
+    TenantName, non_empty, parse_bool,
 };
 use conclave_secrets::Passphrase;
-use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, Resource, SecretChange, StoreError};
+use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, SecretChange, StoreError};
 use serde_json::{Value, json};
 
 use crate::secrets::{location, validate_and_serialize};
@@ -26,7 +26,7 @@ impl Session {
         let listed = self.store.find::<Secret>(query).await?;
         let keys: Vec<_> = listed
             .iter()
-            .map(|secret| (secret.owner.tenant_name.to_string(), secret.key.to_string()))
+            .map(|secret| (secret.owner.tenant_name.clone(), secret.key.clone()))
             .collect();
         let listed: BTreeMap<_, _> = keys.iter().zip(&listed).collect();
         let mut exported = Vec::new();
@@ -49,15 +49,15 @@ impl Session {
                 .filter(|_| options._include_metadata);
             exported.push(ExportedSecret {
                 provider_options: self.provider_options(&secret).await?,
-                key: secret.key.into(),
+                key: secret.key,
                 value,
                 visibility: secret.visibility.level(),
-                tenant_name: secret.tenant.into(),
+                tenant_name: secret.tenant,
                 is_hidden_value: secret.is_hidden,
                 encrypted: secret.value.is_some() && passphrase.is_some(),
                 schema: secret.schema,
                 provider: secret.provider.map(|provider| provider.name.into()),
-                creator: metadata.map(|_| secret.creator.into()),
+                creator: metadata.map(|_| secret.creator),
                 created_at: metadata.map(|listed| listed.created_at),
                 updated_at: metadata.map(|listed| listed.updated_at),
             });
@@ -94,7 +94,7 @@ impl Session {
             match import.store(&secret).await? {
                 ImportOutcome::Created => {}
                 ImportOutcome::Collided { tenant, key } => {
-                    result.colliding_secrets.entry(tenant).or_default().push(key)
+                    result.colliding_secrets.entry(tenant.0).or_default().push(key)
                 }
                 ImportOutcome::Invalid(field_errors) => drop(result.secrets_errors.insert(index, field_errors)),
             }
@@ -119,7 +119,7 @@ enum ImportOutcome {
     Created,
     /// The secret already existed. It was replaced if `override_collisions` is set.
     Collided {
-        tenant: String,
+        tenant: TenantName,
         key: String,
     },
     Invalid(FieldErrors),
@@ -152,8 +152,10 @@ impl Import<'_> {
         if !field_errors.is_empty() {
             return Ok(ImportOutcome::Invalid(field_errors));
         }
-        let (tenant, key) = (new.tenant.clone(), new.key.clone());
-        match self.session.store.secret_create(&new).await {
+        let tenant = TenantName::from(secret.get("tenant_name").and_then(Value::as_str).unwrap_or_default());
+        let key = new.key.clone();
+        let writable = self.session.principal.authorize_in(Permission::SecretCreate, &tenant)?;
+        match self.session.store.secret_create(&writable, &new).await {
             Ok(()) => return Ok(ImportOutcome::Created),
             Err(StoreError::Conflict(_)) => {}
             Err(other) => return Err(other.into()),
@@ -164,13 +166,9 @@ impl Import<'_> {
                 Ok(ImportOutcome::Invalid(field_errors))
             };
             let session = self.session;
-            let checked = session.principal.authorize_change(
-                &session.store,
-                Permission::SecretCreate,
-                &tenant,
-                Resource::SECRETS,
-                &key,
-            );
+            let checked = session
+                .principal
+                .authorize_change(&session.store, Permission::SecretCreate, &tenant, &key);
             let target = match checked.await {
                 Err(error @ (StoreError::NotFound(_) | StoreError::Illegal(_))) => {
                     return rejected("key", error.to_string());
@@ -201,7 +199,7 @@ impl Import<'_> {
                 other => other?,
             }
         }
-        Ok(ImportOutcome::Collided { tenant, key })
+        Ok(ImportOutcome::Collided { tenant, key: key.0 })
     }
 
     /// Parses one secret. Returns the secret to store and all of its validation errors.
@@ -244,7 +242,8 @@ impl Import<'_> {
                 field_errors.insert(field.to_owned(), error.to_string().into());
             }
         };
-        let (tenant, key) = (text("tenant_name").unwrap_or_default(), text("key").unwrap_or_default());
+        let tenant = &TenantName::from(text("tenant_name").unwrap_or_default());
+        let key = text("key").unwrap_or_default();
         if has("key") {
             add_error(
                 "key",
@@ -274,8 +273,7 @@ impl Import<'_> {
         };
         let (is_hidden, encrypted) = (flag_of("is_hidden_value"), flag_of("encrypted"));
         let mut new = NewSecret {
-            tenant: tenant.to_owned(),
-            key: key.to_owned(),
+            key: key.into(),
             is_hidden,
             visibility: visibility.unwrap_or_default(),
             creator: self.session.principal.user.id,
@@ -300,8 +298,8 @@ impl Import<'_> {
             }
         }
         if let Some(name) = provider {
-            let username = &self.session.principal.user.username;
-            match self.session.store.provider_get(tenant, username, name).await {
+            let reader = self.session.principal.reader(tenant);
+            match self.session.store.provider_get(&reader, &name.into()).await {
                 Ok(row) => new.provider = Some(row.row),
                 Err(error @ StoreError::NotFound(_)) => add_error("provider", Err(error.into())),
                 Err(other) => return Err(other.into()),
@@ -340,7 +338,7 @@ impl Import<'_> {
 
     /// Checks that the caller may create secrets in a tenant. The inner error is a validation error to report; the
     /// outer error is a server failure.
-    async fn authorize_create_in(&self, tenant: &str) -> Result<Result<()>, Error> {
+    async fn authorize_create_in(&self, tenant: &TenantName) -> Result<Result<()>, Error> {
         if !self.session.store.tenant_exists(tenant).await? {
             return Ok(Err(Error::bad_request(format!("The tenant `{tenant}` was not found"))));
         }

@@ -5,9 +5,12 @@ use std::sync::Arc;
 use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_executor::Audience;
-use conclave_model::ErrorCode;
+use conclave_model::{DeploymentId, ErrorCode, TenantName};
 use conclave_model::{JsonObject, SetVisibility, Username, VisibilityLevel};
-use conclave_store::{Resource, SecretRow, TenantScope, TenantUser, View, Visibility, WritableResource};
+use conclave_store::{
+    ObjectId, SecretRow, TenantScope, TenantUser, View, Visibility, WritableCluster, WritableResource, WritableScope,
+    WritableTenant,
+};
 use serde_json::json;
 
 use crate::{Error, Result, Services};
@@ -29,7 +32,7 @@ pub struct Session {
     pub services: Arc<Services>,
     pub principal: Principal,
     /// The request's tenant.
-    pub tenant: Option<String>,
+    pub tenant: Option<TenantName>,
     /// Whether lists span all tenants in which the caller has `permission`.
     pub all_tenants: bool,
     /// The permission that the route requires.
@@ -49,7 +52,7 @@ impl std::ops::Deref for Session {
 }
 
 impl Session {
-    pub fn username(&self) -> &str {
+    pub fn username(&self) -> &Username {
         &self.principal.user.username
     }
 
@@ -59,7 +62,7 @@ impl Session {
 
     /// Rejects a caller who lacks the permission, in the request's tenant if there is one.
     pub fn authorize(&self, permission: Permission) -> Result<()> {
-        Ok(self.principal.authorize(permission, self.tenant.as_deref())?)
+        Ok(self.principal.authorize(permission, self.tenant.as_ref())?)
     }
 
     /// Rejects operation inputs, including `script_path`, from callers who may not run their own code.
@@ -83,18 +86,13 @@ impl Session {
 
     /// Rejects callers that use an execution token, because what they would create outlives the execution.
     pub(crate) fn reject_execution_token(&self) -> Result<()> {
-        match &self.principal.execution {
-            Some((id, _)) => Err(Error::forbidden(format!(
-                "execution `{id}` is not permitted to do this: it requires the user's password or API token"
-            ))),
-            None => Ok(()),
-        }
+        Ok(self.principal.own_account().map(drop)?)
     }
 
     /// Returns the request's tenant, or a 403 error if there is none.
-    pub fn tenant(&self) -> Result<&str> {
+    pub fn tenant(&self) -> Result<&TenantName> {
         let missing = || Error::forbidden("Authorization failed: tenant not provided");
-        self.tenant.as_deref().ok_or_else(missing)
+        self.tenant.as_ref().ok_or_else(missing)
     }
 
     /// Returns the caller's database access context for the request's tenant.
@@ -104,7 +102,7 @@ impl Session {
 
     /// Returns the caller's database access context for the tenant of a visible resource, if the caller has the route's
     /// permission there. Otherwise uses the request's tenant.
-    pub(crate) fn reader_for_tenant(&self, tenant: &str) -> Result<TenantUser> {
+    pub(crate) fn reader_for_tenant(&self, tenant: &TenantName) -> Result<TenantUser> {
         let is_allowed = |permission| self.principal.authorize(permission, Some(tenant)).is_ok();
         if self.permission.is_some_and(is_allowed) {
             return Ok(self.principal.reader(tenant));
@@ -138,19 +136,44 @@ impl Session {
 
     /// Looks up a resource in the request's tenant that the caller is about to modify. Every service that modifies an
     /// existing resource starts with this check.
-    pub(crate) async fn modifiable(&self, resource: Resource, id: &str) -> Result<WritableResource> {
-        let missing = || Error::internal("a route that changes a resource declares no permission");
-        let permission = self.permission.ok_or_else(missing)?;
-        let checked = self
+    pub(crate) async fn modifiable<Id: ObjectId>(&self, id: &Id) -> Result<WritableResource<Id>> {
+        let permission = self.route_permission()?;
+        Ok(self
             .principal
-            .authorize_change(&self.store, permission, self.tenant()?, resource, id);
-        Ok(checked.await?)
+            .authorize_change(&self.store, permission, self.tenant()?, id)
+            .await?)
+    }
+
+    /// Returns the proof that the caller may create the route's kind of object in the request's tenant.
+    pub(crate) fn writable_tenant(&self) -> Result<WritableTenant> {
+        Ok(self.principal.authorize_in(self.route_permission()?, self.tenant()?)?)
+    }
+
+    /// Returns the proof that the caller may delete the objects in the request's scope.
+    pub(crate) fn writable_scope(&self) -> Result<WritableScope> {
+        let tenant = if self.all_tenants { None } else { Some(self.tenant()?) };
+        Ok(self.principal.authorize_scope(self.route_permission()?, tenant)?)
+    }
+
+    /// Returns the proof that the caller may make the route's change to what belongs to no tenant.
+    pub fn writable_cluster(&self) -> Result<WritableCluster> {
+        self.authorize_cluster(self.route_permission()?)
+    }
+
+    /// Like `writable_cluster`, for a permission other than the route's.
+    pub(crate) fn authorize_cluster(&self, permission: Permission) -> Result<WritableCluster> {
+        Ok(self.principal.authorize_cluster(permission, self.tenant.as_ref())?)
+    }
+
+    fn route_permission(&self) -> Result<Permission> {
+        let missing = || Error::internal("a route that changes a resource declares no permission");
+        self.permission.ok_or_else(missing)
     }
 
     /// Like `modifiable`, for a deployment that a request changes as a side effect. The error does not name it, because
     /// the caller may not know it.
-    pub(crate) async fn affected_deployment(&self, id: &str) -> Result<WritableResource> {
-        let checked = self.modifiable(Resource::DEPLOYMENTS, id).await;
+    pub(crate) async fn affected_deployment(&self, id: &DeploymentId) -> Result<WritableResource<DeploymentId>> {
+        let checked = self.modifiable(id).await;
         checked.map_err(|error| match error.code {
             ErrorCode::NotFound => Error::forbidden(conclave_executor::AFFECTS_PRIVATE_DEPLOYMENT),
             _ => error,
@@ -176,14 +199,17 @@ impl Session {
             }
             (Some(VisibilityLevel::Private), _) | (None, Some(true)) => Visibility::PRIVATE,
             (Some(VisibilityLevel::Tenant), _) | (None, Some(false)) => Visibility::TENANT,
-            (Some(VisibilityLevel::Global), _) => self.principal.global_visibility(self.tenant.as_deref())?,
+            (Some(VisibilityLevel::Global), _) => self.principal.global_visibility(self.tenant.as_ref())?,
             (None, None) => return Ok(None),
         }))
     }
 
     /// Widens the visibility of a resource (docs/permissions.md#visibility).
-    pub async fn visibility_set<T: View>(&self, id: T::Id, request: SetVisibility) -> Result<T> {
-        let target = self.modifiable(T::RESOURCE, &id.to_string()).await?;
+    pub async fn visibility_set<T: View>(&self, id: T::Id, request: SetVisibility) -> Result<T>
+    where
+        T::Id: ObjectId,
+    {
+        let target = self.modifiable(&id).await?;
         let requested = self
             .visibility(&request)?
             .ok_or_else(|| Error::bad_request("visibility is missing"))?;

@@ -103,7 +103,9 @@ impl Session {
         if !value.is_null() && (is_fraction || !jsonschema::is_valid(&schema, &value)) {
             return Err(Error::conflict(format!("{name}: {value} does not match {schema}")));
         }
-        self.store.setting_put(&scope, &name, &value, self.username()).await?;
+        self.store
+            .setting_put(&self.writable_cluster()?, &scope, &name, &value)
+            .await?;
         self.setting_get(name).await
     }
 
@@ -121,7 +123,12 @@ impl Session {
     pub async fn provider_context_set(&self, request: SetProviderContext, replace: bool) -> Result<StatusText> {
         if !self
             .store
-            .provider_context_put(&request.name, &request.context.into(), replace)
+            .provider_context_put(
+                &self.writable_cluster()?,
+                &request.name,
+                &request.context.into(),
+                replace,
+            )
             .await?
         {
             return Err(Error::conflict(
@@ -148,7 +155,7 @@ impl Session {
 
     async fn license_store(&self, license: License) -> Result<License> {
         self.store
-            .setting_put(LICENSE, LICENSE, &json!(license), self.username())
+            .setting_put(&self.writable_cluster()?, LICENSE, LICENSE, &json!(license))
             .await?;
         Ok(license)
     }
@@ -181,7 +188,7 @@ impl Session {
     pub async fn license_remove(&self) -> Result<()> {
         Ok(self
             .store
-            .setting_put(LICENSE, LICENSE, &Value::Null, self.username())
+            .setting_put(&self.writable_cluster()?, LICENSE, LICENSE, &Value::Null)
             .await?)
     }
 }

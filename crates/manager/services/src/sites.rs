@@ -1,25 +1,24 @@
 //! Sites, which are the locations of deployments.
 
 use conclave_model::{CreateSite, New, Site, SiteName, UpdateSite};
-use conclave_store::{Location, NewSite, Resource, SiteChange};
+use conclave_store::{Location, NewSite, SiteChange};
 
 use crate::{Error, Result, Session};
 
 impl Session {
     pub async fn site_create(&self, name: New<SiteName>, request: CreateSite) -> Result<Site> {
         let new = NewSite {
-            tenant: self.tenant()?.to_owned(),
-            name: name.to_string(),
+            tenant: self.writable_tenant()?,
+            name: SiteName::clone(&name),
             location: parse_location(&request.location.unwrap_or_default())?,
             visibility: self.visibility(&request.visibility)?.unwrap_or_default(),
-            creator: self.user_id(),
         };
         self.store.site_create(&new).await?;
         self.read(&name).await
     }
 
     pub async fn site_update(&self, name: SiteName, request: UpdateSite) -> Result<Site> {
-        let target = self.modifiable(Resource::SITES, &name).await?;
+        let target = self.modifiable(&name).await?;
         let change = SiteChange {
             name: request.new_name.map(|name| name.into_inner().0),
             location: request.settings.location.as_deref().map(parse_location).transpose()?,
@@ -33,7 +32,7 @@ impl Session {
     }
 
     pub async fn site_delete(&self, name: SiteName) -> Result<Site> {
-        let target = self.modifiable(Resource::SITES, &name).await?;
+        let target = self.modifiable(&name).await?;
         let site = self.get(name).await?;
         self.store.site_delete(&target).await?;
         Ok(site)

@@ -8,17 +8,16 @@ use conclave_model::{
     Snapshot, SnapshotId,
 };
 use conclave_snapshots::SnapshotContents;
-use conclave_store::{NewSnapshot, Resource, ResourceWithFiles, TenantScope};
+use conclave_store::{NewSnapshot, ResourceWithFiles, TenantScope};
 
 use crate::{Error, Result, Session};
 
 impl Session {
-    fn new_snapshot(&self, id: &str, visibility: &SetVisibility) -> Result<NewSnapshot> {
+    fn new_snapshot(&self, id: &SnapshotId, visibility: &SetVisibility) -> Result<NewSnapshot> {
         Ok(NewSnapshot {
             id: id.to_owned(),
-            tenant: self.tenant()?.to_owned(),
+            tenant: self.writable_tenant()?,
             visibility: self.visibility(visibility)?.unwrap_or_default(),
-            creator: self.username().to_owned(),
         })
     }
 
@@ -33,8 +32,7 @@ impl Session {
             logs: request.include_logs.unwrap_or(true),
             events: request.include_events.unwrap_or(true),
         };
-        self.get(self.snapshots.create(&new, self.user_id(), contents).await?)
-            .await
+        self.get(self.snapshots.create(&new, contents).await?).await
     }
 
     /// Stores the archive that `receive` writes. It is only awaited if the request is valid.
@@ -47,7 +45,7 @@ impl Session {
     ) -> Result<Snapshot> {
         let new = self.new_snapshot(id, visibility)?;
         receive.await?;
-        let files = ResourceWithFiles::Snapshot { id: new.id.clone() };
+        let files = ResourceWithFiles::Snapshot { id: new.id.to_string() };
         self.remove_files_unless_created(files).await?;
         self.snapshots.upload(&new, archive).await?;
         self.read(id).await
@@ -60,7 +58,7 @@ impl Session {
                 "status: one of created, failed, uploaded is expected",
             ));
         }
-        let target = self.modifiable(Resource::SNAPSHOTS, &id).await?;
+        let target = self.modifiable(&id).await?;
         self.store
             .snapshot_update(&target, request.status.as_str(), &request.error)
             .await?;
@@ -77,11 +75,11 @@ impl Session {
     }
 
     pub async fn snapshot_delete(&self, id: SnapshotId) -> Result<Snapshot> {
-        let target = self.modifiable(Resource::SNAPSHOTS, &id).await?;
+        let target = self.modifiable(&id).await?;
         let snapshot = self.get(id).await?;
         self.store.snapshot_delete(&target).await?;
         let files = ResourceWithFiles::Snapshot {
-            id: target.id().to_owned(),
+            id: target.id().to_string(),
         };
         self.remove_files_on_commit(files).await?;
         Ok(snapshot)
@@ -106,7 +104,10 @@ impl Session {
             ));
         }
         // Clients send no tenant here, because the snapshot contains all tenants.
-        let execution = self.snapshots.restore(&id, request.force, self.user_id()).await?;
+        let execution = self
+            .snapshots
+            .restore(&self.writable_cluster()?, &id, request.force)
+            .await?;
         Ok(self.store.get(&TenantScope::All, &execution.to_string()).await?)
     }
 }

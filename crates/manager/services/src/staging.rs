@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use conclave_filesync::{Expected, FileSync, FileSyncError, SavedTree};
+use conclave_model::{BlueprintId, TenantName};
 use conclave_store::StoreError;
 
 use crate::{Error, Result, Services};
@@ -17,7 +18,7 @@ pub(crate) struct StagedFiles {
     version: u64,
 }
 
-pub(crate) fn already_exists_error(tenant: &str, id: &str) -> Error {
+pub(crate) fn already_exists_error(tenant: &TenantName, id: &str) -> Error {
     StoreError::Conflict(format!("blueprint with id={id} already exists on tenant `{tenant}`")).into()
 }
 
@@ -27,8 +28,8 @@ impl StagedFiles {
     /// never mix.
     pub(crate) async fn stage(
         service: &Services,
-        tenant: &str,
-        id: &str,
+        tenant: &TenantName,
+        id: &BlueprintId,
         unpacked_dir: PathBuf,
         archive_dir: PathBuf,
     ) -> Result<Self> {

@@ -14,7 +14,7 @@ impl Session {
         };
         let tenant = self.tenant()?;
         let mut plugins = self.store.plugins_usable(tenant, None).await?;
-        plugins.retain(|plugin| plugin.tenant == tenant);
+        plugins.retain(|plugin| plugin.tenant == *tenant);
         let mut pending = vec![format!("blueprints/{tenant}"), format!("uploaded-blueprints/{tenant}")];
         pending.extend(plugins.iter().map(|plugin| format!("plugins/{}", plugin.id)));
         let files = self.files.clone();

@@ -2,7 +2,7 @@
 
 use conclave_auth::Permission;
 use conclave_model::{CreateTenant, GetData, New, Tenant, TenantMembership, TenantName};
-use conclave_store::{Member, Resource, ResourceWithFiles, TenantScope};
+use conclave_store::{Member, Resource, ResourceWithFiles, TenantScope, WritableTenant};
 
 use crate::permissions::check_role;
 use crate::{Error, Result, Session};
@@ -20,7 +20,7 @@ impl Session {
                 "rabbitmq_password is not supported: tenants have no broker account; each agent has its own",
             ));
         }
-        self.store.tenant_create(&name).await?;
+        self.store.tenant_create(&self.writable_cluster()?, &name).await?;
         self.read(&name).await
     }
 
@@ -29,7 +29,7 @@ impl Session {
             return Err(Error::bad_request("the default tenant cannot be deleted"));
         }
         let tenant = self.read(&name).await?;
-        self.store.tenant_delete(&name).await?;
+        self.store.tenant_delete(&self.writable_cluster()?, &name).await?;
         // The files are removed so that a new tenant with the same name starts empty.
         self.remove_files_on_commit(ResourceWithFiles::Tenant { id: name.0 })
             .await?;
@@ -37,47 +37,45 @@ impl Session {
     }
 
     /// Returns the member that a request names, if the caller has the permission for its kind in that tenant.
-    fn member<'r>(&self, request: &'r TenantMembership, [for_user, for_group]: [Permission; 2]) -> Result<Member<'r>> {
+    fn member<'r>(
+        &self,
+        request: &'r TenantMembership,
+        [for_user, for_group]: [Permission; 2],
+    ) -> Result<(WritableTenant, Member<'r>)> {
         let (member, permission) = match (&request.username, &request.group_name) {
             (Some(name), None) => (Member::User(name), for_user),
             (None, Some(name)) => (Member::Group(name), for_group),
             _ => return Err(Error::bad_request("one of username and group_name is expected")),
         };
-        self.principal.authorize(permission, Some(&request.tenant_name))?;
+        let tenant = self.principal.authorize_in(permission, &request.tenant_name)?;
         request
             .role
             .as_ref()
             .map(|role| check_role(role, "tenant_role"))
             .transpose()?;
-        Ok(member)
+        Ok((tenant, member))
     }
 
     pub async fn member_add(&self, request: TenantMembership) -> Result<Tenant> {
-        let (member, role) = (
-            self.member(&request, [Permission::TenantAddUser, Permission::TenantAddGroup])?,
-            request.role.as_deref().unwrap_or("user"),
-        );
-        self.store.member_add(&request.tenant_name, member, role).await?;
+        let (tenant, member) = self.member(&request, [Permission::TenantAddUser, Permission::TenantAddGroup])?;
+        let role = request.role.as_deref().unwrap_or("user");
+        self.store.member_add(&tenant, member, role).await?;
         self.get(request.tenant_name).await
     }
 
     pub async fn member_update(&self, request: TenantMembership) -> Result<Tenant> {
-        let member = self.member(&request, [Permission::TenantUpdateUser, Permission::TenantUpdateGroup])?;
+        let (tenant, member) = self.member(&request, [Permission::TenantUpdateUser, Permission::TenantUpdateGroup])?;
         let role = request
             .role
             .as_ref()
             .ok_or_else(|| Error::bad_request("role is missing"))?;
-        self.store.member_update(&request.tenant_name, member, role).await?;
+        self.store.member_update(&tenant, member, role).await?;
         self.get(request.tenant_name).await
     }
 
     pub async fn member_remove(&self, request: TenantMembership) -> Result<Tenant> {
-        self.store
-            .member_remove(
-                &request.tenant_name,
-                self.member(&request, [Permission::TenantRemoveUser, Permission::TenantRemoveGroup])?,
-            )
-            .await?;
+        let (tenant, member) = self.member(&request, [Permission::TenantRemoveUser, Permission::TenantRemoveGroup])?;
+        self.store.member_remove(&tenant, member).await?;
         self.get(request.tenant_name).await
     }
 }

@@ -36,51 +36,68 @@ impl Session {
     }
 
     pub async fn user_get_self(&self, options: GetData) -> Result<User> {
-        self.user_get(self.username().to_owned().into(), options).await
+        self.user_get(self.username().to_owned(), options).await
     }
 
     pub async fn user_create(&self, request: CreateUser) -> Result<User> {
         let role = check_role(request.role.as_deref().unwrap_or("default"), "system_role")?;
         self.store
-            .user_create(&request.username, &validate_and_hash(&request.password).await?, role)
+            .user_create(
+                &self.writable_cluster()?,
+                &request.username,
+                &validate_and_hash(&request.password).await?,
+                role,
+            )
             .await?;
         self.read(&request.username).await
     }
 
     pub async fn user_update(&self, name: Username, request: UpdateUser) -> Result<User> {
-        if self.is_caller(&name) && request.role.is_none() {
-            self.reject_execution_token()?;
+        let account = if self.is_caller(&name) && request.role.is_none() {
+            self.principal.own_account()?
         } else {
-            self.authorize(Permission::UserUpdate)?;
-        }
+            let cluster = self.authorize_cluster(Permission::UserUpdate)?;
+            cluster.account(self.user_row(&name).await?.id)
+        };
         let user = self.user_row(&name).await?;
-        let change = match (request.password, request.role, request.show_getting_started) {
+        match (request.password, request.role, request.show_getting_started) {
             (Some(_), ..) if conclave_auth::Ldap::is_ldap_user(&user) => {
                 return Err(Error::illegal_action(format!(
                     "the password of `{name}` is managed by the LDAP server: change it there"
                 )));
             }
-            (Some(password), None, None) => UserChange::Password(validate_and_hash(&password).await?),
+            (Some(password), None, None) => {
+                let change = UserChange::Password(validate_and_hash(&password).await?);
+                self.store.user_update(&account, &change).await?;
+            }
             (None, Some(role), None) => {
                 check_role(&role, "system_role")?;
                 reject_bootstrap_admin(&user, "have another role")?;
-                UserChange::Role(role)
+                let cluster = self.authorize_cluster(Permission::UserUpdate)?;
+                self.store.user_role_set(&cluster, user.id, &role).await?;
             }
-            (None, None, Some(show)) => UserChange::GettingStarted(show),
+            (None, None, Some(show)) => {
+                self.store
+                    .user_update(&account, &UserChange::GettingStarted(show))
+                    .await?
+            }
             _ => {
                 return Err(Error::bad_request(
                     "one of password, role and show_getting_started is expected",
                 ));
             }
-        };
-        self.store.user_update(user.id, &change).await?;
+        }
         self.read(&user.username).await
     }
 
     pub async fn user_activate(&self, name: Username, request: ActivateUser) -> Result<User> {
         let (user, is_active) = (self.user_row(&name).await?, request.action == Activation::Activate);
         reject_bootstrap_admin(&user, "be deactivated")?;
-        if !self.store.user_activate(user.id, is_active).await? {
+        if !self
+            .store
+            .user_activate(&self.writable_cluster()?, user.id, is_active)
+            .await?
+        {
             let status = if is_active { "active" } else { "inactive" };
             return Err(Error::conflict(format!("user `{}` is already {status}", user.username)));
         }
@@ -89,7 +106,7 @@ impl Session {
 
     pub async fn user_unlock(&self, name: Username) -> Result<User> {
         let user = self.user_row(&name).await?;
-        if !self.store.user_unlock(user.id).await? {
+        if !self.store.user_unlock(&self.writable_cluster()?, user.id).await? {
             return Err(Error::conflict(format!("user `{}` is already unlocked", user.username)));
         }
         self.read(&user.username).await
@@ -102,7 +119,7 @@ impl Session {
             return Err(Error::bad_request("you can't delete yourself"));
         }
         let user = self.read(&row.username).await?;
-        self.store.user_delete(row.id).await?;
+        self.store.user_delete(&self.writable_cluster()?, row.id).await?;
         Ok(user)
     }
 
@@ -115,7 +132,12 @@ impl Session {
     pub async fn user_group_create(&self, request: CreateUserGroup) -> Result<UserGroup> {
         let role = check_role(request.role.as_deref().unwrap_or("default"), "system_role")?;
         self.store
-            .user_group_create(&request.group_name, role, non_empty(request.ldap_group_dn.as_deref()))
+            .user_group_create(
+                &self.writable_cluster()?,
+                &request.group_name,
+                role,
+                non_empty(request.ldap_group_dn.as_deref()),
+            )
             .await?;
         self.read(&request.group_name).await
     }
@@ -123,27 +145,29 @@ impl Session {
     pub async fn user_group_update(&self, name: GroupName, request: UpdateUserGroup) -> Result<UserGroup> {
         let role = check_role(&request.role, "system_role")?;
         let name = self.store.user_group_name(&name).await?;
-        self.store.user_group_update(&name, role).await?;
+        self.store
+            .user_group_update(&self.writable_cluster()?, &name, role)
+            .await?;
         self.read(&name).await
     }
 
     pub async fn user_group_delete(&self, name: GroupName) -> Result<UserGroup> {
         let name = self.store.user_group_name(&name).await?;
         let group = self.read(&name).await?;
-        self.store.user_group_delete(&name).await?;
+        self.store.user_group_delete(&self.writable_cluster()?, &name).await?;
         Ok(group)
     }
 
     pub async fn user_group_add(&self, request: GroupMembership) -> Result<UserGroup> {
         self.store
-            .user_group_add(&request.group_name, &request.username)
+            .user_group_add(&self.writable_cluster()?, &request.group_name, &request.username)
             .await?;
         self.user_group_get(request.group_name, GetData::default()).await
     }
 
     pub async fn user_group_remove(&self, request: GroupMembership) -> Result<UserGroup> {
         self.store
-            .user_group_remove(&request.group_name, &request.username)
+            .user_group_remove(&self.writable_cluster()?, &request.group_name, &request.username)
             .await?;
         self.user_group_get(request.group_name, GetData::default()).await
     }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_filesync::{FileReader, FileSync, FileSyncError};
+use conclave_model::SnapshotId;
 use conclave_runtime::{Tasks, compute, progress};
 use conclave_secrets::Secrets;
-use conclave_store::{NewSnapshot, NewSnapshotJob, Store, request_transaction};
+use conclave_store::{NewSnapshot, NewSnapshotJob, Store, WritableCluster, request_transaction};
 use conclave_types::ExecutionId;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -106,15 +107,10 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails if the snapshot ID is already in use.
-    pub async fn create(
-        &self,
-        new: &NewSnapshot,
-        creator: i32,
-        contents: SnapshotContents,
-    ) -> Result<ExecutionId, SnapshotError> {
+    pub async fn create(&self, new: &NewSnapshot, contents: SnapshotContents) -> Result<ExecutionId, SnapshotError> {
         let parameters =
             json!({"snapshot_id": new.id, "include_logs": contents.logs, "include_events": contents.events});
-        let job = new_job(creator, parameters);
+        let job = new_job(new.tenant.user_id(), parameters);
         self.inner.store.snapshot_create(new, Some(&job)).await?;
         self.wake_worker_after_commit().await;
         Ok(job.execution)
@@ -135,7 +131,7 @@ impl Snapshots {
         let path = paths::archive_path(&new.id);
         let expected = paths::expect_current_version(files, &path);
         files.put_file(&path, archive, 0o600, None, expected).await?;
-        Ok(store.snapshot_upload_finish(&new.id).await?)
+        Ok(store.snapshot_upload_finish(new).await?)
     }
 
     /// Returns the path of a snapshot's archive in the replicated files.
@@ -166,9 +162,14 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails if the snapshot cannot be restored now. The error gives the reason.
-    pub async fn restore(&self, id: &str, force: bool, creator: i32) -> Result<ExecutionId, SnapshotError> {
-        let job = new_job(creator, json!({"snapshot_id": id, "force": force}));
-        self.inner.store.snapshot_restore(id, force, &job).await?;
+    pub async fn restore(
+        &self,
+        cluster: &WritableCluster,
+        id: &SnapshotId,
+        force: bool,
+    ) -> Result<ExecutionId, SnapshotError> {
+        let job = new_job(cluster.user_id(), json!({"snapshot_id": id, "force": force}));
+        self.inner.store.snapshot_restore(cluster, id, force, &job).await?;
         self.wake_worker_after_commit().await;
         Ok(job.execution)
     }

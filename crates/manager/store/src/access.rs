@@ -6,11 +6,12 @@
 //! tenant, and only by users who can see it. The parts of a deployment, such as its nodes and executions, are visible
 //! to users who can see the deployment, except that other tenants never see its execution history.
 
-use conclave_model::VisibilityLevel;
+use conclave_model::{TenantName, Username, VisibilityLevel};
 use serde::de::DeserializeOwned;
 
 use crate::connection::Transaction;
 use crate::list::{ListQuery, conditions};
+use crate::{ObjectId, WritableResource};
 use crate::{Resource, Store, StoreError, TenantUser};
 
 /// The visibility of a resource, ordered from narrowest to widest.
@@ -79,9 +80,9 @@ pub enum TenantScope {
     /// Objects that this user can see from these tenants.
     VisibleTo {
         /// Tenant names.
-        tenants: Vec<String>,
+        tenants: Vec<TenantName>,
         /// User name.
-        user: String,
+        user: Username,
     },
 }
 
@@ -174,57 +175,6 @@ fn hidden_rows_sql(table: &str, user: &str) -> String {
     )
 }
 
-/// An object that a user may change: it belongs to the user's current tenant and is visible to the user. Only
-/// `Principal::authorize_change` may create this type, which `clippy.toml` enforces.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WritableResource {
-    resource: Resource,
-    tenant: String,
-    id: String,
-    user: String,
-}
-
-impl WritableResource {
-    /// Returns a handle without checking anything.
-    #[must_use]
-    pub fn unchecked(reader: &TenantUser, resource: Resource, id: &str) -> Self {
-        Self {
-            resource,
-            tenant: reader.tenant.clone(),
-            id: id.to_owned(),
-            user: reader.user.clone(),
-        }
-    }
-
-    /// Returns the user who may change the object, with the object's tenant.
-    #[must_use]
-    pub fn reader(&self) -> TenantUser {
-        TenantUser {
-            tenant: self.tenant.clone(),
-            user: self.user.clone(),
-        }
-    }
-
-    #[must_use]
-    pub fn tenant(&self) -> &str {
-        &self.tenant
-    }
-
-    /// Returns the ID that identifies the object within its tenant.
-    #[must_use]
-    pub fn id(&self) -> &str {
-        &self.id
-    }
-
-    pub(crate) fn resource(&self) -> Resource {
-        self.resource
-    }
-
-    pub(crate) fn not_found(&self) -> StoreError {
-        StoreError::not_found(self.resource.name(), &self.id)
-    }
-}
-
 impl Store {
     /// Returns the complete object with this ID. An object of one of the scope's tenants takes precedence over a global
     /// object with the same ID.
@@ -240,32 +190,7 @@ impl Store {
         crate::connection::decode(&self.find_visible_row(resource, scope, id, "object").await?)
     }
 
-    /// Checks that the user may change an object, directly or indirectly, and returns a handle for it.
-    ///
-    /// # Errors
-    /// [`StoreError::NotFound`] if the object does not exist or is not visible to the user; [`StoreError::Illegal`] if
-    /// it is a global object of another tenant.
-    pub async fn writable_resource(
-        &self,
-        reader: &TenantUser,
-        resource: Resource,
-        id: &str,
-    ) -> Result<WritableResource, StoreError> {
-        let found = self
-            .find_visible_row(resource, &reader.into(), id, "tenant_name")
-            .await?;
-        let tenant: String = found.get(0);
-        if tenant != reader.tenant {
-            let name = resource.name();
-            return Err(StoreError::Illegal(format!(
-                "Can't change the global `{name}` with ID `{id}` from another tenant than its own, `{tenant}`"
-            )));
-        }
-        #[expect(clippy::disallowed_methods, reason = "the object has just been checked")]
-        Ok(WritableResource::unchecked(reader, resource, id))
-    }
-
-    async fn find_visible_row(
+    pub(crate) async fn find_visible_row(
         &self,
         resource: Resource,
         scope: &TenantScope,
@@ -294,7 +219,7 @@ impl Store {
         &self,
         resource: Resource,
         scope: &TenantScope,
-        tenant: Option<&str>,
+        tenant: Option<&TenantName>,
         id: Option<&str>,
     ) -> Result<std::collections::HashMap<String, bool>, StoreError> {
         let condition = match scope {
@@ -321,16 +246,20 @@ impl Store {
     /// [`StoreError::Illegal`] if the visibility would become narrower, or if a deployment would be more visible than
     /// its blueprint or site; [`StoreError::Conflict`] if the object would become global and another tenant has one
     /// with the same ID.
-    pub async fn visibility_set(&self, target: &WritableResource, to: Visibility) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn visibility_set(
+        &self,
+        target: &WritableResource<impl ObjectId>,
+        to: Visibility,
+    ) -> Result<(), StoreError> {
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         let was_private = "SELECT FROM deployments WHERE tenant_name = $1 AND id = $2 AND visibility = 'private'";
         let was_private = transaction
-            .read_opt(was_private, &[&target.tenant, &target.id])
+            .read_opt(was_private, &[&target.tenant(), &target.key()])
             .await?
             .is_some();
         widen_visibility(&transaction, target, to).await?;
-        if was_private && target.resource == Resource::DEPLOYMENTS {
+        if was_private && target.resource() == Resource::DEPLOYMENTS {
             crate::children::align_private_components(&transaction, target).await?;
         }
         transaction.commit().await
@@ -340,19 +269,19 @@ impl Store {
 /// Implements [`Store::visibility_set`] within a transaction.
 pub(crate) async fn widen_visibility(
     transaction: &Transaction<'_>,
-    target: &WritableResource,
+    target: &WritableResource<impl ObjectId>,
     to: Visibility,
 ) -> Result<(), StoreError> {
-    let (resource, table) = (target.resource, target.resource.table());
+    let (resource, table) = (target.resource(), target.resource().table());
     let row_condition = format!("tenant_name = $1 AND {}::text = $2", resource.key());
     let find = format!("SELECT visibility FROM {table} WHERE {row_condition} FOR UPDATE");
-    let row = transaction.read_opt(&find, &[&target.tenant, &target.id]).await?;
+    let row = transaction.read_opt(&find, &[&target.tenant(), &target.key()]).await?;
     let row = row.ok_or_else(|| target.not_found())?;
     let from = Visibility::from_stored(row.get(0));
     if to < from {
         return Err(StoreError::Illegal(format!(
             "Can't set the visibility of `{}` to {to} because it already has wider visibility: {from}",
-            target.id
+            target.id()
         )));
     }
     if resource == Resource::DEPLOYMENTS {
@@ -360,20 +289,20 @@ pub(crate) async fn widen_visibility(
                 WHERE d.tenant_name = $1 AND d.id = $2
             UNION ALL SELECT 'site', s.name, s.visibility FROM deployments d
                 JOIN sites s ON s.tenant_name = d.site_tenant AND s.name = d.site_name WHERE d.tenant_name = $1 AND d.id = $2";
-        let rows = transaction.read(needed, &[&target.tenant, &target.id]).await?;
+        let rows = transaction.read(needed, &[&target.tenant(), &target.key()]).await?;
         for row in rows {
             check_visibility_not_wider(
-                &target.id,
+                target.key(),
                 to,
                 (row.get(0), row.get(1)),
                 Visibility::from_stored(row.get(2)),
             )?;
         }
     }
-    reserve_id(transaction, resource, &target.tenant, &target.id, to).await?;
+    reserve_id(transaction, resource, target.tenant(), target.key(), to).await?;
     let change = format!("UPDATE {table} SET visibility = $3 WHERE {row_condition}");
     transaction
-        .write(&change, &[&target.tenant, &target.id, &to.as_str()])
+        .write(&change, &[&target.tenant(), &target.key(), &to.as_str()])
         .await
         .map(drop)
 }
@@ -400,7 +329,7 @@ pub(crate) fn check_visibility_not_wider(
 pub(crate) async fn reserve_id(
     transaction: &Transaction<'_>,
     resource: Resource,
-    tenant: &str,
+    tenant: &TenantName,
     id: &str,
     visibility: Visibility,
 ) -> Result<(), StoreError> {

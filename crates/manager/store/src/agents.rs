@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use conclave_model::{AgentName, DeploymentId, TenantName};
 use tokio_postgres::Row;
 
-use crate::{Store, StoreError};
+use crate::authority::Bookkeeping;
+use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// A row of the `agents` table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentRow {
-    pub tenant: String,
+    pub tenant: TenantName,
     /// Agent name, unique within the tenant.
     pub name: String,
     /// ID of the node instance that is the agent's host.
@@ -70,7 +72,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn agent_get(&self, tenant: &str, host_or_name: &str) -> Result<Option<AgentRow>, StoreError> {
+    pub async fn agent_get(&self, tenant: &TenantName, host_or_name: &str) -> Result<Option<AgentRow>, StoreError> {
         let sql = format!(
             "{SELECT} AND tenant_name = $1 AND (node_instance_id = $2 OR name = $2) ORDER BY node_instance_id <> $2 LIMIT 1"
         );
@@ -95,17 +97,23 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the agent of another host has the same name.
-    pub async fn agent_put(&self, new: &AgentRow) -> Result<(), StoreError> {
+    pub async fn agent_put(
+        &self,
+        by: &dyn ObjectAuthority<DeploymentId>,
+        deployment: &DeploymentId,
+        new: &AgentRow,
+    ) -> Result<(), StoreError> {
+        let tenant = by.tenant_of(deployment)?;
         let sql = "INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method,
                 heartbeat, host_key) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
             ON CONFLICT (tenant_name, node_instance_id) DO UPDATE SET name = $2, queue = $4, password_hash = $5, settings = $6, state = $7,
                 install_method = $8, heartbeat = $9, host_key = $10, life = NULL, last_seen = NULL, updated_at = now()";
-        let client = self.client().await?;
+        let client = self.writer(by).await?;
         client
             .write(
                 sql,
                 &[
-                    &new.tenant,
+                    tenant,
                     &new.name,
                     &new.host,
                     &new.queue,
@@ -121,11 +129,28 @@ impl Store {
             .map(drop)
     }
 
-    /// Updates the agent with this queue, unless it is deleted.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
+    /// Records what an agent, or the manager that installs it, reports about it.
     pub async fn agent_update(&self, queue: &str, change: AgentChange<'_>) -> Result<(), StoreError> {
+        self.agent_write(&Bookkeeping, queue, change).await
+    }
+
+    /// Changes an agent for a user.
+    pub async fn agent_change(
+        &self,
+        target: &WritableResource<AgentName>,
+        change: AgentChange<'_>,
+    ) -> Result<(), StoreError> {
+        let sql = "SELECT queue FROM agents WHERE tenant_name = $1 AND name = $2";
+        let agent = self
+            .client()
+            .await?
+            .read_opt(sql, &[target.tenant(), target.id()])
+            .await?;
+        let agent = agent.ok_or_else(|| target.not_found())?;
+        self.agent_write(target, agent.get("queue"), change).await
+    }
+
+    async fn agent_write(&self, by: &dyn Authority, queue: &str, change: AgentChange<'_>) -> Result<(), StoreError> {
         let sql = "UPDATE agents SET ip = coalesce($3, ip), host_key = coalesce($4, host_key), system = coalesce($5, system),
                 version = coalesce($6, version), life = coalesce($7, life), last_seen = CASE WHEN $8 THEN now() ELSE last_seen END,
                 state = coalesce($2, CASE WHEN $8 AND (last_seen IS NULL OR life <> $7 OR state IN ('restored', 'upgraded')) THEN 'started' ELSE state END),
@@ -140,7 +165,7 @@ impl Store {
             incarnation,
             is_seen,
         } = change;
-        let client = self.client().await?;
+        let client = self.writer(by).await?;
         client
             .write(
                 sql,

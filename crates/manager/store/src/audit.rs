@@ -7,6 +7,7 @@ use conclave_model::AuditSubject;
 use conclave_types::ExecutionId;
 use tokio_postgres::types::Json;
 
+use crate::authority::Bookkeeping;
 use crate::list::classify_query_error;
 use crate::{Store, StoreError};
 
@@ -92,7 +93,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn audit_add(&self, record: &AuditRecord) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = "INSERT INTO audit_log (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
         let (execution, status) = (record.execution.map(|id| id.0), i32::from(record.status));

@@ -1,6 +1,6 @@
 //! Blueprints.
 
-use conclave_model::Label;
+use conclave_model::{BlueprintId, Label, TenantName};
 use conclave_runtime::clock;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
@@ -11,17 +11,15 @@ use crate::access::id_if_visible;
 use crate::access::{reserve_id, row_visible_condition, widen_visibility};
 use crate::connection::Transaction;
 use crate::events::{insert_events, insert_system_execution};
-use crate::{JsonText, Resource, Store, StoreError, TenantUser, Visibility, WritableResource};
+use crate::{JsonText, Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
 
 /// A blueprint to insert. Its files are already stored and its plan is parsed.
 #[derive(Debug, Clone)]
 pub struct NewBlueprint {
-    pub tenant: String,
+    pub tenant: WritableTenant,
     /// Blueprint ID, unique within the tenant.
-    pub id: String,
+    pub id: BlueprintId,
     pub visibility: Visibility,
-    /// Row ID of the user who uploaded the blueprint.
-    pub creator: i32,
     /// The YAML file that was parsed.
     pub main_file_name: String,
     /// Description from the blueprint.
@@ -37,8 +35,8 @@ pub struct NewBlueprint {
 /// A blueprint that other blueprints may import.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBlueprint {
-    pub tenant: String,
-    pub id: String,
+    pub tenant: TenantName,
+    pub id: BlueprintId,
     /// Path of the parsed YAML file, relative to the blueprint's directory.
     pub main_file_name: String,
 }
@@ -58,7 +56,16 @@ pub struct BlueprintChange {
 /// Stores the finished execution of an upload or a validation, with the event that clients wait for.
 async fn insert_upload_execution(transaction: &Transaction<'_>, new: &NewBlueprint) -> Result<(), StoreError> {
     let (id, workflow) = (new.upload_execution, "upload_blueprint");
-    insert_system_execution(transaction, id, &new.tenant, None, Some(&new.id), workflow, new.creator).await?;
+    insert_system_execution(
+        transaction,
+        id,
+        new.tenant.name(),
+        None,
+        Some(&new.id),
+        workflow,
+        new.tenant.user_id(),
+    )
+    .await?;
     // Cloudify lists an upload like any other execution, although it has no deployment.
     let sql = "UPDATE executions SET is_system_workflow = false, parameters = jsonb_build_object('blueprint_id', blueprint_id),
         visibility = CASE WHEN $2 THEN 'private' ELSE visibility END WHERE id = $1";
@@ -86,7 +93,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn blueprint_validation_record(&self, validated: &NewBlueprint) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&validated.tenant).await?;
         let transaction = client.transaction().await?;
         insert_upload_execution(&transaction, validated).await?;
         transaction.commit().await
@@ -144,7 +151,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn blueprint_exists(&self, tenant: &str, id: &str) -> Result<bool, StoreError> {
+    pub async fn blueprint_exists(&self, tenant: &TenantName, id: &BlueprintId) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global') AND state <> 'invalid')";
         Ok(client.read_one(sql, &[&tenant, &id]).await?.get(0))
@@ -155,11 +162,18 @@ impl Store {
     /// # Errors
     /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn blueprint_create(&self, new: &NewBlueprint) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
-        reserve_id(&transaction, Resource::BLUEPRINTS, &new.tenant, &new.id, new.visibility).await?;
+        reserve_id(
+            &transaction,
+            Resource::BLUEPRINTS,
+            new.tenant.name(),
+            &new.id,
+            new.visibility,
+        )
+        .await?;
         let replace = "DELETE FROM blueprints WHERE tenant_name = $1 AND id = $2 AND state = 'invalid'";
-        transaction.write(replace, &[&new.tenant, &new.id]).await?;
+        transaction.write(replace, &[new.tenant.name(), &new.id]).await?;
         insert_upload_execution(&transaction, new).await?;
         let sql =
             "INSERT INTO blueprints (tenant_name, id, visibility, created_by, main_file_name, description, plan, state,
@@ -168,7 +182,8 @@ impl Store {
         let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
             StoreError::Conflict(_) => StoreError::Conflict(format!(
                 "blueprint with id={} already exists on tenant `{}`",
-                new.id, new.tenant
+                new.id,
+                new.tenant.name()
             )),
             other => other,
         };
@@ -176,10 +191,10 @@ impl Store {
             .execute(
                 sql,
                 &[
-                    &new.tenant,
+                    new.tenant.name(),
                     &new.id,
                     &new.visibility.as_str(),
-                    &new.creator,
+                    &new.tenant.user_id(),
                     &new.main_file_name,
                     &new.description,
                     &new.plan.as_ref().ok(),
@@ -197,7 +212,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the blueprint does not exist.
-    pub async fn blueprint_plan_get(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
+    pub async fn blueprint_plan_get(&self, tenant: &TenantName, id: &BlueprintId) -> Result<Value, StoreError> {
         self.stored_plan(tenant, id).await
     }
 
@@ -205,11 +220,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the blueprint does not exist.
-    pub async fn blueprint_plan_text(&self, tenant: &str, id: &str) -> Result<String, StoreError> {
+    pub async fn blueprint_plan_text(&self, tenant: &TenantName, id: &BlueprintId) -> Result<String, StoreError> {
         self.stored_plan(tenant, id).await.map(|JsonText(text)| text)
     }
 
-    async fn stored_plan<T: FromSqlOwned>(&self, tenant: &str, id: &str) -> Result<T, StoreError> {
+    async fn stored_plan<T: FromSqlOwned>(&self, tenant: &TenantName, id: &str) -> Result<T, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global')
             ORDER BY tenant_name <> $1 LIMIT 1";
@@ -225,10 +240,10 @@ impl Store {
     /// [`Store::visibility_set`].
     pub async fn blueprint_change(
         &self,
-        target: &WritableResource,
+        target: &WritableResource<BlueprintId>,
         change: &BlueprintChange,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         if let Some(visibility) = change.visibility {
             widen_visibility(&transaction, target, visibility).await?;
@@ -264,9 +279,13 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the blueprint does not exist; [`StoreError::InUse`], listing its deployments;
     /// [`StoreError::Imported`], listing the blueprints that import it.
-    pub async fn blueprint_delete(&self, target: &WritableResource, force: bool) -> Result<(), StoreError> {
+    pub async fn blueprint_delete(
+        &self,
+        target: &WritableResource<BlueprintId>,
+        force: bool,
+    ) -> Result<(), StoreError> {
         let (tenant, id) = (target.tenant(), target.id());
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         let find = "SELECT row_id FROM blueprints WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
         let row = transaction.read_opt(find, &[&tenant, &id]).await?;
@@ -275,7 +294,7 @@ impl Store {
             .ok_or_else(|| StoreError::not_found("Blueprint", id))?;
         // A deployment that is being updated still needs its previous blueprint, because a failed update rolls back to
         // it.
-        let user = target.reader().user;
+        let user = &target.reader().user;
         let name = id_if_visible("d", "$2", "$3");
         let names = format!(
             "SELECT string_agg({name}, ',' ORDER BY created_at) FROM deployments d WHERE blueprint_row_id = $1

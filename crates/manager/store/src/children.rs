@@ -1,11 +1,12 @@
 //! Parent-child relationships between deployments. A child names its parent in the `csys-obj-parent` label.
 
+use conclave_model::{DeploymentId, TenantName};
 use serde_json::Value;
 
-use crate::WritableResource;
 use crate::access::row_visible_condition;
 use crate::connection::Transaction;
 use crate::execution_ownership::ClaimedExecution;
+use crate::{ObjectId, WritableResource};
 use crate::{Store, StoreError, TenantUser};
 
 /// The label that names the node instance that has created a deployment as its component.
@@ -15,7 +16,7 @@ pub const COMPONENT_LABEL: &str = "csys-component-instance";
 /// Otherwise a user who may uninstall the deployment would not find them.
 pub(crate) async fn align_private_components(
     transaction: &Transaction<'_>,
-    parent: &WritableResource,
+    parent: &WritableResource<impl ObjectId>,
 ) -> Result<(), StoreError> {
     let sql = "WITH RECURSIVE root AS (SELECT * FROM deployments WHERE tenant_name = $1 AND id = $2),
         below (id) AS (SELECT id FROM root UNION SELECT c.id FROM below b JOIN deployments c ON c.tenant_name = $1
@@ -27,7 +28,7 @@ pub(crate) async fn align_private_components(
         RETURNING d.id, d.visibility,
             (SELECT b.id FROM blueprints b WHERE b.row_id = d.blueprint_row_id AND b.visibility = 'private')";
     for row in transaction
-        .write_rows(sql, &[&parent.tenant(), &parent.id(), &COMPONENT_LABEL])
+        .write_rows(sql, &[&parent.tenant(), &parent.key(), &COMPONENT_LABEL])
         .await?
     {
         if let (child, "tenant", Some(blueprint)) = (row.get::<_, &str>(0), row.get(1), row.get::<_, Option<&str>>(2)) {
@@ -56,7 +57,7 @@ impl Store {
     pub async fn instances_below(
         &self,
         reader: &TenantUser,
-        deployment: &str,
+        deployment: &DeploymentId,
         instances: &[String],
         is_reinstall: bool,
     ) -> Result<Vec<NodeInstances>, StoreError> {
@@ -91,7 +92,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
-    pub async fn children_of(&self, claim: &ClaimedExecution) -> Result<Vec<String>, StoreError> {
+    pub async fn children_of(&self, claim: &ClaimedExecution) -> Result<Vec<DeploymentId>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT ARRAY(SELECT c.id FROM deployments c
             WHERE c.tenant_name = d.tenant_name AND c.row_id <> d.row_id
@@ -106,7 +107,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn component_deployments(&self, tenant: &str, id: &str) -> Result<Vec<String>, StoreError> {
+    pub async fn component_deployments(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<Vec<DeploymentId>, StoreError> {
         let sql =
             "SELECT DISTINCT c.id FROM deployments d JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id
             JOIN deployments c ON c.tenant_name = d.tenant_name AND c.id = i.target_id
@@ -139,7 +144,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn deployment_descendants(&self, tenant: &str, id: &str) -> Result<Vec<String>, StoreError> {
+    pub async fn deployment_descendants(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<Vec<DeploymentId>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT id FROM deployments_below($1, $2) ORDER BY depth DESC, id";
         let rows = client.read(sql, &[&tenant, &id]).await?;
@@ -150,7 +159,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn deployment_children_count(&self, tenant: &str, id: &str) -> Result<(i64, i64), StoreError> {
+    pub async fn deployment_children_count(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<(i64, i64), StoreError> {
         let client = self.client().await?;
         let sql = "SELECT count(*) FILTER (WHERE s.is_environment), count(*) FILTER (WHERE NOT s.is_environment)
             FROM deployment_parents c JOIN deployment_states s ON s.row_id = c.row_id
@@ -163,7 +176,7 @@ impl Store {
 /// Rejects labels that would make one of `deployments` its own ancestor.
 pub(crate) async fn reject_parent_cycle(
     transaction: &Transaction<'_>,
-    tenant: &str,
+    tenant: &TenantName,
     labels: &Value,
     deployments: &[String],
 ) -> Result<(), StoreError> {

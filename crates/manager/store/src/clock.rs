@@ -3,6 +3,7 @@
 //! A time in the future would lock a user out, silence a policy, hide a dead agent or reorder a deployment's executions
 //! until the clock had reached it. Times that only record history, such as those of events, stay as they are.
 
+use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// Moves the times that make something wait. That loses nothing, even if it is the present clock that is wrong.
@@ -74,7 +75,7 @@ impl Store {
         };
         // Separate transactions hold fewer locks.
         for statement in scripts.iter().flat_map(|script| script.split(';')) {
-            let client = self.client().await?;
+            let client = self.writer(&Bookkeeping).await?;
             client.batch_execute(statement).await.map_err(StoreError::from_write)?;
         }
         Ok(())

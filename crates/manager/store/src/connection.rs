@@ -1,6 +1,7 @@
 //! A pooled connection with a prepared statement cache. Parsing and planning a statement takes the server longer than
 //! executing it, and costs an extra round trip.
 
+use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 
 use crate::request_transaction::RequestTransaction;
-use crate::{JsonText, StoreError};
+use crate::{Authority, JsonText, StoreError};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
 /// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans are only cached for
@@ -39,10 +40,17 @@ pub(crate) const INSERT_BATCH_SIZE: usize = 500;
 type Parameters<'a> = &'a [&'a (dyn ToSql + Sync)];
 
 /// A connection from the pool. Inside a request's transaction, its statements become part of that transaction.
-pub(crate) struct Connection {
-    pub(crate) client: Arc<Object>,
-    pub(crate) request: Option<Arc<RequestTransaction>>,
+pub(crate) struct Connection<Access = ReadOnly> {
+    client: Arc<Object>,
+    request: Option<Arc<RequestTransaction>>,
+    access: PhantomData<Access>,
 }
+
+pub(crate) struct ReadOnly;
+pub(crate) struct ReadWrite;
+
+/// A connection that can also write.
+pub(crate) type Writer = Connection<ReadWrite>;
 
 /// A transaction that is rolled back unless it is committed. Inside a request's transaction, it is a savepoint.
 pub(crate) struct Transaction<'c> {
@@ -86,43 +94,109 @@ enum StatementKind {
 /// Defines the methods that run one cached statement, on a connection and in a transaction. A lost connection makes a
 /// read unavailable, and gives a write an unknown outcome.
 macro_rules! statement_methods {
-    ($result:ty, $method:ident: $default_kind:ident, $($name:ident: $kind:ident $classify:ident),*) => {
-        impl Connection {
+    ($result:ty, $method:ident, $read:ident, $write:ident) => {
+        impl<Access> Connection<Access> {
             pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, Error> {
-                let Some(savepoint) = self.statement_savepoint(StatementKind::$default_kind).await? else {
-                    return self.client.$method(&self.client.prepare_cached(sql).await?, parameters).await;
+                let Some(savepoint) = self.statement_savepoint(StatementKind::Read).await? else {
+                    return self
+                        .client
+                        .$method(&self.client.prepare_cached(sql).await?, parameters)
+                        .await;
                 };
-                let result = savepoint.client.$method(&savepoint.client.prepare_cached(sql).await?, parameters).await?;
+                let result = savepoint.$method(sql, parameters).await?;
                 savepoint.release();
                 Ok(result)
             }
 
-            $(#[allow(dead_code, reason = "connections and transactions have the same methods")]
-            pub(crate) async fn $name(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
-                self.begin_request_if_writing(StatementKind::$kind).await.map_err(StoreError::from_read)?;
-                self.$method(sql, parameters).await.map_err(StoreError::$classify)
-            })*
+            pub(crate) async fn $read(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
+                self.$method(sql, parameters).await.map_err(StoreError::from_read)
+            }
+        }
+
+        impl Writer {
+            pub(crate) async fn $write(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
+                self.begin_request_if_writing(StatementKind::Write)
+                    .await
+                    .map_err(StoreError::from_read)?;
+                self.$method(sql, parameters)
+                    .await
+                    .map_err(StoreError::from_write)
+            }
         }
 
         impl Transaction<'_> {
             pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, Error> {
-                self.client.$method(&self.client.prepare_cached(sql).await?, parameters).await
+                self.client
+                    .$method(&self.client.prepare_cached(sql).await?, parameters)
+                    .await
             }
 
-            $(#[allow(dead_code, reason = "connections and transactions have the same methods")]
-            pub(crate) async fn $name(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
-                self.$method(sql, parameters).await.map_err(StoreError::$classify)
-            })*
+            pub(crate) async fn $read(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
+                self.$method(sql, parameters).await.map_err(StoreError::from_read)
+            }
+
+            pub(crate) async fn $write(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
+                self.$method(sql, parameters)
+                    .await
+                    .map_err(StoreError::from_write)
+            }
         }
     };
 }
 
-statement_methods!(Vec<Row>, query: Read, read: Read from_read, write_rows: Write from_write);
-statement_methods!(Row, query_one: Read, read_one: Read from_read, write_one: Write from_write);
-statement_methods!(Option<Row>, query_opt: Read, read_opt: Read from_read, write_opt: Write from_write);
-statement_methods!(u64, execute: Write, write: Write from_write);
+statement_methods!(Vec<Row>, query, read, write_rows);
+statement_methods!(Row, query_one, read_one, write_one);
+statement_methods!(Option<Row>, query_opt, read_opt, write_opt);
+
+impl Writer {
+    pub(crate) async fn execute(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {
+        let Some(savepoint) = self.statement_savepoint(StatementKind::Write).await? else {
+            return self
+                .client
+                .execute(&self.client.prepare_cached(sql).await?, parameters)
+                .await;
+        };
+        let changed = savepoint.execute(sql, parameters).await?;
+        savepoint.release();
+        Ok(changed)
+    }
+
+    pub(crate) async fn write(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
+        self.begin_request_if_writing(StatementKind::Write)
+            .await
+            .map_err(StoreError::from_read)?;
+        self.execute(sql, parameters).await.map_err(StoreError::from_write)
+    }
+
+    pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, StoreError> {
+        self.begin().await
+    }
+}
 
 impl Connection {
+    pub(crate) fn new(client: Arc<Object>, request: Option<Arc<RequestTransaction>>) -> Self {
+        Self {
+            client,
+            request,
+            access: PhantomData,
+        }
+    }
+
+    pub(crate) fn into_writer(self, _authority: &(impl Authority + ?Sized)) -> Writer {
+        Writer {
+            client: self.client,
+            request: self.request,
+            access: PhantomData,
+        }
+    }
+
+    /// Begins a transaction for reading through a cursor.
+    pub(crate) async fn read_transaction(&mut self) -> Result<Transaction<'_>, StoreError> {
+        self.begin().await
+    }
+}
+
+impl<Access> Connection<Access> {
     /// Runs a query without the statement cache, so that it is planned for these parameter values. A cached statement
     /// may switch to a generic plan from its sixth execution on.
     pub(crate) async fn query_uncached(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
@@ -134,7 +208,7 @@ impl Connection {
         Ok(rows)
     }
 
-    pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, StoreError> {
+    async fn begin(&mut self) -> Result<Transaction<'_>, StoreError> {
         let savepoint = self.statement_savepoint(StatementKind::Write).await;
         if let Some(savepoint) = savepoint.map_err(StoreError::from_read)? {
             return Ok(savepoint);
@@ -179,6 +253,16 @@ impl Connection {
 }
 
 impl Transaction<'_> {
+    pub(crate) async fn execute(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {
+        self.client
+            .execute(&self.client.prepare_cached(sql).await?, parameters)
+            .await
+    }
+
+    pub(crate) async fn write(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
+        self.execute(sql, parameters).await.map_err(StoreError::from_write)
+    }
+
     pub(crate) async fn commit(self) -> Result<(), StoreError> {
         self.end().await.map_err(StoreError::from_write)
     }
@@ -217,7 +301,7 @@ impl Drop for Transaction<'_> {
     }
 }
 
-impl Deref for Connection {
+impl Deref for Writer {
     type Target = tokio_postgres::Client;
 
     fn deref(&self) -> &Self::Target {

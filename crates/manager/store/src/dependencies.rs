@@ -1,12 +1,14 @@
 //! Dependencies between deployments, and the actions that they block.
 
+use conclave_model::{DeploymentId, TenantName};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::access::{id_if_visible, row_visible_condition};
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::execution_ownership::fence;
-use crate::{ClaimedExecution, Store, StoreError, TenantUser, WritableResource};
+use crate::{ClaimedExecution, Store, StoreError, TenantUser, WritableResource, WritableTenant};
 
 /// A dependency of one deployment on another.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -47,14 +49,17 @@ impl Store {
     /// cycle.
     pub async fn dependencies_create(
         &self,
-        tenant: &str,
-        creator: i32,
-        source: Option<&str>,
+        tenant: &WritableTenant,
+        source: Option<&WritableResource<DeploymentId>>,
         new: &[NewDependency],
         replace: bool,
     ) -> Result<Vec<Uuid>, StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
+        reject_hidden_targets(&transaction, tenant.reader(), new).await?;
+        let creator = tenant.user_id();
+        let tenant = tenant.name();
+        let source = source.map(WritableResource::key);
         let mut source_row: Option<i64> = None;
         if let Some(source) = source {
             let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
@@ -107,7 +112,7 @@ impl Store {
         id: Uuid,
         target: &str,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let new = NewDependency {
@@ -138,7 +143,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn dependency_record(&self, source_row: i64, creator: &str, target: &str) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator, source_row_id, target_id)
             SELECT tenant_name, created_by, $2, row_id, $3 FROM deployments WHERE row_id = $1 AND NOT EXISTS (
                 SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $3)";
@@ -176,13 +181,15 @@ impl Store {
     /// [`StoreError::NotFound`] if no dependency matches.
     pub async fn dependency_delete(
         &self,
-        tenant: &str,
+        tenant: &WritableTenant,
         creator: &str,
-        source: Option<&str>,
+        source: Option<&WritableResource<DeploymentId>>,
         target: Option<&str>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
+        let tenant = tenant.name();
+        let source = source.map(WritableResource::key);
         let sql = "DELETE FROM inter_deployment_dependencies i WHERE tenant_name = $1 AND dependency_creator = $2
             AND ($4::text IS NULL OR target_id = $4) AND source_row_id IS NOT DISTINCT FROM (
                 SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $3)";
@@ -195,18 +202,40 @@ impl Store {
     }
 }
 
+/// Rejects a dependency on another user's private deployment, because it would block that deployment's deletion.
+async fn reject_hidden_targets(
+    transaction: &Transaction<'_>,
+    reader: &TenantUser,
+    new: &[NewDependency],
+) -> Result<(), StoreError> {
+    let local = new.iter().filter(|dependency| dependency.external_target.is_none());
+    let targets: Vec<&str> = local.filter_map(|dependency| dependency.target.as_deref()).collect();
+    let is_visible = row_visible_condition("t", "$1", "$2");
+    let sql =
+        format!("SELECT id FROM deployments t WHERE tenant_name = $1 AND id = ANY($3) AND NOT {is_visible} LIMIT 1");
+    match transaction
+        .read_opt(&sql, &[&reader.tenant, &reader.user, &targets])
+        .await?
+    {
+        Some(row) => Err(StoreError::not_found("Deployment", row.get::<_, &str>(0))),
+        None => Ok(()),
+    }
+}
+
 /// Adds `source` to the label `csys-consumer-id` of `target`, or removes it unless it still has a shared resource there.
 /// A function that names the target does not keep the label, because it outlives an uninstall.
+/// The label does not name a private source to users who cannot see it.
 async fn update_consumer_label(
     transaction: &Transaction<'_>,
-    tenant: &str,
+    tenant: &TenantName,
     source: Option<&str>,
     target: Option<&str>,
     is_added: bool,
 ) -> Result<(), StoreError> {
     let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
                 '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
-            || CASE WHEN $4 OR EXISTS (SELECT FROM inter_deployment_dependencies
+            || CASE WHEN s.visibility = 'private' AND (t.visibility, t.created_by) <> ('private', s.created_by) THEN '[]'
+                WHEN $4 OR EXISTS (SELECT FROM inter_deployment_dependencies
                     WHERE source_row_id = s.row_id AND target_id = t.id AND dependency_creator LIKE 'sharedresource.%')
                 THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id, 'created_at', api_time(now())))
                 ELSE '[]' END
@@ -230,7 +259,7 @@ pub(crate) async fn remove_consumer_labels(transaction: &Transaction<'_>, source
 /// Rejects new dependencies that lead back to `source`, directly or indirectly.
 async fn reject_dependency_cycle(
     transaction: &Transaction<'_>,
-    tenant: &str,
+    tenant: &TenantName,
     source: &str,
     new: &[NewDependency],
 ) -> Result<(), StoreError> {
@@ -256,7 +285,7 @@ async fn reject_dependency_cycle(
 
 pub(crate) async fn insert_dependencies(
     transaction: &Transaction<'_>,
-    tenant: &str,
+    tenant: &TenantName,
     creator: i32,
     source_row: Option<i64>,
     new: &[NewDependency],
@@ -294,7 +323,7 @@ pub(crate) async fn insert_dependencies(
 /// - children, if `with_children` is set because they are removed too.
 pub(crate) async fn reject_if_depended_on(
     transaction: &Transaction<'_>,
-    (deployment_row, target): (i64, &WritableResource),
+    (deployment_row, target): (i64, &WritableResource<DeploymentId>),
     workflow: Option<&str>,
     with_children: bool,
 ) -> Result<(), StoreError> {
@@ -302,7 +331,7 @@ pub(crate) async fn reject_if_depended_on(
         return Ok(());
     }
     let deployment = target.id();
-    let user = target.reader().user;
+    let user = &target.reader().user;
     let child = id_if_visible("c", "t.tenant_name", "$5");
     let children = format!(
         "SELECT t.id, {child} FROM deployments t

@@ -1,6 +1,6 @@
 //! Deployment groups.
 
-use conclave_model::Label;
+use conclave_model::{DeploymentGroupId, DeploymentId, Label, TenantName};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -8,7 +8,7 @@ use crate::access::{reserve_id, row_visible_condition};
 use crate::children::reject_parent_cycle;
 use crate::connection::Transaction;
 use crate::deployments::insert_deployment;
-use crate::{NewDeployment, Resource, Store, StoreError, TenantUser, Visibility, WritableResource};
+use crate::{NewDeployment, Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
 
 /// A set of deployments, specified by ID or as the members of other groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct GroupChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupMember {
     /// Deployment ID.
-    pub deployment: String,
+    pub deployment: DeploymentId,
     /// Capability names.
     pub capabilities: Vec<String>,
 }
@@ -52,13 +52,14 @@ impl Store {
     /// if the ID is taken, or if a group label would make a deployment its own ancestor.
     pub async fn deployment_group_put(
         &self,
-        reader: &TenantUser,
-        id: &str,
-        creator: i32,
+        by: &WritableTenant,
+        id: &DeploymentGroupId,
         change: &GroupChange,
     ) -> Result<(), StoreError> {
+        let reader = by.reader();
+        let creator = by.user_id();
         let (tenant, user) = (&reader.tenant, &reader.user);
-        let mut client = self.client().await?;
+        let mut client = self.writer(by).await?;
         let transaction = client.transaction().await?;
         let visibility = change.visibility.unwrap_or_default();
         reserve_id(&transaction, Resource::DEPLOYMENT_GROUPS, tenant, id, visibility).await?;
@@ -118,14 +119,14 @@ impl Store {
     /// [`StoreError::NotFound`] if the group, or a referenced deployment or group, does not exist or is not visible.
     pub async fn deployment_group_members_change(
         &self,
-        reader: &TenantUser,
-        id: &str,
+        target: &WritableResource<DeploymentGroupId>,
         added: &GroupMembers,
         removed: &GroupMembers,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let reader = target.reader();
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
-        let group = lock_group(&transaction, reader, id).await?;
+        let group = lock_group(&transaction, reader, target.id()).await?;
         add_members(&transaction, reader, group, added).await?;
         let removed = member_rows(&transaction, reader, removed).await?;
         let remove = "DELETE FROM deployment_group_members WHERE group_row_id = $1 AND deployment_row_id = ANY($2)";
@@ -141,14 +142,13 @@ impl Store {
     /// Fails like [`Store::deployment_create`], and with [`StoreError::NotFound`] if the group does not exist.
     pub async fn deployment_group_extend(
         &self,
-        reader: &TenantUser,
-        id: &str,
+        target: &WritableResource<DeploymentGroupId>,
         new: &[NewDeployment],
         execution_group: Uuid,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
-        let group = lock_group(&transaction, reader, id).await?;
+        let group = lock_group(&transaction, target.reader(), target.id()).await?;
         let mut row_ids = Vec::with_capacity(new.len());
         for deployment in new {
             row_ids.push(insert_deployment(&transaction, deployment).await?);
@@ -174,8 +174,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist.
-    pub async fn deployment_group_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn deployment_group_delete(
+        &self,
+        target: &WritableResource<DeploymentGroupId>,
+    ) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = "DELETE FROM deployment_groups WHERE tenant_name = $1 AND id = $2";
         let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
         match deleted {
@@ -191,7 +194,7 @@ impl Store {
     pub async fn deployment_group_members(
         &self,
         reader: &TenantUser,
-        id: &str,
+        id: &DeploymentGroupId,
     ) -> Result<Vec<GroupMember>, StoreError> {
         let client = self.client().await?;
         let find = format!(
@@ -237,7 +240,7 @@ pub(crate) async fn join_default_group(
     reserve_id(
         transaction,
         Resource::DEPLOYMENT_GROUPS,
-        &new.tenant,
+        new.tenant.name(),
         id,
         Visibility::TENANT,
     )
@@ -245,14 +248,16 @@ pub(crate) async fn join_default_group(
     let sql = "WITH made AS (INSERT INTO deployment_groups (tenant_name, id, created_by, visibility, default_inputs)
             VALUES ($1, $2, $3, 'tenant', '{}') ON CONFLICT DO NOTHING)
         SELECT username FROM users WHERE id = $3";
-    let user = transaction.write_one(sql, &[&new.tenant, &id, &new.creator]).await?;
+    let user = transaction
+        .write_one(sql, &[new.tenant.name(), &id, &new.creator])
+        .await?;
     let reader = TenantUser {
-        tenant: new.tenant.clone(),
+        tenant: new.tenant.name().clone(),
         user: user.get(0),
     };
     let group = lock_group(transaction, &reader, id).await?;
     insert_members(transaction, group, &[deployment]).await?;
-    label_members(transaction, &new.tenant, group).await
+    label_members(transaction, new.tenant.name(), group).await
 }
 
 async fn add_members(
@@ -289,7 +294,7 @@ async fn relabel(transaction: &Transaction<'_>, group: i64, before: &Value, labe
 }
 
 /// Adds a group's labels to those of its deployments that lack them.
-async fn label_members(transaction: &Transaction<'_>, tenant: &str, group: i64) -> Result<(), StoreError> {
+async fn label_members(transaction: &Transaction<'_>, tenant: &TenantName, group: i64) -> Result<(), StoreError> {
     let find = "SELECT g.labels, ARRAY(SELECT d.id FROM deployment_group_members m JOIN deployments d ON d.row_id = m.deployment_row_id
             WHERE m.group_row_id = g.row_id) FROM deployment_groups g WHERE g.row_id = $1";
     let row = transaction.read_one(find, &[&group]).await?;

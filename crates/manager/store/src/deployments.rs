@@ -1,6 +1,6 @@
 //! Deployments with their nodes and node instances.
 
-use conclave_model::Label;
+use conclave_model::{BlueprintId, DeploymentId, Label, TenantName};
 use conclave_types::ExecutionId;
 use serde_json::Value;
 use tokio_postgres::types::Json;
@@ -15,17 +15,17 @@ use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
 use crate::schedules::{ScheduleSpec, insert_schedule};
 use crate::sites::assign_site;
-use crate::{Resource, Store, StoreError, Visibility, WritableResource};
+use crate::{Resource, Store, StoreError, Visibility, WritableResource, WritableTenant};
 
 /// All data needed to create a deployment.
 #[derive(Debug, Clone)]
 pub struct NewDeployment {
-    pub tenant: String,
+    pub tenant: WritableTenant,
     /// Deployment ID, unique within the tenant.
-    pub id: String,
+    pub id: DeploymentId,
     pub display_name: String,
     /// Blueprint ID.
-    pub blueprint: String,
+    pub blueprint: BlueprintId,
     /// Requested visibility. Clients send [`Visibility::TENANT`] by default, so that value is narrowed to the
     /// blueprint's visibility if necessary.
     pub visibility: Visibility,
@@ -118,7 +118,11 @@ pub struct DeploymentChange {
 }
 
 /// Locks a deployment's row until the transaction ends, and returns its row ID.
-pub(crate) async fn lock_deployment(transaction: &Transaction<'_>, tenant: &str, id: &str) -> Result<i64, StoreError> {
+pub(crate) async fn lock_deployment(
+    transaction: &Transaction<'_>,
+    tenant: &TenantName,
+    id: &str,
+) -> Result<i64, StoreError> {
     // `FOR UPDATE` would also block the foreign key checks of running workflows.
     let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE";
     let row = transaction.read_opt(find, &[&tenant, &id]).await?;
@@ -146,7 +150,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the blueprint or site does not exist; [`StoreError::Conflict`] if the ID is taken.
     pub async fn deployment_create(&self, new: &NewDeployment) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
         insert_deployment(&transaction, new).await?;
         transaction.commit().await
@@ -156,7 +160,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn instance_ids_taken(&self, tenant: &str, ids: &[&str]) -> Result<Vec<String>, StoreError> {
+    pub async fn instance_ids_taken(&self, tenant: &TenantName, ids: &[&str]) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT id FROM node_instances WHERE tenant_name || '' = $1 AND id = ANY($2)";
         let rows = self.client().await?.read(sql, &[&tenant, &ids]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
@@ -169,17 +173,17 @@ impl Store {
     /// it its own ancestor.
     pub async fn deployment_change(
         &self,
-        target: &WritableResource,
+        target: &WritableResource<DeploymentId>,
         change: &DeploymentChange,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         if let Some(labels) = &change.labels {
             reject_parent_cycle(
                 &transaction,
                 target.tenant(),
                 &serde_json::json!(labels),
-                &[target.id().to_owned()],
+                &[target.id().to_string()],
             )
             .await?;
         }
@@ -225,11 +229,15 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist; [`StoreError::Conflict`] or [`StoreError::InUse`]
     /// with the reason why it cannot be deleted.
-    pub async fn deployment_delete(&self, target: &WritableResource, force: bool) -> Result<(), StoreError> {
+    pub async fn deployment_delete(
+        &self,
+        target: &WritableResource<DeploymentId>,
+        force: bool,
+    ) -> Result<(), StoreError> {
         let (tenant, id) = (target.tenant(), target.id());
         // A killed operation could otherwise write into the directories of a new deployment with the same ID.
         self.directory_wait_for_stopping(tenant, id).await?;
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         // Unlike `lock_deployment`, this also excludes new rows that refer to the deployment.
         let lock = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
@@ -265,13 +273,20 @@ impl Store {
 
 /// Implements [`Store::deployment_create`] within a transaction. Returns the deployment's row ID.
 pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDeployment) -> Result<i64, StoreError> {
-    reserve_id(transaction, Resource::DEPLOYMENTS, &new.tenant, &new.id, new.visibility).await?;
+    reserve_id(
+        transaction,
+        Resource::DEPLOYMENTS,
+        new.tenant.name(),
+        &new.id,
+        new.visibility,
+    )
+    .await?;
     let find = format!(
         "SELECT row_id, visibility FROM blueprints b WHERE id = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE",
         row_visible_condition("b", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
     );
     let blueprint = transaction
-        .read_opt(&find, &[&new.tenant, &new.blueprint, &new.creator])
+        .read_opt(&find, &[new.tenant.name(), &new.blueprint, &new.creator])
         .await?;
     let blueprint = blueprint.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
     let (blueprint_row, blueprint_visibility): (i64, _) = (blueprint.get(0), Visibility::from_stored(blueprint.get(1)));
@@ -287,7 +302,8 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
     let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
         StoreError::Conflict(_) => StoreError::Conflict(format!(
             "deployment with id={} already exists on tenant `{}`",
-            new.id, new.tenant
+            new.id,
+            new.tenant.name()
         )),
         other => other,
     };
@@ -295,7 +311,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         .query_one(
             insert,
             &[
-                &new.tenant,
+                new.tenant.name(),
                 &new.id,
                 &new.display_name,
                 &blueprint_row,
@@ -318,18 +334,24 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         .map_err(describe_conflict)?;
     let deployment_row: i64 = row.get(0);
     let files = ResourceWithFiles::Deployment {
-        tenant: new.tenant.clone(),
-        id: new.id.clone(),
+        tenant: new.tenant.name().clone(),
+        id: new.id.to_string(),
     };
     reject_pending_cleanup(transaction, &files).await?;
     if let Some(site) = &new.site {
-        assign_site(transaction, (&new.tenant, &new.id, visibility), new.creator, Some(site)).await?;
+        assign_site(
+            transaction,
+            (new.tenant.name(), &new.id, visibility),
+            new.creator,
+            Some(site),
+        )
+        .await?;
     }
     put_nodes(transaction, deployment_row, &new.nodes).await?;
-    insert_instances(transaction, &new.tenant, deployment_row, &new.instances).await?;
+    insert_instances(transaction, new.tenant.name(), deployment_row, &new.instances).await?;
     insert_dependencies(
         transaction,
-        &new.tenant,
+        new.tenant.name(),
         new.creator,
         Some(deployment_row),
         &new.dependencies,
@@ -345,7 +367,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
     insert_system_execution(
         transaction,
         new.create_execution,
-        &new.tenant,
+        new.tenant.name(),
         Some(deployment_row),
         Some(&new.blueprint),
         workflow,
@@ -422,7 +444,7 @@ async fn put_batch_of_nodes(
 
 pub(crate) async fn insert_instances(
     transaction: &Transaction<'_>,
-    tenant: &str,
+    tenant: &TenantName,
     deployment_row: i64,
     instances: &[NewInstance],
 ) -> Result<(), StoreError> {

@@ -2,6 +2,7 @@
 
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 impl Store {
@@ -12,7 +13,11 @@ impl Store {
     pub async fn drill_probe_add(&self, run: Uuid, number: i64) -> Result<(), StoreError> {
         // An update makes a repeated call wait for the standbys too. The first attempt may not have been replicated.
         let sql = "INSERT INTO drill_probes VALUES ($1, $2) ON CONFLICT (run, number) DO UPDATE SET number = $2";
-        self.client().await?.write(sql, &[&run, &number]).await.map(drop)
+        self.writer(&Bookkeeping)
+            .await?
+            .write(sql, &[&run, &number])
+            .await
+            .map(drop)
     }
 
     /// Returns the numbers of a drill's probes.
@@ -33,7 +38,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn drill_probes_delete(&self) -> Result<(), StoreError> {
-        self.client()
+        self.writer(&Bookkeeping)
             .await?
             .write("DELETE FROM drill_probes", &[])
             .await

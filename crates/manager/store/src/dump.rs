@@ -1,6 +1,7 @@
 //! Dumps the database table by table, as it was at a single point in time.
 
 use bytes::Bytes;
+use conclave_model::TenantName;
 use deadpool_postgres::{ClientWrapper, Object};
 use futures::{Stream, TryStreamExt};
 
@@ -65,7 +66,7 @@ impl TableSchema {
 pub struct FileOwner {
     /// `blueprints`, `deployments` or `plugins`.
     pub kind: String,
-    pub tenant: String,
+    pub tenant: TenantName,
     pub id: String,
     /// Row ID, which distinguishes the object from a later one with the same ID. It is 0 for plugins.
     pub row_id: i64,
@@ -153,7 +154,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn file_owners_list(&self) -> Result<Vec<FileOwner>, StoreError> {
-        file_owners(&*self.client().await?).await
+        file_owners(&*self.pooled_client().await?).await
     }
 }
 

@@ -1,7 +1,9 @@
 //! Access to the encrypted values in all tables, so that they can be re-encrypted with another key.
 
+use conclave_model::TenantName;
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// A kind of encrypted value. The table and column names in this module's SQL come only from this type.
@@ -68,7 +70,7 @@ pub(crate) type EncryptedValue = (EncryptedValueLocation, Vec<u8>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptedValueLocation {
     pub kind: EncryptedValueKind,
-    pub tenant: String,
+    pub tenant: TenantName,
     /// Key of the secret, or name of the provider or agent.
     pub name: String,
 }
@@ -119,7 +121,7 @@ impl Store {
         old: &[u8],
         new: &[u8],
     ) -> Result<bool, StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let (table, column, name) = location.kind.columns();
         let sql = format!("UPDATE {table} SET {column} = $4 WHERE tenant_name = $1 AND {name} = $2 AND {column} = $3");
         let changed = client

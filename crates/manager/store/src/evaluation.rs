@@ -1,6 +1,7 @@
 //! The deployment data that intrinsic functions and operations read. The fixed parts are loaded up front, and instances
 //! on demand.
 
+use conclave_model::{DeploymentId, TenantName, Username};
 use serde_json::Value;
 use tokio_postgres::Row;
 
@@ -10,9 +11,9 @@ use crate::{Store, StoreError, StoredBlueprint};
 /// The user who reads or changes a resource, and the tenant in which the user is working.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TenantUser {
-    pub tenant: String,
+    pub tenant: TenantName,
     /// User name.
-    pub user: String,
+    pub user: Username,
 }
 
 /// The parts of a deployment that do not change while an execution runs, excluding its nodes.
@@ -20,13 +21,13 @@ pub struct TenantUser {
 pub struct DeploymentInfo {
     /// Internal row ID.
     pub row_id: i64,
-    pub tenant: String,
-    pub id: String,
+    pub tenant: TenantName,
+    pub id: DeploymentId,
     pub display_name: String,
     /// The blueprint from which the deployment was created.
     pub blueprint: StoredBlueprint,
     /// Name of the user who created the deployment.
-    pub owner: String,
+    pub owner: Username,
     /// Whether intrinsic functions are evaluated when they are read, instead of when the deployment is created.
     pub runtime_only_evaluation: bool,
     /// Input values by name.
@@ -88,7 +89,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
-    pub async fn deployment_info_get(&self, tenant: &str, id: &str) -> Result<DeploymentInfo, StoreError> {
+    pub async fn deployment_info_get(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<DeploymentInfo, StoreError> {
         self.query_deployment_info(tenant, id, None).await
     }
 
@@ -99,14 +104,14 @@ impl Store {
     pub async fn deployment_info_get_visible(
         &self,
         reader: &TenantUser,
-        id: &str,
+        id: &DeploymentId,
     ) -> Result<DeploymentInfo, StoreError> {
         self.query_deployment_info(&reader.tenant, id, Some(&reader.user)).await
     }
 
     async fn query_deployment_info(
         &self,
-        tenant: &str,
+        tenant: &TenantName,
         id: &str,
         user: Option<&str>,
     ) -> Result<DeploymentInfo, StoreError> {
@@ -133,7 +138,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
-    pub async fn deployment_data_types(&self, tenant: &str, id: &str) -> Result<Value, StoreError> {
+    pub async fn deployment_data_types(&self, tenant: &TenantName, id: &DeploymentId) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT coalesce(b.plan -> 'data_types', '{}') FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
             WHERE d.tenant_name = $1 AND d.id = $2";

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use conclave_model::TenantName;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
@@ -111,7 +113,7 @@ fn logger(kind: &EventKind) -> Option<(&str, &str)> {
 pub(crate) async fn insert_system_execution(
     transaction: &Transaction<'_>,
     id: ExecutionId,
-    tenant: &str,
+    tenant: &TenantName,
     deployment_row: Option<i64>,
     blueprint: Option<&str>,
     workflow: &str,
@@ -139,7 +141,7 @@ impl Store {
     }
 
     async fn events_commit(&self, records: &[EventRecord], on_conflict: &str) -> Result<u64, StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         let stored = insert(&transaction, records, on_conflict).await?;
         transaction.commit().await?;
@@ -159,7 +161,7 @@ impl Store {
             WHERE v.reported_timestamp < (SELECT health.trusted_now()) - make_interval(days => $1)
                 AND e.ended_at < (SELECT health.trusted_now()) - make_interval(days => $1)
             ORDER BY v.reported_timestamp LIMIT 10000 FOR UPDATE OF v SKIP LOCKED))";
-        self.client().await?.write(sql, &[&i32::from(days)]).await
+        self.writer(&Bookkeeping).await?.write(sql, &[&i32::from(days)]).await
     }
 
     /// Returns those of the given executions that exist.

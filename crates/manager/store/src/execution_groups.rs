@@ -1,6 +1,7 @@
 //! Execution groups, which run one workflow on many deployments. Each member is an execution, and `queue.rs` decides
 //! when it starts.
 
+use conclave_model::{DeploymentGroupId, ExecutionGroupId, TenantName};
 use conclave_runtime::clock;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use uuid::Uuid;
@@ -9,19 +10,17 @@ use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::executions::{insert_execution, notify};
 use crate::queue::promote;
-use crate::{NewExecution, Store, StoreError};
+use crate::{NewExecution, ObjectAuthority, Store, StoreError, WritableResource, WritableTenant};
 
 /// An execution group to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewExecutionGroup {
     pub id: Uuid,
-    pub tenant: String,
-    /// Row ID of the creating user.
-    pub creator: i32,
+    pub tenant: WritableTenant,
     /// The workflow that all executions run.
     pub workflow: String,
     /// The deployment group on which the workflow was started, if any.
-    pub deployment_group: Option<String>,
+    pub deployment_group: Option<DeploymentGroupId>,
     /// Maximum number of concurrent executions.
     pub concurrency: i32,
 }
@@ -64,11 +63,11 @@ impl Store {
         new: &NewExecutionGroup,
         executions: Vec<GroupExecution>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
         let (deployment_group_row, visibility) = match &new.deployment_group {
             Some(id) => {
-                let (row, visibility) = deployment_group(&transaction, &new.tenant, id).await?;
+                let (row, visibility) = deployment_group(&transaction, new.tenant.name(), id).await?;
                 (Some(row), visibility)
             }
             None => (None, "tenant".to_owned()),
@@ -80,9 +79,9 @@ impl Store {
                 sql,
                 &[
                     &new.id,
-                    &new.tenant,
+                    new.tenant.name(),
                     &visibility,
-                    &new.creator,
+                    &new.tenant.user_id(),
                     &new.workflow,
                     &deployment_group_row,
                     &new.concurrency,
@@ -102,7 +101,10 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if a deployment does not exist.
     pub async fn execution_group_extend(&self, executions: Vec<GroupExecution>) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let Some(first) = executions.first() else {
+            return Ok(());
+        };
+        let mut client = self.writer(&first.execution.deployment).await?;
         let transaction = client.transaction().await?;
         insert_group_executions(&transaction, executions).await?;
         transaction.commit().await
@@ -115,11 +117,12 @@ impl Store {
     /// [`StoreError::NotFound`] if the execution group or a deployment group does not exist.
     pub async fn execution_group_change(
         &self,
-        tenant: &str,
-        id: Uuid,
+        target: &WritableResource<ExecutionGroupId>,
         change: &ExecutionGroupChange,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let tenant = target.tenant();
+        let id = target.id().0;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         let sql =
             "UPDATE execution_groups SET concurrency = coalesce($3, concurrency) WHERE tenant_name = $1 AND id = $2";
@@ -148,13 +151,15 @@ impl Store {
     /// [`StoreError::NotFound`] if the group does not exist.
     pub async fn execution_group_cancel(
         &self,
-        tenant: &str,
-        id: Uuid,
+        by: &dyn ObjectAuthority<ExecutionGroupId>,
+        id: ExecutionGroupId,
         from: &[ExecutionStatus],
         to: ExecutionStatus,
     ) -> Result<(), StoreError> {
-        self.held_group_cancel(tenant, id).await?;
-        let mut client = self.client().await?;
+        let tenant = by.tenant_of(&id)?;
+        let id = id.0;
+        self.held_group_cancel(by, tenant, id).await?;
+        let mut client = self.writer(by).await?;
         let transaction = client.transaction().await?;
         // Locking the group prevents its executions from starting in the meantime.
         let lock_sql = "SELECT FROM execution_groups WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
@@ -193,11 +198,25 @@ impl Store {
         }))
     }
 
-    /// Returns the executions of a group that failed or were cancelled.
+    /// Resumes the failed and cancelled executions of a group, each with its own token.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist.
-    pub async fn execution_group_unfinished(&self, tenant: &str, id: Uuid) -> Result<Vec<ExecutionId>, StoreError> {
+    pub async fn execution_group_resume(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionGroupId>,
+        id: ExecutionGroupId,
+        new_token_hash: fn() -> String,
+        reset_started: bool,
+    ) -> Result<(), StoreError> {
+        for execution in self.execution_group_unfinished(by.tenant_of(&id)?, id.0).await? {
+            // The result is ignored: an execution that was resumed concurrently runs as well.
+            self.resume(by, execution, &new_token_hash(), reset_started).await?;
+        }
+        Ok(())
+    }
+
+    async fn execution_group_unfinished(&self, tenant: &TenantName, id: Uuid) -> Result<Vec<ExecutionId>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT ARRAY(SELECT e.id FROM executions e WHERE e.execution_group_id = g.id AND e.status IN ('failed', 'cancelled')
                 ORDER BY e.created_at, e.id)
@@ -208,7 +227,11 @@ impl Store {
     }
 }
 
-async fn deployment_group(transaction: &Transaction<'_>, tenant: &str, id: &str) -> Result<(i64, String), StoreError> {
+async fn deployment_group(
+    transaction: &Transaction<'_>,
+    tenant: &TenantName,
+    id: &str,
+) -> Result<(i64, String), StoreError> {
     let sql = "SELECT row_id, visibility FROM deployment_groups WHERE tenant_name = $1 AND id = $2";
     let row = transaction.read_opt(sql, &[&tenant, &id]).await?;
     let row = row.ok_or_else(|| StoreError::not_found("DeploymentGroup", id))?;

@@ -3,12 +3,15 @@
 //! Every write is conditional on the owner epoch, which increases with each change of owner. A write by a deposed owner
 //! matches no row and is rejected with [`StoreError::Fenced`].
 
-use conclave_model::{Deployment, DeploymentWorkflows, Node, NodeInstance};
+use conclave_model::{
+    BlueprintId, Deployment, DeploymentId, DeploymentWorkflows, Node, NodeInstance, TenantName, Username,
+};
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use futures::Stream;
 use serde_json::Value;
 use tokio_postgres::{AsyncMessage, NoTls};
 
+use crate::authority::Bookkeeping;
 use crate::connection::{Transaction, decode};
 use crate::events::insert_events;
 use crate::execution_groups::{add_deployment_to_outcome_group, lock_execution_group};
@@ -23,15 +26,15 @@ pub struct ClaimedExecution {
     pub id: ExecutionId,
     /// The owner epoch, which fences all writes under this claim.
     pub owner_epoch: i64,
-    pub tenant: String,
+    pub tenant: TenantName,
     /// Deployment ID.
-    pub deployment: String,
+    pub deployment: DeploymentId,
     /// Row ID of the deployment, which distinguishes it from earlier deployments with the same ID.
     pub deployment_row_id: i64,
     /// Blueprint ID.
-    pub blueprint: String,
+    pub blueprint: BlueprintId,
     /// The deployment's previous blueprint, while an update is in progress.
-    pub former_blueprint: Option<String>,
+    pub former_blueprint: Option<BlueprintId>,
     pub workflow: String,
     pub parameters: Value,
     /// Status at the time of the claim.
@@ -43,7 +46,7 @@ pub struct ClaimedExecution {
     /// Time to wait after a failure, in seconds.
     pub wait_after_fail: i32,
     /// Name of the user who started the execution.
-    pub creator: String,
+    pub creator: Username,
     /// The cluster-wide workflow settings at the time of the claim, by name.
     pub settings: Value,
 }
@@ -158,7 +161,7 @@ impl Store {
         owner: &str,
         token_hash: &str,
     ) -> Result<Option<ClaimedExecution>, StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = format!(
             "UPDATE executions e SET owner = $3, owner_epoch = owner_epoch + 1, token_hash = $4
             FROM deployments d, blueprints b, users u
@@ -191,7 +194,10 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
-    pub async fn blueprints_owned(&self, claim: &ClaimedExecution) -> Result<(String, Option<String>), StoreError> {
+    pub async fn blueprints_owned(
+        &self,
+        claim: &ClaimedExecution,
+    ) -> Result<(BlueprintId, Option<BlueprintId>), StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT b.id, {FORMER_BLUEPRINT} FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
@@ -207,7 +213,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn execution_release(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(claim).await?;
         let sql = "WITH released AS (
                 UPDATE executions SET owner = NULL, owner_epoch = owner_epoch + 1 WHERE id = $1 AND owner_epoch = $2 RETURNING id)
             SELECT pg_notify($3, id::text) FROM released";
@@ -234,8 +240,8 @@ impl Store {
     /// [`StoreError::NotFound`] if the deployment has no workflow with that name.
     pub async fn workflow_get(
         &self,
-        tenant: &str,
-        deployment: &str,
+        tenant: &TenantName,
+        deployment: &DeploymentId,
         name: &str,
     ) -> Result<DeclaredWorkflow, StoreError> {
         let client = self.client().await?;
@@ -259,7 +265,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
-    pub async fn deployment_get(&self, tenant: &str, id: &str) -> Result<Deployment, StoreError> {
+    pub async fn deployment_get(&self, tenant: &TenantName, id: &DeploymentId) -> Result<Deployment, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT object FROM api_deployments WHERE tenant_name = $1 AND id = $2";
         let found = client.read_opt(sql, &[&tenant, &id]).await?;
@@ -271,7 +277,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
-    pub async fn deployment_workflows_get(&self, tenant: &str, id: &str) -> Result<DeploymentWorkflows, StoreError> {
+    pub async fn deployment_workflows_get(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<DeploymentWorkflows, StoreError> {
         let sql = "SELECT to_json(d) FROM (SELECT workflows, scaling_groups FROM deployments WHERE tenant_name = $1 AND id = $2) d";
         let found = self.client().await?.read_opt(sql, &[&tenant, &id]).await?;
         decode(&found.ok_or_else(|| StoreError::not_found("Deployment", id))?)
@@ -281,7 +291,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment no longer exists.
-    pub async fn deployment_rows_get(&self, tenant: &str, id: &str) -> Result<DeploymentRows, StoreError> {
+    pub async fn deployment_rows_get(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<DeploymentRows, StoreError> {
         let deployment = self.deployment_get(tenant, id).await?;
         let client = self.client().await?;
         let sql = "SELECT workflows FROM deployments WHERE tenant_name = $1 AND id = $2";
@@ -328,7 +342,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn execution_begin(&self, claim: &ClaimedExecution, events: &[EventRecord]) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let sql = "UPDATE executions SET status = CASE WHEN status = 'pending' THEN 'started' ELSE status END,
@@ -349,7 +363,7 @@ impl Store {
         error: Option<&str>,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_execution_group(&transaction, claim.id).await?;
         fence(&transaction, claim).await?;

@@ -3,16 +3,18 @@
 
 use std::time::Duration;
 
+use conclave_model::TenantName;
 use conclave_types::ExecutionId;
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// The data needed to store the log lines of an execution.
 #[derive(Debug, Clone)]
 pub struct LogContext {
     pub execution: ExecutionId,
-    pub tenant: String,
+    pub tenant: TenantName,
     /// The values that were passed to [`Store::execution_secret_add`].
     pub encrypted_secrets: Vec<Vec<u8>>,
 }
@@ -30,7 +32,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let sql =
             "INSERT INTO execution_secrets SELECT id, $2, $3 FROM executions WHERE id = $1 ON CONFLICT DO NOTHING";
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         client.write(sql, &[&id.0, &digest, &encrypted]).await?;
         Ok(())
     }
@@ -48,7 +50,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let sql = "INSERT INTO used_secrets SELECT deployment_row_id, $2, $3, $4 FROM executions
             WHERE id = $1 AND deployment_row_id IS NOT NULL ON CONFLICT DO NOTHING";
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         client.write(sql, &[&id.0, &digest, &owner, &encrypted]).await.map(drop)
     }
 
@@ -56,7 +58,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn used_secrets(&self, tenant: &str, reader: Option<&str>) -> Result<Vec<Vec<u8>>, StoreError> {
+    pub async fn used_secrets(&self, tenant: &TenantName, reader: Option<&str>) -> Result<Vec<Vec<u8>>, StoreError> {
         let sql = "SELECT DISTINCT ON (s.digest) s.sealed FROM used_secrets s
             JOIN deployments d ON d.row_id = s.deployment_row_id
             WHERE d.tenant_name = $1 AND s.owner IS DISTINCT FROM $2";
@@ -88,7 +90,7 @@ impl Store {
     pub async fn execution_secrets_expire(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM execution_secrets s USING executions e
             WHERE e.id = s.execution_id AND e.ended_at < (SELECT health.trusted_now()) - interval '10 minutes'";
-        self.client().await?.write(sql, &[]).await?;
+        self.writer(&Bookkeeping).await?.write(sql, &[]).await?;
         Ok(())
     }
 
@@ -111,7 +113,7 @@ impl Store {
                 WHEN t.progress = excluded.progress AND t.at > now() - make_interval(secs => $2) AND t.count < $3
                 THEN t.count + 1 ELSE 1 END
             RETURNING count";
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let row = client.write_one(sql, &[&id.0, &window.as_secs_f64(), &limit]).await?;
         Ok(row.get(0))
     }

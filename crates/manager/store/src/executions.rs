@@ -1,6 +1,7 @@
 //! Creating, reading, cancelling and resuming executions for clients. `execution_ownership.rs` covers how managers run
 //! them.
 
+use conclave_model::{DeploymentId, TenantName};
 use conclave_runtime::clock;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::Value;
@@ -10,7 +11,7 @@ use crate::connection::Transaction;
 use crate::dependencies::reject_if_depended_on;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
-use crate::{Store, StoreError, WritableResource};
+use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// The `NOTIFY` channel that wakes the managers.
 pub(crate) const EXECUTIONS_CHANNEL: &str = "executions";
@@ -21,7 +22,7 @@ pub struct NewExecution {
     /// The caller generates the ID, so that a repeated request can be detected.
     pub id: ExecutionId,
     /// The deployment, with the proof that the creator may start executions on it.
-    pub deployment: WritableResource,
+    pub deployment: WritableResource<DeploymentId>,
     /// A workflow of the deployment.
     pub workflow: String,
     /// Parameters, merged with the workflow's defaults.
@@ -52,7 +53,7 @@ pub struct NewExecution {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecutionRow {
     pub id: ExecutionId,
-    pub tenant: String,
+    pub tenant: TenantName,
     pub status: ExecutionStatus,
 }
 
@@ -76,7 +77,10 @@ impl Store {
     /// # Errors
     /// See [`Self::execution_create`].
     pub async fn executions_create(&self, all: &[NewExecution]) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let Some(first) = all.first() else {
+            return Ok(());
+        };
+        let mut client = self.writer(&first.deployment).await?;
         let transaction = client.transaction().await?;
         for new in all {
             insert_execution(&transaction, new).await?;
@@ -88,7 +92,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the execution does not exist.
-    pub async fn execution_get(&self, tenant: &str, id: ExecutionId) -> Result<ExecutionRow, StoreError> {
+    pub async fn execution_get(&self, tenant: &TenantName, id: ExecutionId) -> Result<ExecutionRow, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT status FROM executions WHERE tenant_name = $1 AND id = $2";
         let row = client.read_opt(sql, &[&tenant, &id.0]).await?;
@@ -107,17 +111,19 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn execution_status_change(
         &self,
+        by: &dyn ObjectAuthority<ExecutionId>,
         id: ExecutionId,
         from: &[ExecutionStatus],
         to: ExecutionStatus,
     ) -> Result<bool, StoreError> {
-        let mut client = self.client().await?;
+        let tenant = by.tenant_of(&id)?;
+        let mut client = self.writer(by).await?;
         let transaction = client.transaction().await?;
         let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
         let sql = "UPDATE executions SET status = $3, ended_at = CASE WHEN $4 THEN now() ELSE NULL END
-            WHERE id = $1 AND status = ANY($2)";
+            WHERE id = $1 AND status = ANY($2) AND tenant_name = $5";
         let changed = transaction
-            .write(sql, &[&id.0, &from, &to.as_str(), &to.is_final()])
+            .write(sql, &[&id.0, &from, &to.as_str(), &to.is_final(), tenant])
             .await?;
         notify(&transaction, id).await?;
         transaction.commit().await?;
@@ -132,11 +138,23 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn execution_resume(
         &self,
+        by: &dyn ObjectAuthority<ExecutionId>,
         id: ExecutionId,
         token_hash: &str,
         reset_started: bool,
     ) -> Result<bool, StoreError> {
-        let mut client = self.client().await?;
+        self.execution_get(by.tenant_of(&id)?, id).await?;
+        self.resume(by, id, token_hash, reset_started).await
+    }
+
+    pub(crate) async fn resume(
+        &self,
+        by: &dyn Authority,
+        id: ExecutionId,
+        token_hash: &str,
+        reset_started: bool,
+    ) -> Result<bool, StoreError> {
+        let mut client = self.writer(by).await?;
         let transaction = client.transaction().await?;
         let sql =
             "UPDATE executions SET status = CASE WHEN execution_group_id IS NULL THEN 'pending' ELSE 'queued' END,

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use conclave_model::TenantName;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::connection::{Transaction, decode};
 use crate::{Store, StoreError};
 
@@ -13,8 +15,8 @@ use crate::{Store, StoreError};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum ResourceWithFiles {
-    Blueprint { tenant: String, id: String },
-    Deployment { tenant: String, id: String },
+    Blueprint { tenant: TenantName, id: String },
+    Deployment { tenant: TenantName, id: String },
     Plugin { id: Uuid },
     Snapshot { id: String },
     Tenant { id: String },
@@ -62,7 +64,7 @@ impl Store {
         resource: ResourceWithFiles,
         delay: Duration,
     ) -> Result<FileCleanup, StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let id = Uuid::new_v4();
         let sql = "INSERT INTO requests.file_cleanups VALUES ($1, $2, now() + make_interval(secs => $3))";
         client
@@ -77,7 +79,7 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn file_cleanup_make_due(&self, id: Uuid) -> Result<(), StoreError> {
         let sql = "UPDATE requests.file_cleanups SET due_at = now() WHERE id = $1";
-        self.client().await?.write(sql, &[&id]).await.map(drop)
+        self.writer(&Bookkeeping).await?.write(sql, &[&id]).await.map(drop)
     }
 
     /// Returns the cleanups that are due.
@@ -123,6 +125,6 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn file_cleanup_delete(&self, id: Uuid) -> Result<(), StoreError> {
         let sql = "DELETE FROM requests.file_cleanups WHERE id = $1";
-        self.client().await?.write(sql, &[&id]).await.map(drop)
+        self.writer(&Bookkeeping).await?.write(sql, &[&id]).await.map(drop)
     }
 }

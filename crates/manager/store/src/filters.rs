@@ -1,21 +1,20 @@
 //! Saved filters.
 
+use conclave_model::FilterId;
 use serde_json::Value;
 
 use crate::access::{reserve_id, widen_visibility};
-use crate::{Resource, Store, StoreError, Visibility, WritableResource};
+use crate::{FilterKey, Resource, Store, StoreError, Visibility, WritableResource, WritableTenant};
 
 /// A filter to store.
 #[derive(Debug, Clone)]
 pub struct NewFilter {
-    pub tenant: String,
+    pub tenant: WritableTenant,
     /// Filter ID, unique per tenant and filtered resource type.
-    pub id: String,
+    pub id: FilterId,
     pub visibility: Visibility,
     /// Filter rules in API format.
     pub rules: Value,
-    /// Row ID of the creating user.
-    pub creator: i32,
 }
 
 impl Store {
@@ -24,21 +23,31 @@ impl Store {
     /// # Errors
     /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn filter_create(&self, resource: Resource, new: &NewFilter) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
-        reserve_id(&transaction, resource, &new.tenant, &new.id, new.visibility).await?;
+        reserve_id(&transaction, resource, new.tenant.name(), &new.id, new.visibility).await?;
         let sql = format!(
             "INSERT INTO {} (tenant_name, id, visibility, rules, created_by) VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING",
             resource.table()
         );
         let visibility = new.visibility.as_str();
         let inserted = transaction
-            .write(&sql, &[&new.tenant, &new.id, &visibility, &new.rules, &new.creator])
+            .write(
+                &sql,
+                &[
+                    new.tenant.name(),
+                    &new.id,
+                    &visibility,
+                    &new.rules,
+                    &new.tenant.user_id(),
+                ],
+            )
             .await?;
         if inserted == 0 {
             return Err(StoreError::Conflict(format!(
                 "filter with id={} already exists on tenant `{}`",
-                new.id, new.tenant
+                new.id,
+                new.tenant.name()
             )));
         }
         transaction.commit().await
@@ -51,11 +60,11 @@ impl Store {
     /// [`Store::visibility_set`].
     pub async fn filter_update(
         &self,
-        target: &WritableResource,
+        target: &WritableResource<FilterKey>,
         rules: Option<&Value>,
         visibility: Option<Visibility>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         if let Some(visibility) = visibility {
             widen_visibility(&transaction, target, visibility).await?;
@@ -67,7 +76,7 @@ impl Store {
             target.resource().table()
         );
         let changed = transaction
-            .write(&sql, &[&target.tenant(), &target.id(), &rules])
+            .write(&sql, &[&target.tenant(), &target.key(), &rules])
             .await?;
         if changed == 0 {
             return Err(target.not_found());
@@ -79,13 +88,13 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the filter does not exist.
-    pub async fn filter_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn filter_delete(&self, target: &WritableResource<FilterKey>) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = format!(
             "DELETE FROM {} WHERE tenant_name = $1 AND id = $2",
             target.resource().table()
         );
-        let deleted = client.write(&sql, &[&target.tenant(), &target.id()]).await?;
+        let deleted = client.write(&sql, &[&target.tenant(), &target.key()]).await?;
         match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),

@@ -125,7 +125,7 @@ impl Store {
         tasks: impl IntoIterator<Item = Result<StoredOperation, StoreError>>,
         failure: Option<&str>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let insert = "INSERT INTO tasks_graphs (id, execution_id, name, failure) VALUES ($1, $2, $3, $4) ON CONFLICT (id) DO NOTHING";
@@ -151,7 +151,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn graph_fail(&self, claim: &ClaimedExecution, id: GraphId, reason: &str) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(claim).await?;
         let sql = "UPDATE tasks_graphs g SET failure = $3 FROM executions e
             WHERE g.id = $1 AND e.id = g.execution_id AND e.owner_epoch = $2";
         let updated = client.write(sql, &[&id.0, &claim.owner_epoch, &reason]).await?;
@@ -171,7 +171,7 @@ impl Store {
         graph: GraphId,
         progress: &Progress,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         // Retries are inserted first, because this step may already contain transitions for them.

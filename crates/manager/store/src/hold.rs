@@ -1,11 +1,13 @@
 //! The hold of a restored cluster: the work that it must not start or resume until an operator decides.
 
+use conclave_model::TenantName;
 use conclave_types::ExecutionId;
 use serde::Serialize;
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::executions::EXECUTIONS_CHANNEL;
-use crate::{Store, StoreError};
+use crate::{Authority, ObjectAuthority, Store, StoreError, WritableCluster};
 
 /// SQL condition: the cluster is not held.
 pub(crate) const NO_HOLD: &str = "NOT EXISTS (SELECT FROM recovery.hold)";
@@ -27,7 +29,7 @@ const RELEASED: &str = "RECURSIVE selected(id) AS (
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HeldExecution {
     pub id: Uuid,
-    pub tenant: String,
+    pub tenant: TenantName,
     pub deployment: Option<String>,
     pub workflow: String,
     pub status: String,
@@ -37,7 +39,7 @@ pub struct HeldExecution {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HeldSchedule {
     pub id: String,
-    pub tenant: String,
+    pub tenant: TenantName,
     pub deployment: String,
     pub workflow: String,
 }
@@ -45,7 +47,7 @@ pub struct HeldSchedule {
 /// A deployment that has policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HeldPolicies {
-    pub tenant: String,
+    pub tenant: TenantName,
     pub deployment: String,
 }
 
@@ -105,9 +107,13 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn held_executions_release(&self, ids: &[ExecutionId]) -> Result<(), StoreError> {
+    pub async fn held_executions_release(
+        &self,
+        cluster: &WritableCluster,
+        ids: &[ExecutionId],
+    ) -> Result<(), StoreError> {
         let sql = format!("WITH {RELEASED} SELECT pg_notify($2, execution_id::text) FROM released");
-        let client = self.client().await?;
+        let client = self.writer(cluster).await?;
         client.write(&sql, &[&uuids(ids), &EXECUTIONS_CHANNEL]).await.map(drop)
     }
 
@@ -116,7 +122,25 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn held_executions_cancel(&self, ids: &[ExecutionId]) -> Result<u64, StoreError> {
+    pub async fn held_executions_cancel(
+        &self,
+        cluster: &WritableCluster,
+        ids: &[ExecutionId],
+    ) -> Result<u64, StoreError> {
+        self.cancel_held(cluster, ids).await
+    }
+
+    /// Cancels one execution if it is held. Returns whether it was.
+    pub async fn held_execution_cancel(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionId>,
+        id: ExecutionId,
+    ) -> Result<bool, StoreError> {
+        self.execution_get(by.tenant_of(&id)?, id).await?;
+        Ok(self.cancel_held(by, &[id]).await? > 0)
+    }
+
+    async fn cancel_held(&self, by: &dyn Authority, ids: &[ExecutionId]) -> Result<u64, StoreError> {
         let sql = format!(
             "WITH {RELEASED}, cancelled AS (
                 UPDATE executions SET status = CASE WHEN is_system_workflow THEN 'cancelling' ELSE 'cancelled' END,
@@ -126,18 +150,23 @@ impl Store {
                 RETURNING id)
             SELECT pg_notify($2, id::text) FROM cancelled"
         );
-        let client = self.client().await?;
+        let client = self.writer(by).await?;
         client.write(&sql, &[&uuids(ids), &EXECUTIONS_CHANNEL]).await
     }
 
-    pub(crate) async fn held_group_cancel(&self, tenant: &str, group: Uuid) -> Result<(), StoreError> {
+    pub(crate) async fn held_group_cancel(
+        &self,
+        by: &dyn Authority,
+        tenant: &TenantName,
+        group: Uuid,
+    ) -> Result<(), StoreError> {
         let sql = format!(
             "SELECT id FROM executions WHERE tenant_name = $1 AND execution_group_id = $2 AND id IN {HELD_EXECUTIONS}"
         );
         let rows = self.client().await?.read(&sql, &[&tenant, &group]).await?;
         let ids: Vec<ExecutionId> = rows.iter().map(|row| ExecutionId(row.get(0))).collect();
         if !ids.is_empty() {
-            self.held_executions_cancel(&ids).await?;
+            self.cancel_held(by, &ids).await?;
         }
         Ok(())
     }
@@ -146,11 +175,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn held_schedules_disable(&self) -> Result<(), StoreError> {
+    pub async fn held_schedules_disable(&self, cluster: &WritableCluster) -> Result<(), StoreError> {
         let sql = "UPDATE execution_schedules SET enabled = false, version = version + 1,
                 latest_error = 'disabled by an operator after a restore'
             FROM recovery.hold WHERE enabled AND next_occurrence IS NOT NULL";
-        self.client().await?.write(sql, &[]).await.map(drop)
+        self.writer(cluster).await?.write(sql, &[]).await.map(drop)
     }
 
     /// Ends the hold. The managers find the released work with their next poll.
@@ -159,6 +188,6 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn hold_end(&self) -> Result<(), StoreError> {
         let sql = "WITH released AS (DELETE FROM recovery.held_executions) DELETE FROM recovery.hold";
-        self.client().await?.write(sql, &[]).await.map(drop)
+        self.writer(&Bookkeeping).await?.write(sql, &[]).await.map(drop)
     }
 }

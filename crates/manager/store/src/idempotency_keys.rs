@@ -2,7 +2,9 @@
 //!
 //! A key is claimed and completed inside the request's transaction, so it exists exactly if the request has committed.
 
+use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
+use conclave_model::TenantName;
 
 /// Matches the row of a key.
 const IS_KEY: &str = "user_id = $1 AND username = $2 AND tenant_name = $3 AND key = $4";
@@ -13,7 +15,7 @@ pub struct IdempotencyKey {
     pub user_id: i32,
     pub username: String,
     /// The request's tenant, or an empty string.
-    pub tenant: String,
+    pub tenant: TenantName,
     pub key: String,
 }
 
@@ -43,7 +45,7 @@ impl Store {
             tenant,
             key,
         } = key;
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         // An existing row is locked even if it is not updated, so it cannot be deleted before it is read.
         let claim = "INSERT INTO requests.idempotency_keys AS k
                 (user_id, username, tenant_name, key, fingerprint, expires_at)
@@ -78,7 +80,7 @@ impl Store {
             tenant,
             key,
         } = key;
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = format!("UPDATE requests.idempotency_keys SET status = $5, body = $6 WHERE {IS_KEY}");
         client
             .write(&sql, &[user_id, username, tenant, key, &status, &body])
@@ -94,6 +96,6 @@ impl Store {
         let sql = "DELETE FROM requests.idempotency_keys WHERE ctid = ANY (ARRAY(
             SELECT ctid FROM requests.idempotency_keys WHERE expires_at <= (SELECT health.trusted_now())
             FOR UPDATE SKIP LOCKED))";
-        self.client().await?.write(sql, &[]).await.map(drop)
+        self.writer(&Bookkeeping).await?.write(sql, &[]).await.map(drop)
     }
 }

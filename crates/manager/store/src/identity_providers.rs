@@ -1,6 +1,7 @@
 //! External identity providers and their users. For such a user, the password hash column contains the provider's name.
 
-use crate::{Store, StoreError};
+use crate::authority::Bookkeeping;
+use crate::{Store, StoreError, WritableCluster};
 
 impl Store {
     /// Returns the encrypted settings of a provider, if it is configured.
@@ -17,8 +18,13 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn identity_provider_put(&self, name: &str, encrypted: Option<&[u8]>) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn identity_provider_put(
+        &self,
+        cluster: &WritableCluster,
+        name: &str,
+        encrypted: Option<&[u8]>,
+    ) -> Result<(), StoreError> {
+        let client = self.writer(cluster).await?;
         let put = "INSERT INTO identity_providers (name, settings) VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET settings = $2";
         let done = match encrypted {
             Some(encrypted) => client.execute(put, &[&name, &encrypted]).await,
@@ -44,7 +50,7 @@ impl Store {
         username: &str,
         dns: &[String],
     ) -> Result<Option<i32>, StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         // Distinguished names are compared ignoring case and spaces after commas.
         let normalize = |dn| format!(r"regexp_replace(lower({dn}), '(?<!\\), +', ',', 'g')");

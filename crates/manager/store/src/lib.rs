@@ -14,6 +14,7 @@ mod connection;
 mod access;
 mod agents;
 mod audit;
+mod authority;
 mod blueprints;
 mod children;
 mod clock;
@@ -76,9 +77,13 @@ mod users;
 mod views;
 mod worker_leases;
 
-pub use access::{TenantScope, Visibility, WritableResource};
+pub use access::{TenantScope, Visibility};
 pub use agents::{AgentChange, AgentRow};
 pub use audit::{AuditCursor, AuditRecord};
+pub use authority::{
+    Authority, FilterKey, ObjectAuthority, ObjectId, WritableAccount, WritableCluster, WritableResource, WritableScope,
+    WritableTenant,
+};
 pub use blueprints::{BlueprintChange, NewBlueprint, StoredBlueprint};
 pub use children::{COMPONENT_LABEL, NodeInstances};
 pub use clock::ClockState;

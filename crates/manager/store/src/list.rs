@@ -414,7 +414,7 @@ impl Store {
     /// reading the earlier ones.
     async fn page_at_large_offset(&self, resource: Resource, query: &ListQuery) -> Result<Page<JsonText>, StoreError> {
         let mut client = self.client().await?;
-        let transaction = client.transaction().await?;
+        let transaction = client.read_transaction().await?;
         let (count, conditions) = totals::count_statement(resource, query)?;
         // The total and the page must come from the same snapshot. Bitmap scans are disabled because PostgreSQL assumes
         // that an execution without statistics is small enough to sort.

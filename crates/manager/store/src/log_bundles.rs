@@ -1,9 +1,11 @@
 //! Log bundles. Each node contributes its own logs, and any node can finish the bundle, so there is no owner that could
 //! fail.
 
+use conclave_model::{LogBundleId, TenantName};
 use conclave_types::ExecutionId;
 
-use crate::{Store, StoreError, UserRow};
+use crate::authority::Bookkeeping;
+use crate::{Store, StoreError, WritableCluster};
 
 impl Store {
     /// Creates a log bundle, which requests the logs of `nodes`. Clients track it through `execution`.
@@ -12,9 +14,9 @@ impl Store {
     /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn log_bundle_create(
         &self,
-        id: &str,
-        tenant: &str,
-        user: &UserRow,
+        cluster: &WritableCluster,
+        id: &LogBundleId,
+        tenant: &TenantName,
         execution: ExecutionId,
         nodes: &[String],
     ) -> Result<(), StoreError> {
@@ -23,9 +25,19 @@ impl Store {
             parts AS (INSERT INTO log_bundle_parts SELECT execution_id, unnest($6::text[]) FROM bundle)
             INSERT INTO executions (id, tenant_name, workflow_id, parameters, status, started_at, created_by, is_system_workflow)
             SELECT execution_id, tenant_name, 'create_log_bundle', jsonb_build_object('log_bundle_id', id), 'started', now(), $4, true FROM bundle";
-        let client = self.client().await?;
+        let client = self.writer(cluster).await?;
         let inserted = client
-            .write(sql, &[&id, &tenant, &user.username, &user.id, &execution.0, &nodes])
+            .write(
+                sql,
+                &[
+                    &id,
+                    &tenant,
+                    cluster.username(),
+                    &cluster.user_id(),
+                    &execution.0,
+                    &nodes,
+                ],
+            )
             .await?;
         match inserted {
             0 => Err(StoreError::Conflict(format!("log bundle `{id}` already exists"))),
@@ -56,7 +68,7 @@ impl Store {
         archive: &[u8],
     ) -> Result<(), StoreError> {
         let sql = "UPDATE log_bundle_parts SET archive = $3 WHERE execution_id = $1 AND node = $2";
-        self.client()
+        self.writer(&Bookkeeping)
             .await?
             .write(sql, &[&execution.0, &node, &archive])
             .await
@@ -78,14 +90,18 @@ impl Store {
             UPDATE executions SET ended_at = now(), error = nullif(ended.error, ''),
                 status = CASE WHEN status <> 'started' THEN 'cancelled' WHEN given = 0 THEN 'failed' ELSE 'terminated' END
             FROM ended WHERE id = $1";
-        self.client().await?.write(sql, &[&execution.0]).await.map(drop)
+        self.writer(&Bookkeeping)
+            .await?
+            .write(sql, &[&execution.0])
+            .await
+            .map(drop)
     }
 
     /// Returns the zip archives that the nodes have contributed.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn log_bundle_parts(&self, id: &str) -> Result<Vec<Vec<u8>>, StoreError> {
+    pub async fn log_bundle_parts(&self, id: &LogBundleId) -> Result<Vec<Vec<u8>>, StoreError> {
         let sql = "SELECT archive FROM log_bundles JOIN log_bundle_parts USING (execution_id) WHERE id = $1 AND archive IS NOT NULL ORDER BY node";
         let rows = self.client().await?.read(sql, &[&id]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
@@ -95,9 +111,9 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn log_bundle_delete(&self, id: &str) -> Result<(), StoreError> {
+    pub async fn log_bundle_delete(&self, cluster: &WritableCluster, id: &LogBundleId) -> Result<(), StoreError> {
         let sql = "WITH gone AS (DELETE FROM log_bundles WHERE id = $1 RETURNING execution_id)
             UPDATE executions SET status = 'cancelled', ended_at = now() FROM gone WHERE id = execution_id AND ended_at IS NULL";
-        self.client().await?.write(sql, &[&id]).await.map(drop)
+        self.writer(cluster).await?.write(sql, &[&id]).await.map(drop)
     }
 }

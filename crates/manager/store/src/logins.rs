@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::{Store, StoreError};
+use crate::authority::Bookkeeping;
+use crate::{Store, StoreError, WritableCluster};
 
 impl Store {
     /// Returns whether failed logins from this address have locked the user out.
@@ -21,7 +22,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn login_failed(&self, user: i32, from: IpAddr, limit: i32, minutes: i32) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = "INSERT INTO login_attempts AS a (user_id, source, attempts_left, forgotten_at)
                 VALUES ($1, $2, $3 - 1, now() + make_interval(mins => $4))
             ON CONFLICT (user_id, source) DO UPDATE SET forgotten_at = excluded.forgotten_at,
@@ -35,7 +36,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn login_succeeded(&self, user: i32, from: IpAddr) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = "WITH forgiven AS (DELETE FROM login_attempts WHERE user_id = $1 AND source = $2)
             UPDATE users SET last_login_at = now(), first_login_at = coalesce(first_login_at, now()) WHERE id = $1";
         client.write(sql, &[&user, &from]).await?;
@@ -46,8 +47,8 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn user_unlock(&self, user: i32) -> Result<bool, StoreError> {
-        let client = self.client().await?;
+    pub async fn user_unlock(&self, cluster: &WritableCluster, user: i32) -> Result<bool, StoreError> {
+        let client = self.writer(cluster).await?;
         let sql = "DELETE FROM login_attempts WHERE user_id = $1 RETURNING attempts_left = 0 AND forgotten_at > now()";
         let rows = client.write_rows(sql, &[&user]).await?;
         Ok(rows.iter().any(|row| row.get(0)))

@@ -1,11 +1,12 @@
 //! Maintenance mode, in which only the cluster's maintainers can make changes. It becomes active once no execution is
 //! running.
 
-use conclave_model::Maintenance;
+use conclave_model::{Maintenance, TenantName};
 
+use crate::authority::Bookkeeping;
 use crate::connection::decode;
 use crate::pool::REVISION;
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, WritableCluster};
 
 /// The state that is checked before a request is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,14 +28,17 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn request_preconditions(&self, tenant: Option<&str>) -> Result<RequestPreconditions, StoreError> {
-        let (store, tenant) = (self.clone(), tenant.map(str::to_owned));
+    pub async fn request_preconditions(&self, tenant: Option<&TenantName>) -> Result<RequestPreconditions, StoreError> {
+        let (store, tenant) = (self.clone(), tenant.cloned());
         let key = format!("{tenant:?}");
-        let query = async move || store.query_request_preconditions(tenant.as_deref()).await;
+        let query = async move || store.query_request_preconditions(tenant.as_ref()).await;
         self.preconditions.run(&key, query).await
     }
 
-    async fn query_request_preconditions(&self, tenant: Option<&str>) -> Result<RequestPreconditions, StoreError> {
+    async fn query_request_preconditions(
+        &self,
+        tenant: Option<&TenantName>,
+    ) -> Result<RequestPreconditions, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1) AS tenant_exists,
@@ -54,7 +58,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read or written.
     pub async fn maintenance(&self) -> Result<Maintenance, StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let begin = "UPDATE maintenance SET activated_at = now() WHERE activated_at IS NULL
             AND NOT EXISTS (SELECT FROM executions WHERE status NOT IN ('terminated', 'failed', 'cancelled'))";
         client.write(begin, &[]).await?;
@@ -77,9 +81,9 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn maintenance_set(&self, requested_by: Option<&str>) -> Result<bool, StoreError> {
-        let client = self.client().await?;
-        let changed = match requested_by {
+    pub async fn maintenance_set(&self, cluster: &WritableCluster, is_active: bool) -> Result<bool, StoreError> {
+        let client = self.writer(cluster).await?;
+        let changed = match is_active.then(|| cluster.username()) {
             Some(user) => {
                 let request_sql = "INSERT INTO maintenance (requested_by) VALUES ($1) ON CONFLICT DO NOTHING";
                 client.execute(request_sql, &[&user]).await

@@ -1,10 +1,11 @@
 //! Deployment modifications, which add or remove node instances. A modification is started and then finished or rolled
 //! back, either by the execution that owns the deployment or by a client.
 
+use conclave_model::{DeploymentId, TenantName};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::access::WritableResource;
+use crate::WritableResource;
 use crate::connection::Transaction;
 
 use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment};
@@ -69,7 +70,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn abandoned_modification_roll_back(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
@@ -88,7 +89,7 @@ impl Store {
     /// [`StoreError::Fenced`] if another manager now owns the execution; [`StoreError::Conflict`] if the deployment has
     /// another modification in progress.
     pub async fn modification_start(&self, claim: &ClaimedExecution, new: &NewModification) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
@@ -104,15 +105,14 @@ impl Store {
     /// [`StoreError::Conflict`] if the deployment has another modification in progress.
     pub async fn modification_create(
         &self,
-        deployment: &WritableResource,
-        creator: i32,
+        deployment: &WritableResource<DeploymentId>,
         new: &NewModification,
     ) -> Result<Uuid, StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(deployment).await?;
         let transaction = client.transaction().await?;
         let (id, tenant) = (Uuid::new_v4(), deployment.tenant());
         let row = lock_deployment(&transaction, tenant, deployment.id()).await?;
-        start(&transaction, id, tenant, row, Some(creator), new).await?;
+        start(&transaction, id, tenant, row, Some(deployment.user_id()), new).await?;
         transaction.commit().await?;
         Ok(id)
     }
@@ -123,11 +123,11 @@ impl Store {
     /// [`StoreError::Conflict`] if the modification has already ended.
     pub async fn modification_end_by_id(
         &self,
-        deployment: &WritableResource,
+        deployment: &WritableResource<DeploymentId>,
         id: Uuid,
         is_finished: bool,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(deployment).await?;
         let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, deployment.tenant(), deployment.id()).await?;
         let started = "SELECT node_instances FROM deployment_modifications WHERE id = $1 AND status = 'started'";
@@ -158,7 +158,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn modification_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
         let deployment = deployment_row(&transaction, claim).await?;
@@ -171,7 +171,7 @@ impl Store {
 async fn start(
     transaction: &Transaction<'_>,
     id: Uuid,
-    tenant: &str,
+    tenant: &TenantName,
     deployment: i64,
     creator: Option<i32>,
     new: &NewModification,

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::{Store, StoreError};
+use crate::{ObjectAuthority, Store, StoreError};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -29,7 +30,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
-    pub async fn deployment_outline(&self, tenant: &str, id: &str) -> Result<(String, Vec<String>), StoreError> {
+    pub async fn deployment_outline(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<(String, Vec<String>), StoreError> {
         let sql = "SELECT (SELECT CASE WHEN bool_and(state = 'started') THEN 'all' WHEN bool_or(state NOT IN ('uninitialized', 'deleted')) THEN 'partial' ELSE 'none' END
                 FROM node_instances WHERE deployment_row_id = d.row_id),
             ARRAY(SELECT DISTINCT jsonb_array_elements_text(to_jsonb(type_hierarchy)) FROM nodes WHERE deployment_row_id = d.row_id)
@@ -48,8 +53,13 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the instance does not exist; [`StoreError::Conflict`] if the stored version is
     /// newer.
-    pub async fn node_instance_update(&self, tenant: &str, id: &str, patch: &InstancePatch) -> Result<i32, StoreError> {
-        self.node_instance_update_retry(tenant, id, patch, 0).await
+    pub async fn node_instance_update(
+        &self,
+        by: &dyn ObjectAuthority<NodeInstanceId>,
+        id: &NodeInstanceId,
+        patch: &InstancePatch,
+    ) -> Result<i32, StoreError> {
+        self.node_instance_update_retry(by, id, patch, 0).await
     }
 
     /// Repeats [`Self::node_instance_update`] after that many calls have returned [`StoreError::UnknownOutcome`]. A
@@ -59,14 +69,14 @@ impl Store {
     /// The same as [`Self::node_instance_update`].
     pub async fn node_instance_update_retry(
         &self,
-        tenant: &str,
-        id: &str,
+        by: &dyn ObjectAuthority<NodeInstanceId>,
+        id: &NodeInstanceId,
         patch: &InstancePatch,
         earlier_calls: i32,
     ) -> Result<i32, StoreError> {
         let (deadline, mut unknown_outcomes) = (Instant::now() + self.timeout(), earlier_calls);
         loop {
-            match self.node_instance_write(tenant, id, patch, unknown_outcomes).await {
+            match self.node_instance_write(by, id, patch, unknown_outcomes).await {
                 Err(StoreError::UnknownOutcome) => unknown_outcomes += 1,
                 Err(StoreError::Unavailable(_)) if unknown_outcomes > 0 => {}
                 other => return other,
@@ -83,12 +93,13 @@ impl Store {
     /// reached a standby.
     async fn node_instance_write(
         &self,
-        tenant: &str,
-        id: &str,
+        by: &dyn ObjectAuthority<NodeInstanceId>,
+        id: &NodeInstanceId,
         patch: &InstancePatch,
         unknown_outcomes: i32,
     ) -> Result<i32, StoreError> {
-        let client = self.client().await?;
+        let tenant = by.tenant_of(id)?;
+        let client = self.writer(by).await?;
         let sql = "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
                 runtime_properties = coalesce($5, runtime_properties), system_properties = coalesce($6, system_properties)
             WHERE tenant_name = $1 AND id = $2 AND (version <= $3 OR $7 OR version - $8 <= $3

@@ -70,7 +70,7 @@ impl Store {
         attempt: &StoredOperation,
         retried: Option<OperationId>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let position_sql = "SELECT (SELECT count(*)::int FROM operations WHERE tasks_graph_id = $1) FROM tasks_graphs
@@ -93,7 +93,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn failed_operations_redeliver(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let sql = "WITH unheard AS (
@@ -122,7 +122,7 @@ impl Store {
         unstored: UnstoredOperationCounts,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let sql = "UPDATE executions SET total_operations = total_operations + $2, finished_operations = finished_operations + $3

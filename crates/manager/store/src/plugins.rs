@@ -1,5 +1,6 @@
 //! Uploaded plugins and their installation state on each host.
 
+use conclave_model::{DeploymentId, PluginId, TenantName};
 use conclave_types::{Package, Wagon};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -9,15 +10,16 @@ use uuid::Uuid;
 
 use crate::access::id_if_visible;
 use crate::access::row_visible_condition;
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
-use crate::{Store, StoreError, TenantUser, Visibility, WritableResource};
+use crate::{Authority, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
 
 /// An uploaded plugin.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PluginRow {
     /// Plugin ID, which is also the name of its resource directory.
     pub id: Uuid,
-    pub tenant: String,
+    pub tenant: TenantName,
     pub visibility: Visibility,
     /// Display name.
     pub title: String,
@@ -37,7 +39,7 @@ impl From<PluginRow> for Wagon {
     fn from(row: PluginRow) -> Self {
         Self {
             id: row.id,
-            tenant: row.tenant,
+            tenant: row.tenant.0,
             visibility: row.visibility.as_str().to_owned(),
             package: row.package,
         }
@@ -48,8 +50,6 @@ impl From<PluginRow> for Wagon {
 #[derive(Debug, Clone, PartialEq)]
 pub struct NewPlugin {
     pub plugin: PluginRow,
-    /// Row ID of the uploading user.
-    pub creator: i32,
     /// Upload time. Defaults to the current time.
     pub uploaded_at: Option<Timestamp>,
 }
@@ -92,7 +92,7 @@ fn plugin(row: &Row) -> PluginRow {
     }
 }
 
-async fn insert(transaction: &Transaction<'_>, new: &NewPlugin) -> Result<(), StoreError> {
+async fn insert(transaction: &Transaction<'_>, tenant: &WritableTenant, new: &NewPlugin) -> Result<(), StoreError> {
     let sql = format!(
         "INSERT INTO plugins ({COLUMNS}, created_by, uploaded_at) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
                 $12, $13, $14, $15, $16, $17, $18, $19, $20, coalesce($21, now()))"
@@ -101,7 +101,7 @@ async fn insert(transaction: &Transaction<'_>, new: &NewPlugin) -> Result<(), St
     let visibility = plugin.visibility.as_str();
     let values: [&(dyn ToSql + Sync); 21] = [
         &plugin.id,
-        &plugin.tenant,
+        tenant.name(),
         &visibility,
         &plugin.title,
         &package.name,
@@ -119,7 +119,7 @@ async fn insert(transaction: &Transaction<'_>, new: &NewPlugin) -> Result<(), St
         &plugin.labels,
         &plugin.blueprint_labels,
         &plugin.resource_tags,
-        &new.creator,
+        &tenant.user_id(),
         &new.uploaded_at,
     ];
     let inserted = transaction.execute(&sql, &values).await;
@@ -137,11 +137,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the tenant already has one of the wagons.
-    pub async fn plugins_create(&self, new: &[NewPlugin]) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn plugins_create(&self, tenant: &WritableTenant, new: &[NewPlugin]) -> Result<(), StoreError> {
+        let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
         for plugin in new {
-            insert(&transaction, plugin).await?;
+            insert(&transaction, tenant, plugin).await?;
         }
         transaction.commit().await
     }
@@ -165,7 +165,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn plugins_usable(&self, tenant: &str, package: Option<&str>) -> Result<Vec<PluginRow>, StoreError> {
+    pub async fn plugins_usable(
+        &self,
+        tenant: &TenantName,
+        package: Option<&str>,
+    ) -> Result<Vec<PluginRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT {COLUMNS} FROM plugins
@@ -194,19 +198,23 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the plugin or its new owner does not exist.
-    pub async fn plugin_patch(&self, target: &WritableResource, patch: &PluginPatch) -> Result<(), StoreError> {
+    pub async fn plugin_patch(
+        &self,
+        target: &WritableResource<PluginId>,
+        patch: &PluginPatch,
+    ) -> Result<(), StoreError> {
         let mut creator: Option<i32> = None;
         if let Some(name) = &patch.creator {
             let user = self.user_find(name).await?;
             creator = Some(user.ok_or_else(|| StoreError::NotFound(format!("user {name:?}")))?.id);
         }
-        let client = self.client().await?;
+        let client = self.writer(target).await?;
         let sql = "UPDATE plugins SET created_by = coalesce($3, created_by), labels = coalesce($4, labels),
                 blueprint_labels = coalesce($5, blueprint_labels), resource_tags = coalesce($6, resource_tags)
             WHERE tenant_name = $1 AND id::text = $2";
         let values: [&(dyn ToSql + Sync); 6] = [
             &target.tenant(),
-            &target.id(),
+            &target.key(),
             &creator,
             &patch.labels,
             &patch.blueprint_labels,
@@ -222,10 +230,10 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the plugin does not exist.
-    pub async fn plugin_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn plugin_delete(&self, target: &WritableResource<PluginId>) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = "DELETE FROM plugins WHERE tenant_name = $1 AND id::text = $2";
-        let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
+        let deleted = client.write(sql, &[&target.tenant(), &target.key()]).await?;
         match deleted {
             0 => Err(target.not_found()),
             _ => Ok(()),
@@ -286,7 +294,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn plugins_of_administrators(&self, tenant: &str, package: &str) -> Result<Vec<Uuid>, StoreError> {
+    pub async fn plugins_of_administrators(&self, tenant: &TenantName, package: &str) -> Result<Vec<Uuid>, StoreError> {
         let sql = "SELECT p.id FROM plugins p LEFT JOIN users u ON u.id = p.created_by
             WHERE p.package_name = $2 AND (p.visibility = 'global' OR p.tenant_name = $1 AND u.role = 'sys_admin')";
         let rows = self.client().await?.read(sql, &[&tenant, &package]).await?;
@@ -304,7 +312,31 @@ impl Store {
         state: &str,
         error: Option<&str>,
     ) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        self.plugin_state_write(&Bookkeeping, id, host, state, error).await
+    }
+
+    /// Like [`Store::plugin_state_set`], for a user who can see the plugin.
+    pub async fn plugin_state_change(
+        &self,
+        tenant: &WritableTenant,
+        id: Uuid,
+        host: &PluginHost,
+        state: &str,
+        error: Option<&str>,
+    ) -> Result<(), StoreError> {
+        self.plugin_get(tenant.reader(), id).await?;
+        self.plugin_state_write(tenant, id, host, state, error).await
+    }
+
+    async fn plugin_state_write(
+        &self,
+        by: &dyn Authority,
+        id: Uuid,
+        host: &PluginHost,
+        state: &str,
+        error: Option<&str>,
+    ) -> Result<(), StoreError> {
+        let client = self.writer(by).await?;
         let (name, is_agent) = match host {
             PluginHost::Manager(name) => (name, false),
             PluginHost::Agent(name) => (name, true),
@@ -353,7 +385,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment does not exist.
-    pub async fn deployment_row(&self, tenant: &str, id: &str) -> Result<i64, StoreError> {
+    pub async fn deployment_row(&self, tenant: &TenantName, id: &DeploymentId) -> Result<i64, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2";
         let found = client.read_opt(sql, &[&tenant, &id]).await?;

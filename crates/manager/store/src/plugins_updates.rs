@@ -1,12 +1,13 @@
 //! Plugins updates: the deployments that they apply to, and the progress of each deployment.
 
+use conclave_model::{BlueprintId, DeploymentId, TenantName};
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::events::insert_events;
 use crate::executions::status;
-use crate::{Store, StoreError, TenantUser};
+use crate::{ObjectAuthority, Store, StoreError, TenantUser, WritableTenant};
 
 /// An update of the plugins of a blueprint's deployments.
 #[derive(Debug, Clone)]
@@ -14,11 +15,9 @@ pub struct NewPluginsUpdate {
     pub id: Uuid,
     /// The execution that clients use to track the update.
     pub execution: ExecutionId,
-    pub tenant: String,
+    pub tenant: WritableTenant,
     /// Blueprint ID.
-    pub blueprint: String,
-    /// Row ID of the requesting user.
-    pub creator: i32,
+    pub blueprint: BlueprintId,
     /// Whether to also update deployments that other deployments depend on.
     pub is_forced: bool,
     /// Whether to convert inputs to their declared types.
@@ -26,7 +25,7 @@ pub struct NewPluginsUpdate {
     /// Whether the request included the deployments of other tenants.
     pub all_tenants: bool,
     /// The other tenants whose deployments are part of the update, each with the reason if they cannot be updated.
-    pub other_tenants: Vec<(String, Option<String>)>,
+    pub other_tenants: Vec<(TenantName, Option<String>)>,
     /// The blueprint's plan with the new plugin versions, or `None` if no version changes.
     pub plan: Option<Value>,
 }
@@ -35,7 +34,7 @@ pub struct NewPluginsUpdate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlueprintDeployment {
     pub id: String,
-    pub tenant: String,
+    pub tenant: TenantName,
     /// Whether a node uses another version of one of the new packages.
     pub is_outdated: bool,
 }
@@ -44,8 +43,8 @@ pub struct BlueprintDeployment {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PluginsUpdateTarget {
     /// The deployment's tenant, unless it is that of the update.
-    pub other_tenant: Option<String>,
-    pub id: String,
+    pub other_tenant: Option<TenantName>,
+    pub id: DeploymentId,
 }
 
 impl std::fmt::Display for PluginsUpdateTarget {
@@ -83,13 +82,22 @@ pub struct ActivePluginsUpdate {
     /// Row ID of the requesting user.
     pub creator: i32,
     /// Blueprint ID.
-    pub blueprint: String,
+    pub blueprint: BlueprintId,
     /// See [`NewPluginsUpdate`].
     pub is_forced: bool,
     /// See [`NewPluginsUpdate`].
     pub auto_correct_types: bool,
     /// The state of each deployment, sorted by deployment ID.
     pub deployments: Vec<(PluginsUpdateTarget, DeploymentPluginsState)>,
+}
+
+impl ObjectAuthority<ExecutionId> for ActivePluginsUpdate {
+    fn tenant_of(&self, id: &ExecutionId) -> Result<&TenantName, StoreError> {
+        let is_running_it = |state: &_| matches!(state, DeploymentPluginsState::Running(running) if running == id);
+        let found = self.deployments.iter().find(|(_, state)| is_running_it(state));
+        let (deployment, _) = found.ok_or_else(|| crate::authority::not_covered(id))?;
+        Ok(deployment.other_tenant.as_ref().unwrap_or(&self.reader.tenant))
+    }
 }
 
 impl Store {
@@ -99,8 +107,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn blueprint_deployments(
         &self,
-        tenant: &str,
-        blueprint: &str,
+        tenant: &TenantName,
+        blueprint: &BlueprintId,
         versions: &Value,
     ) -> Result<Vec<BlueprintDeployment>, StoreError> {
         let sql =
@@ -125,7 +133,7 @@ impl Store {
         new: &NewPluginsUpdate,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
         let state = new
             .plan
@@ -138,10 +146,10 @@ impl Store {
                 CASE WHEN $6 THEN '{\"all_tenants\": true}' ELSE '{}' END::jsonb)";
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 6] = [
             &new.execution.0,
-            &new.tenant,
+            new.tenant.name(),
             &new.blueprint,
             &status,
-            &new.creator,
+            &new.tenant.user_id(),
             &new.all_tenants,
         ];
         transaction.write(execution, &parameters).await?;
@@ -155,11 +163,11 @@ impl Store {
                 insert,
                 &[
                     &new.id,
-                    &new.tenant,
+                    new.tenant.name(),
                     &new.blueprint,
                     &new.execution.0,
                     &state,
-                    &new.creator,
+                    &new.tenant.user_id(),
                     &new.is_forced,
                     &new.auto_correct_types,
                     &new.plan,
@@ -179,7 +187,7 @@ impl Store {
             let blueprint: i64 = row.get(0);
             let deployments_sql = "INSERT INTO plugins_update_parts (plugins_update_id, deployment_row_id, refusal)
                 SELECT $1, row_id, $4 FROM deployments WHERE blueprint_row_id = $2 AND tenant_name = $3";
-            for (tenant, refusal) in new.other_tenants.iter().chain([&(new.tenant.clone(), None)]) {
+            for (tenant, refusal) in new.other_tenants.iter().chain([&(new.tenant.name().clone(), None)]) {
                 transaction
                     .write(deployments_sql, &[&new.id, &blueprint, tenant, refusal])
                     .await?;
@@ -219,7 +227,7 @@ impl Store {
         let mut active = Vec::new();
         for row in client.read(sql, &[]).await? {
             let id: Uuid = row.get("id");
-            let tenant: &str = row.get("tenant_name");
+            let tenant: TenantName = row.get("tenant_name");
             let rows = client.read(deployments_sql, &[&id, &tenant]).await?;
             let deployment_state = |row: tokio_postgres::Row| -> Result<_, StoreError> {
                 let (rejection, execution): (Option<String>, Option<Uuid>) =
@@ -254,16 +262,19 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn plugins_update_reject(
         &self,
-        id: Uuid,
-        tenant: &str,
-        deployment: &str,
+        update: &ActivePluginsUpdate,
+        tenant: &TenantName,
+        deployment: &DeploymentId,
         reason: &str,
     ) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(update).await?;
         let sql = "UPDATE plugins_update_parts x SET refusal = $4 FROM deployments d
             WHERE x.plugins_update_id = $1 AND d.row_id = x.deployment_row_id AND d.tenant_name = $2 AND d.id = $3
                 AND x.execution_id IS NULL";
-        client.write(sql, &[&id, &tenant, &deployment, &reason]).await.map(drop)
+        client
+            .write(sql, &[&update.id, &tenant, &deployment, &reason])
+            .await
+            .map(drop)
     }
 
     /// Ends a plugins update and its execution. If all deployments in all tenants were updated, the blueprint gets the
@@ -278,7 +289,7 @@ impl Store {
         error: Option<&str>,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(update).await?;
         let transaction = client.transaction().await?;
         let is_successful = to == ExecutionStatus::Terminated;
         let state = if is_successful { "successful" } else { "failed" };

@@ -1,8 +1,10 @@
 //! Database queries for metrics and policies.
 
+use conclave_model::{DeploymentId, TenantName};
 use conclave_types::{EventRecord, ExecutionId};
 use serde_json::Value;
 
+use crate::authority::Bookkeeping;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
 use crate::executions::insert_execution;
@@ -25,8 +27,8 @@ pub struct MetricSource {
 /// A deployment with policies.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PolicyDeployment {
-    pub tenant: String,
-    pub id: String,
+    pub tenant: TenantName,
+    pub id: DeploymentId,
     /// Row ID and name of the deployment's creator. Policies start workflows as this user.
     pub creator: (i32, String),
     /// The execution that created the deployment. Events that belong to no other execution are attached to it.
@@ -55,7 +57,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the tenant does not exist.
-    pub async fn tenant_unique_key(&self, tenant: &str) -> Result<String, StoreError> {
+    pub async fn tenant_unique_key(&self, tenant: &TenantName) -> Result<String, StoreError> {
         let row = self
             .client()
             .await?
@@ -160,7 +162,7 @@ impl Store {
         let Some(first) = executions.first() else {
             return Ok(false);
         };
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, first.deployment.tenant(), first.deployment.id()).await?;
         let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2

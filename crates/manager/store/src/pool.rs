@@ -11,11 +11,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::{Config, NoTls};
 
-use crate::connection::{self, Connection};
+use crate::authority::Bookkeeping;
+use crate::connection::{self, Connection, Writer};
 use crate::list::TotalsCache;
 use crate::request_transaction::RequestTransaction;
 use crate::sessions::APPLICATION_NAME;
-use crate::{Coalescer, RequestPreconditions, StoreError};
+use crate::{Authority, Coalescer, RequestPreconditions, StoreError};
 
 mod embedded {
     refinery::embed_migrations!("migrations");
@@ -125,7 +126,12 @@ impl Store {
             Some(client) => Arc::clone(client),
             None => Arc::new(self.pooled_client().boxed().await?),
         };
-        Ok(Connection { client, request })
+        Ok(Connection::new(client, request))
+    }
+
+    /// Like [`Store::client`], for a connection that can write.
+    pub(crate) async fn writer(&self, authority: &(impl Authority + ?Sized)) -> Result<Writer, StoreError> {
+        Ok(self.client().await?.into_writer(authority))
     }
 
     /// Returns a pooled connection. During a failover, it retries with backoff until the store's timeout expires.
@@ -205,10 +211,7 @@ impl Store {
             .await
             .map_err(StoreError::from_read)?;
         let outcome = embedded::migrations::runner().run_async(&mut **client).await;
-        let client = Connection {
-            client: Arc::new(client),
-            request: None,
-        };
+        let client = Connection::new(Arc::new(client), None).into_writer(&Bookkeeping);
         let views = match outcome {
             Ok(_) => crate::views::update(&client).await,
             Err(_) => Ok(()),

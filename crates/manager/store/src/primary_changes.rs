@@ -1,5 +1,6 @@
 //! The history of database failovers and switchovers.
 
+use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// A change of the database primary.
@@ -24,7 +25,7 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn primary_change_add(&self, change: &PrimaryChange) -> Result<(), StoreError> {
         let sql = "INSERT INTO switches VALUES ($1, 1000 * extract(epoch FROM now() - $1::timestamptz), $2, $3, $4, $5) ON CONFLICT DO NOTHING";
-        self.client()
+        self.writer(&Bookkeeping)
             .await?
             .write(
                 sql,

@@ -2,6 +2,7 @@
 
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
+use conclave_model::{DeploymentId, TenantName};
 
 /// The key of the label that protects a deployment.
 pub const PROTECTION_LABEL: &str = "csys-deletion-protection";
@@ -109,7 +110,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn protections(&self, tenant: &str, deployment: &str) -> Result<Protections, StoreError> {
+    pub async fn protections(&self, tenant: &TenantName, deployment: &DeploymentId) -> Result<Protections, StoreError> {
         let client = self.client().await?;
         let rows = client
             .read(SELECT_PROTECTED, &[&tenant, &deployment, &PROTECTION_LABEL])
@@ -121,7 +122,7 @@ impl Store {
 /// Returns the protections of a deployment whose row is locked.
 pub(crate) async fn locked_protections(
     transaction: &Transaction<'_>,
-    tenant: &str,
+    tenant: &TenantName,
     id: &str,
 ) -> Result<Protections, StoreError> {
     let rows = transaction
@@ -131,7 +132,11 @@ pub(crate) async fn locked_protections(
 }
 
 /// Rejects the deletion of a protected deployment. Its row must be locked.
-pub(crate) async fn reject_deletion(transaction: &Transaction<'_>, tenant: &str, id: &str) -> Result<(), StoreError> {
+pub(crate) async fn reject_deletion(
+    transaction: &Transaction<'_>,
+    tenant: &TenantName,
+    id: &str,
+) -> Result<(), StoreError> {
     let protections = locked_protections(transaction, tenant, id).await?;
     match protections.labelled.iter().find(|labelled| labelled.instance.is_none()) {
         Some(labelled) => Err(labelled.refusal(&format!("delete deployment {id}"))),

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, WritableCluster};
 
 impl Store {
     /// Returns the name and content of the provider context, if one is stored.
@@ -21,8 +21,14 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn provider_context_put(&self, name: &str, context: &Value, replace: bool) -> Result<bool, StoreError> {
-        let client = self.client().await?;
+    pub async fn provider_context_put(
+        &self,
+        cluster: &WritableCluster,
+        name: &str,
+        context: &Value,
+        replace: bool,
+    ) -> Result<bool, StoreError> {
+        let client = self.writer(cluster).await?;
         let sql = "INSERT INTO provider_context AS p (name, context) VALUES ($1, $2)
             ON CONFLICT (singleton) DO UPDATE SET name = $1, context = $2 WHERE $3 OR (p.name, p.context) = ($1, $2)";
         let stored = client.write(sql, &[&name, &context, &replace]).await?;

@@ -3,6 +3,7 @@
 
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::executions::EXECUTIONS_CHANNEL;
 use crate::{Store, StoreError};
@@ -37,7 +38,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn executions_promote(&self) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let waiting = "SELECT EXISTS (SELECT 1 FROM executions WHERE status = 'queued' OR (status = 'scheduled' AND scheduled_for <= now()))";
         let has_waiting: bool = client.read_one(waiting, &[]).await?.get(0);
         if !has_waiting {

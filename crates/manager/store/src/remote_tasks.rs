@@ -5,6 +5,7 @@ use conclave_types::{ExecutionId, OperationId};
 use serde_json::Value;
 use tokio_postgres::types::ToSql;
 
+use crate::authority::Bookkeeping;
 use crate::execution_ownership::fence;
 use crate::hold::HELD_EXECUTIONS;
 use crate::{ClaimedExecution, Store, StoreError};
@@ -104,7 +105,7 @@ impl Store {
         sql: &str,
         values: &[&(dyn ToSql + Sync)],
     ) -> Result<bool, StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let changed = transaction.write(sql, values).await?;
@@ -192,7 +193,7 @@ impl Store {
             WHERE token_hash IN ($1, $2) AND coalesce(taken_by, $3) = $3 AND reply IS NULL AND {SHOULD_RUN}"
         );
         let taken = self
-            .client()
+            .writer(&Bookkeeping)
             .await?
             .write(&sql, &[&token_hash, &next_token_hash, &incarnation])
             .await?;
@@ -204,7 +205,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn remote_task_reply(&self, worker: &str, token_hash: &str, reply: &str) -> Result<(), StoreError> {
-        self.client()
+        self.writer(&Bookkeeping)
             .await?
             .write(STORE_REPLY, &[&worker, &token_hash, &reply])
             .await
@@ -220,6 +221,6 @@ impl Store {
         let sql = "DELETE FROM remote_tasks t WHERE NOT EXISTS (
             SELECT FROM executions e WHERE e.id = t.execution_id
                 AND coalesce(e.ended_at > (SELECT health.trusted_now()) - interval '1 min', true))";
-        self.client().await?.write(sql, &[]).await.map(drop)
+        self.writer(&Bookkeeping).await?.write(sql, &[]).await.map(drop)
     }
 }

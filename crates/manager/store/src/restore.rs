@@ -50,7 +50,7 @@ impl Store {
         schema: i32,
         dump: Vec<TableRows>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(job).await?;
         let own_schema = schema_version(&client).await?;
         if schema > own_schema {
             return Err(StoreError::Illegal(format!(
@@ -91,7 +91,7 @@ impl Store {
         rows: BoxStream<'static, std::io::Result<Bytes>>,
         notes: &[EventRecord],
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(job).await?;
         let table_schemas = tables(&client).await?;
         let transaction = client.transaction().await?;
         let before = lock_for_restore(&transaction, job, &table_schemas).await?;

@@ -1,16 +1,19 @@
 //! Execution schedules of deployments. Each occurrence creates at most one execution.
 
+use crate::ObjectAuthority;
+use conclave_model::{DeploymentId, ScheduleId, TenantName};
 use conclave_types::{ExecutionId, ExecutionStatus};
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio_postgres::Row;
 
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
 use crate::evaluation::TenantUser;
 use crate::executions::{insert_execution, status};
 use crate::hold::NO_HOLD;
-use crate::{NewExecution, Store, StoreError};
+use crate::{NewExecution, Store, StoreError, WritableResource};
 
 /// Maximum number of due schedules that are fetched per query.
 const DUE_BATCH_SIZE: i64 = 100;
@@ -47,7 +50,7 @@ pub struct StoredSchedule {
     /// Schedule ID, unique within the deployment.
     pub id: String,
     /// Deployment ID.
-    pub deployment: String,
+    pub deployment: DeploymentId,
     /// The schedule's creator and the deployment's tenant.
     pub owner: TenantUser,
     /// Row ID of the owner.
@@ -91,16 +94,15 @@ impl Store {
     /// with this ID.
     pub async fn schedule_create(
         &self,
-        tenant: &str,
-        deployment: &str,
-        creator: i32,
-        id: &str,
+        target: &WritableResource<DeploymentId>,
+        id: &ScheduleId,
         spec: &ScheduleSpec,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let deployment = target.id();
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
-        let row = lock_deployment(&transaction, tenant, deployment).await?;
-        let inserted = insert_schedule(&transaction, row, creator, id, spec).await;
+        let row = lock_deployment(&transaction, target.tenant(), deployment).await?;
+        let inserted = insert_schedule(&transaction, row, target.user_id(), id, spec).await;
         inserted.map_err(|error| match error {
             StoreError::Conflict(_) => {
                 StoreError::Conflict(format!("deployment `{deployment}` already has a schedule `{id}`"))
@@ -114,7 +116,12 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the schedule does not exist.
-    pub async fn schedule_get(&self, tenant: &str, deployment: &str, id: &str) -> Result<StoredSchedule, StoreError> {
+    pub async fn schedule_get(
+        &self,
+        tenant: &TenantName,
+        deployment: &DeploymentId,
+        id: &ScheduleId,
+    ) -> Result<StoredSchedule, StoreError> {
         let client = self.client().await?;
         let sql = format!("{SELECT_SCHEDULES} WHERE d.tenant_name = $1 AND d.id = $2 AND s.id = $3");
         let row = client.read_opt(&sql, &[&tenant, &deployment, &id]).await?;
@@ -125,8 +132,14 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn schedule_change(&self, schedule: &StoredSchedule, spec: &ScheduleSpec) -> Result<bool, StoreError> {
-        let client = self.client().await?;
+    pub async fn schedule_change(
+        &self,
+        target: &WritableResource<DeploymentId>,
+        schedule: &StoredSchedule,
+        spec: &ScheduleSpec,
+    ) -> Result<bool, StoreError> {
+        target.tenant_of(&schedule.deployment)?;
+        let client = self.writer(target).await?;
         let sql = "UPDATE execution_schedules SET workflow_id = $3, parameters = $4, execution_arguments = $5, since = $6, until = $7,
                 rule = $8, slip = $9, stop_on_fail = $10, enabled = $11, next_occurrence = $12, latest_error = NULL,
                 version = version + 1
@@ -157,11 +170,15 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the schedule does not exist.
-    pub async fn schedule_delete(&self, tenant: &str, deployment: &str, id: &str) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn schedule_delete(
+        &self,
+        target: &WritableResource<DeploymentId>,
+        id: &ScheduleId,
+    ) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = "DELETE FROM execution_schedules s USING deployments d
             WHERE d.row_id = s.deployment_row_id AND d.tenant_name = $1 AND d.id = $2 AND s.id = $3";
-        let deleted = client.write(sql, &[&tenant, &deployment, &id]).await?;
+        let deleted = client.write(sql, &[target.tenant(), target.id(), &id]).await?;
         match deleted {
             0 => Err(schedule_not_found(id)),
             _ => Ok(()),
@@ -214,7 +231,7 @@ impl Store {
                 UPDATE executions SET schedule_row_id = NULL, occurrence = NULL
                 WHERE schedule_row_id IN (SELECT row_id FROM rewound) AND occurrence >= $3)
             SELECT FROM rewound";
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         Ok(client
             .write_opt(sql, &[&schedule.row_id, &schedule.version, &next])
             .await?
@@ -233,7 +250,7 @@ impl Store {
         occurrence: Occurrence<'_>,
         next: Option<Timestamp>,
     ) -> Result<bool, StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         // Waiting for a long request would hold up all other schedules.
         let lock = "SELECT FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE SKIP LOCKED";

@@ -2,19 +2,19 @@
 
 use std::collections::HashSet;
 
+use conclave_model::{SecretKey, TenantName, Username};
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::access::{reserve_id, row_visible_condition, widen_visibility};
 use crate::secrets_providers::{ProviderRow, provider_from_row};
-use crate::{Resource, Store, StoreError, Visibility, WritableResource};
+use crate::{Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
 
 /// A secret to store.
 #[derive(Debug, Clone, Default)]
 pub struct NewSecret {
-    pub tenant: String,
     /// Secret key, unique within the tenant and among global secrets.
-    pub key: String,
+    pub key: SecretKey,
     /// The encrypted value, or `None` if a provider holds it.
     pub value: Option<Vec<u8>>,
     /// JSON schema that the value must match. The value is a plain string without a schema, and JSON with one.
@@ -57,8 +57,8 @@ pub struct SecretChange {
 #[derive(Debug, Clone)]
 pub struct SecretRow {
     /// The owning tenant. For a global secret, it may differ from the caller's tenant.
-    pub tenant: String,
-    pub key: String,
+    pub tenant: TenantName,
+    pub key: SecretKey,
     /// The encrypted value.
     pub value: Option<Vec<u8>>,
     /// See [`NewSecret::schema`].
@@ -67,7 +67,7 @@ pub struct SecretRow {
     pub is_hidden: bool,
     pub visibility: Visibility,
     /// Name of the owner.
-    pub creator: String,
+    pub creator: Username,
     /// The provider that holds the value, if it is not stored here.
     pub provider: Option<ProviderRow>,
     /// Encrypted JSON.
@@ -101,10 +101,10 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the key is taken.
-    pub async fn secret_create(&self, new: &NewSecret) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn secret_create(&self, tenant: &WritableTenant, new: &NewSecret) -> Result<(), StoreError> {
+        let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
-        reserve_id(&transaction, Resource::SECRETS, &new.tenant, &new.key, new.visibility).await?;
+        reserve_id(&transaction, Resource::SECRETS, tenant.name(), &new.key, new.visibility).await?;
         let sql = "INSERT INTO secrets (tenant_name, key, value, schema, is_hidden_value, visibility, created_by,
                 provider_row_id, provider_options, created_at, updated_at)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, coalesce($10, now()), coalesce($11, now()))
@@ -113,7 +113,7 @@ impl Store {
             .write(
                 sql,
                 &[
-                    &new.tenant,
+                    tenant.name(),
                     &new.key,
                     &new.value,
                     &new.schema,
@@ -130,7 +130,8 @@ impl Store {
         if inserted == 0 {
             return Err(StoreError::Conflict(format!(
                 "secret with key={} already exists on tenant `{}`",
-                new.key, new.tenant
+                new.key,
+                tenant.name()
             )));
         }
         transaction.commit().await
@@ -140,11 +141,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn secret_get(&self, tenant: &str, username: &str, key: &str) -> Result<Option<SecretRow>, StoreError> {
+    pub async fn secret_get(&self, reader: &TenantUser, key: &SecretKey) -> Result<Option<SecretRow>, StoreError> {
         let client = self.client().await?;
         let visible = row_visible_condition("s", "$1", "$2");
         let sql = format!("{SELECT_SECRETS} WHERE s.key = $3 AND {visible} ORDER BY s.tenant_name <> $1 LIMIT 1");
-        let row = client.read_opt(&sql, &[&tenant, &username, &key]).await?;
+        let row = client.read_opt(&sql, &[&reader.tenant, &reader.user, &key]).await?;
         Ok(row.as_ref().map(secret_from_row))
     }
 
@@ -152,13 +153,13 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn secret_keys(&self, tenant: &str, username: &str) -> Result<HashSet<String>, StoreError> {
+    pub async fn secret_keys(&self, reader: &TenantUser) -> Result<HashSet<String>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT s.key FROM secrets s WHERE {}",
             row_visible_condition("s", "$1", "$2")
         );
-        let rows = client.read(&sql, &[&tenant, &username]).await?;
+        let rows = client.read(&sql, &[&reader.tenant, &reader.user]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
@@ -167,7 +168,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn secrets_get(&self, requested: &[(String, String)]) -> Result<Vec<SecretRow>, StoreError> {
+    pub async fn secrets_get(&self, requested: &[(TenantName, SecretKey)]) -> Result<Vec<SecretRow>, StoreError> {
         let client = self.client().await?;
         let (tenants, keys): (Vec<&str>, Vec<&str>) = requested
             .iter()
@@ -185,7 +186,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn secrets_protected(&self, tenant: &str) -> Result<Vec<SecretRow>, StoreError> {
+    pub async fn secrets_protected(&self, tenant: &TenantName) -> Result<Vec<SecretRow>, StoreError> {
         let sql = format!(
             "{SELECT_SECRETS} WHERE (s.tenant_name = $1 OR s.visibility = 'global')
                 AND (s.is_hidden_value OR s.visibility = 'private')"
@@ -200,8 +201,12 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the secret does not exist. A visibility change can fail like
     /// [`Store::visibility_set`].
-    pub async fn secret_update(&self, target: &WritableResource, change: &SecretChange) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn secret_update(
+        &self,
+        target: &WritableResource<SecretKey>,
+        change: &SecretChange,
+    ) -> Result<(), StoreError> {
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         if let Some(visibility) = change.visibility {
             widen_visibility(&transaction, target, visibility).await?;
@@ -235,8 +240,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the secret does not exist.
-    pub async fn secret_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn secret_delete(&self, target: &WritableResource<SecretKey>) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = "DELETE FROM secrets WHERE tenant_name = $1 AND key = $2";
         let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
         match deleted {

@@ -1,21 +1,20 @@
 //! Secrets providers: external services from which secret values are read.
 
 use crate::access::{reserve_id, row_visible_condition, widen_visibility};
-use crate::{Resource, Store, StoreError, Visibility, WritableResource};
+use crate::{Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
+use conclave_model::{ProviderName, TenantName};
 
 /// A provider to store.
 #[derive(Debug, Clone)]
 pub struct NewProvider {
-    pub tenant: String,
+    pub tenant: WritableTenant,
     /// Provider name, unique within the tenant.
-    pub name: String,
+    pub name: ProviderName,
     /// `local`, `vault` or `cloudify`.
     pub kind: String,
     /// Connection parameters, as encrypted JSON.
     pub connection: Option<Vec<u8>>,
     pub visibility: Visibility,
-    /// Row ID of the creating user.
-    pub creator: i32,
 }
 
 /// A stored provider.
@@ -24,7 +23,7 @@ pub struct ProviderRow {
     /// Row ID.
     pub row: i64,
     /// The owning tenant. For a global provider, it may differ from the caller's tenant.
-    pub tenant: String,
+    pub tenant: TenantName,
     pub name: String,
     /// `local`, `vault` or `cloudify`.
     pub kind: String,
@@ -46,27 +45,27 @@ impl Store {
     /// # Errors
     /// [`StoreError::Conflict`] if the name is taken.
     pub async fn provider_create(&self, new: &NewProvider) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
         let resource = Resource::SECRETS_PROVIDERS;
-        reserve_id(&transaction, resource, &new.tenant, &new.name, new.visibility).await?;
+        reserve_id(&transaction, resource, new.tenant.name(), &new.name, new.visibility).await?;
         let sql = "INSERT INTO secrets_providers (tenant_name, name, type, connection, visibility, created_by)
             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING";
         let inserted = transaction
             .write(
                 sql,
                 &[
-                    &new.tenant,
+                    new.tenant.name(),
                     &new.name,
                     &new.kind,
                     &new.connection,
                     &new.visibility.as_str(),
-                    &new.creator,
+                    &new.tenant.user_id(),
                 ],
             )
             .await?;
         if inserted == 0 {
-            let (name, tenant) = (&new.name, &new.tenant);
+            let (name, tenant) = (&new.name, new.tenant.name());
             return Err(StoreError::Conflict(format!(
                 "secrets provider with name={name} already exists on tenant `{tenant}`"
             )));
@@ -78,14 +77,14 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the provider does not exist or is not visible.
-    pub async fn provider_get(&self, tenant: &str, username: &str, name: &str) -> Result<ProviderRow, StoreError> {
+    pub async fn provider_get(&self, reader: &TenantUser, name: &ProviderName) -> Result<ProviderRow, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT s.row_id, s.tenant_name, s.name, s.type, s.connection, s.visibility AS provider_visibility FROM secrets_providers s
              WHERE s.name = $3 AND {} ORDER BY s.tenant_name <> $1 LIMIT 1",
             row_visible_condition("s", "$1", "$2")
         );
-        let row = client.read_opt(&sql, &[&tenant, &username, &name]).await?;
+        let row = client.read_opt(&sql, &[&reader.tenant, &reader.user, &name]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("SecretsProvider", name))?;
         Ok(provider_from_row(&row))
     }
@@ -108,12 +107,12 @@ impl Store {
     /// [`Store::visibility_set`].
     pub async fn provider_update(
         &self,
-        target: &WritableResource,
+        target: &WritableResource<ProviderName>,
         kind: Option<&str>,
         connection: Option<&[u8]>,
         visibility: Option<Visibility>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         if let Some(visibility) = visibility {
             widen_visibility(&transaction, target, visibility).await?;
@@ -133,8 +132,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the provider does not exist; [`StoreError::Conflict`] if secrets use it.
-    pub async fn provider_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn provider_delete(&self, target: &WritableResource<ProviderName>) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = "DELETE FROM secrets_providers WHERE tenant_name = $1 AND name = $2";
         let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
         match deleted {

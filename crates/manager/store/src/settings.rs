@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use conclave_model::{Time, Username};
 use serde_json::Value;
 
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, WritableCluster};
 
 #[derive(Debug, serde::Deserialize)]
 pub struct StoredSetting {
@@ -30,12 +30,18 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn setting_put(&self, scope: &str, name: &str, value: &Value, user: &str) -> Result<(), StoreError> {
+    pub async fn setting_put(
+        &self,
+        cluster: &WritableCluster,
+        scope: &str,
+        name: &str,
+        value: &Value,
+    ) -> Result<(), StoreError> {
         let sql = "INSERT INTO settings (scope, name, value, updated_by) VALUES ($1, $2, $3, $4)
             ON CONFLICT (scope, name) DO UPDATE SET value = $3, updated_by = $4, updated_at = now()";
-        self.client()
+        self.writer(cluster)
             .await?
-            .write(sql, &[&scope, &name, value, &user])
+            .write(sql, &[&scope, &name, value, cluster.username()])
             .await
             .map(drop)
     }
@@ -44,9 +50,15 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn permission_set(&self, role: &str, permission: &str, is_granted: bool) -> Result<(), StoreError> {
+    pub async fn permission_set(
+        &self,
+        cluster: &WritableCluster,
+        role: &str,
+        permission: &str,
+        is_granted: bool,
+    ) -> Result<(), StoreError> {
         let sql = "INSERT INTO permission_changes VALUES ($1, $2, $3) ON CONFLICT (role, permission) DO UPDATE SET is_held = $3";
-        self.client()
+        self.writer(cluster)
             .await?
             .write(sql, &[&role, &permission, &is_granted])
             .await

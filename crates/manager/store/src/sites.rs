@@ -2,7 +2,8 @@
 
 use crate::access::{check_visibility_not_wider, reserve_id, row_visible_condition, widen_visibility};
 use crate::connection::Transaction;
-use crate::{Resource, Store, StoreError, Visibility, WritableResource};
+use crate::{Resource, Store, StoreError, Visibility, WritableResource, WritableTenant};
+use conclave_model::{DeploymentId, SiteName, TenantName};
 
 /// Latitude and longitude, in degrees.
 pub type Location = (f64, f64);
@@ -10,14 +11,12 @@ pub type Location = (f64, f64);
 /// A site to store.
 #[derive(Debug, Clone)]
 pub struct NewSite {
-    pub tenant: String,
+    pub tenant: WritableTenant,
     /// Site name, unique within the tenant.
-    pub name: String,
+    pub name: SiteName,
     /// Coordinates, if they were specified.
     pub location: Option<Location>,
     pub visibility: Visibility,
-    /// Row ID of the creating user.
-    pub creator: i32,
 }
 
 /// Changes to a site. Fields that are `None` are left unchanged.
@@ -30,7 +29,7 @@ pub struct SiteChange {
     pub visibility: Option<Visibility>,
 }
 
-fn already_exists_error(name: &str, tenant: &str) -> StoreError {
+fn already_exists_error(name: &str, tenant: &TenantName) -> StoreError {
     StoreError::Conflict(format!("site with name={name} already exists on tenant `{tenant}`"))
 }
 
@@ -40,21 +39,35 @@ impl Store {
     /// # Errors
     /// [`StoreError::Conflict`] if the name is taken.
     pub async fn site_create(&self, new: &NewSite) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
-        reserve_id(&transaction, Resource::SITES, &new.tenant, &new.name, new.visibility).await?;
+        reserve_id(
+            &transaction,
+            Resource::SITES,
+            new.tenant.name(),
+            &new.name,
+            new.visibility,
+        )
+        .await?;
         let sql = "INSERT INTO sites (tenant_name, name, visibility, latitude, longitude, created_by)
             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING";
         let (latitude, longitude) = new.location.unzip();
-        let (visibility, creator) = (new.visibility.as_str(), new.creator);
+        let (visibility, creator) = (new.visibility.as_str(), new.tenant.user_id());
         let inserted = transaction
             .write(
                 sql,
-                &[&new.tenant, &new.name, &visibility, &latitude, &longitude, &creator],
+                &[
+                    new.tenant.name(),
+                    &new.name,
+                    &visibility,
+                    &latitude,
+                    &longitude,
+                    &creator,
+                ],
             )
             .await?;
         if inserted == 0 {
-            return Err(already_exists_error(&new.name, &new.tenant));
+            return Err(already_exists_error(&new.name, new.tenant.name()));
         }
         transaction.commit().await
     }
@@ -63,8 +76,12 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the new name is taken. A visibility change can fail like [`Store::visibility_set`].
-    pub async fn site_update(&self, target: &WritableResource, change: &SiteChange) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn site_update(
+        &self,
+        target: &WritableResource<SiteName>,
+        change: &SiteChange,
+    ) -> Result<(), StoreError> {
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         if let Some(visibility) = change.visibility {
             widen_visibility(&transaction, target, visibility).await?;
@@ -76,7 +93,7 @@ impl Store {
                 .write(sql, &[&target.tenant(), &target.id(), &latitude, &longitude])
                 .await?;
         }
-        if let Some(name) = change.name.as_deref().filter(|name| *name != target.id()) {
+        if let Some(name) = change.name.as_deref().filter(|name| *name != target.key()) {
             rename(&transaction, target, name).await?;
         }
         transaction.commit().await
@@ -86,8 +103,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the site does not exist.
-    pub async fn site_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn site_delete(&self, target: &WritableResource<SiteName>) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = "DELETE FROM sites WHERE tenant_name = $1 AND name = $2";
         let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
         match deleted {
@@ -103,23 +120,26 @@ impl Store {
     /// more visible than the site.
     pub async fn deployment_site_set(
         &self,
-        target: &WritableResource,
-        user: i32,
-        site: Option<&str>,
+        target: &WritableResource<DeploymentId>,
+        site: Option<&SiteName>,
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         let find = "SELECT visibility FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
         let row = transaction.read_opt(find, &[&target.tenant(), &target.id()]).await?;
         let row = row.ok_or_else(|| target.not_found())?;
-        let deployment = (target.tenant(), target.id(), Visibility::from_stored(row.get(0)));
-        assign_site(&transaction, deployment, user, site).await?;
+        let deployment = (target.tenant(), target.key(), Visibility::from_stored(row.get(0)));
+        assign_site(&transaction, deployment, target.user_id(), site.map(SiteName::as_str)).await?;
         transaction.commit().await
     }
 }
 
 /// Renames a site.
-async fn rename(transaction: &Transaction<'_>, target: &WritableResource, name: &str) -> Result<(), StoreError> {
+async fn rename(
+    transaction: &Transaction<'_>,
+    target: &WritableResource<SiteName>,
+    name: &str,
+) -> Result<(), StoreError> {
     let find = "SELECT visibility FROM sites WHERE tenant_name = $1 AND name = $2 FOR UPDATE";
     let row = transaction.read_opt(find, &[&target.tenant(), &target.id()]).await?;
     let row = row.ok_or_else(|| target.not_found())?;
@@ -143,7 +163,7 @@ async fn rename(transaction: &Transaction<'_>, target: &WritableResource, name: 
 /// visibility.
 pub(crate) async fn assign_site(
     transaction: &Transaction<'_>,
-    (tenant, id, visibility): (&str, &str, Visibility),
+    (tenant, id, visibility): (&TenantName, &str, Visibility),
     user: i32,
     site: Option<&str>,
 ) -> Result<(), StoreError> {

@@ -1,13 +1,15 @@
 //! Snapshot metadata, and the jobs that create and restore snapshots. `dump.rs` and `restore.rs` read and write the
 //! snapshot contents.
 
+use conclave_model::{SnapshotId, TenantName};
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use serde_json::Value;
 
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::executions::status;
-use crate::{Store, StoreError, Visibility, WritableResource};
+use crate::{Store, StoreError, Visibility, WritableCluster, WritableResource, WritableTenant};
 
 /// The workflow names under which clients see snapshot executions.
 const CREATE: &str = "create_snapshot";
@@ -17,13 +19,11 @@ const RESTORE: &str = "restore_snapshot";
 #[derive(Debug, Clone)]
 pub struct NewSnapshot {
     /// Snapshot ID, unique across all tenants.
-    pub id: String,
+    pub id: SnapshotId,
     /// The tenant in which the snapshot was requested.
-    pub tenant: String,
+    pub tenant: WritableTenant,
     /// Visibility among the users who have permission to see snapshots.
     pub visibility: Visibility,
-    /// Name of the owner.
-    pub creator: String,
 }
 
 /// An execution that creates or restores a snapshot.
@@ -65,7 +65,7 @@ async fn insert_job(
     transaction: &Transaction<'_>,
     job: &NewSnapshotJob,
     workflow: &str,
-    tenant: &str,
+    tenant: &TenantName,
 ) -> Result<(), StoreError> {
     let sql =
         "INSERT INTO executions (id, tenant_name, workflow_id, parameters, status, created_by, is_system_workflow)
@@ -96,14 +96,23 @@ impl Store {
     /// # Errors
     /// [`StoreError::Conflict`] if the ID is taken.
     pub async fn snapshot_create(&self, new: &NewSnapshot, job: Option<&NewSnapshotJob>) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
         let execution = job.map(|job| job.execution.0);
         let sql = "INSERT INTO snapshots (id, tenant_name, visibility, created_by, status, execution_id)
             VALUES ($1, $2, $3, $4, 'creating', $5) ON CONFLICT DO NOTHING";
         let visibility = new.visibility.as_str();
         let inserted = transaction
-            .write(sql, &[&new.id, &new.tenant, &visibility, &new.creator, &execution])
+            .write(
+                sql,
+                &[
+                    &new.id,
+                    new.tenant.name(),
+                    &visibility,
+                    &new.tenant.reader().user,
+                    &execution,
+                ],
+            )
             .await?;
         if inserted == 0 {
             return Err(StoreError::Conflict(format!(
@@ -112,7 +121,7 @@ impl Store {
             )));
         }
         if let Some(job) = job {
-            insert_job(&transaction, job, CREATE, &new.tenant).await?;
+            insert_job(&transaction, job, CREATE, new.tenant.name()).await?;
         }
         transaction.commit().await
     }
@@ -121,9 +130,9 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn snapshot_upload_finish(&self, id: &str) -> Result<(), StoreError> {
+    pub async fn snapshot_upload_finish(&self, new: &NewSnapshot) -> Result<(), StoreError> {
         let sql = "UPDATE snapshots SET status = 'uploaded' WHERE id = $1";
-        self.client().await?.write(sql, &[&id]).await.map(drop)
+        self.writer(&new.tenant).await?.write(sql, &[&new.id]).await.map(drop)
     }
 
     /// Sets the status and error message of a snapshot.
@@ -132,11 +141,11 @@ impl Store {
     /// [`StoreError::NotFound`] if the snapshot does not exist.
     pub async fn snapshot_update(
         &self,
-        target: &WritableResource,
+        target: &WritableResource<SnapshotId>,
         status: &str,
         error: &str,
     ) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(target).await?;
         let sql = "UPDATE snapshots SET status = $2, error = $3 WHERE id = $1";
         let changed = client.write(sql, &[&target.id(), &status, &error]).await?;
         match changed {
@@ -150,8 +159,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::InUse`] while the snapshot is being created or restored; [`StoreError::NotFound`] if it does not
     /// exist.
-    pub async fn snapshot_delete(&self, target: &WritableResource) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn snapshot_delete(&self, target: &WritableResource<SnapshotId>) -> Result<(), StoreError> {
+        let client = self.writer(target).await?;
         let sql = format!(
             "WITH used AS (SELECT e.id, e.workflow_id FROM executions e WHERE e.is_system_workflow AND {IS_ACTIVE}
                     AND (e.id = (SELECT execution_id FROM snapshots WHERE id = $1)
@@ -175,13 +184,19 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Illegal`], with the reason, if the snapshot cannot be restored now.
-    pub async fn snapshot_restore(&self, id: &str, force: bool, job: &NewSnapshotJob) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn snapshot_restore(
+        &self,
+        cluster: &WritableCluster,
+        id: &SnapshotId,
+        force: bool,
+        job: &NewSnapshotJob,
+    ) -> Result<(), StoreError> {
+        let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
         let find = "SELECT tenant_name, status FROM snapshots WHERE id = $1 FOR UPDATE";
         let found = transaction.read_opt(find, &[&id]).await?;
         let found = found.ok_or_else(|| StoreError::not_found("Snapshot", id))?;
-        let (tenant, status): (String, String) = (found.get(0), found.get(1));
+        let (tenant, status): (TenantName, String) = (found.get(0), found.get(1));
         match status.as_str() {
             "failed" => return Err(StoreError::Illegal("Failed snapshot cannot be restored".into())),
             "creating" => {
@@ -238,7 +253,7 @@ impl Store {
         owner: &str,
         excluded_owners: &[String],
     ) -> Result<Option<SnapshotJob>, StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = format!(
             "UPDATE executions x SET owner = $1, owner_epoch = owner_epoch + 1, started_at = coalesce(started_at, now()),
                 status = CASE status WHEN 'pending' THEN 'started' ELSE status END
@@ -291,7 +306,7 @@ impl Store {
         error: Option<&str>,
         events: &[EventRecord],
     ) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(job).await?;
         let transaction = client.transaction().await?;
         let end = "UPDATE executions SET status = $3, error = $4, ended_at = now(), owner = NULL
             WHERE id = $1 AND owner_epoch = $2";

@@ -1,15 +1,16 @@
 //! Tenants, and the roles of users and groups in them.
 
 use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, WritableCluster, WritableTenant};
+use conclave_model::{GroupName, TenantName, Username};
 
 /// A user or group that has a role in a tenant, identified by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Member<'a> {
     /// A user. The name is case-insensitive.
-    User(&'a str),
+    User(&'a Username),
     /// All members of a group.
-    Group(&'a str),
+    Group(&'a GroupName),
 }
 
 impl Member<'_> {
@@ -36,7 +37,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn tenant_exists(&self, name: &str) -> Result<bool, StoreError> {
+    pub async fn tenant_exists(&self, name: &TenantName) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM tenants WHERE name = $1)";
         let found = client.read_one(sql, &[&name]).await?;
@@ -47,13 +48,13 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the name is taken.
-    pub async fn tenant_create(&self, name: &str) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn tenant_create(&self, cluster: &WritableCluster, name: &TenantName) -> Result<(), StoreError> {
+        let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
         transaction
             .write("INSERT INTO tenants (name) VALUES ($1)", &[&name])
             .await?;
-        reject_pending_cleanup(&transaction, &ResourceWithFiles::Tenant { id: name.to_owned() }).await?;
+        reject_pending_cleanup(&transaction, &ResourceWithFiles::Tenant { id: name.to_string() }).await?;
         transaction.commit().await
     }
 
@@ -61,8 +62,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the tenant does not exist; [`StoreError::Conflict`] if it has members or resources.
-    pub async fn tenant_delete(&self, name: &str) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn tenant_delete(&self, cluster: &WritableCluster, name: &TenantName) -> Result<(), StoreError> {
+        let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
         let members = "SELECT EXISTS (SELECT FROM tenant_users WHERE tenant_name = $1)
             OR EXISTS (SELECT FROM tenant_groups WHERE tenant_name = $1)";
@@ -97,12 +98,13 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the tenant, user or group does not exist; [`StoreError::Conflict`] if the member
     /// already has a role there.
-    pub async fn member_add(&self, tenant: &str, member: Member<'_>, role: &str) -> Result<(), StoreError> {
+    pub async fn member_add(&self, by: &WritableTenant, member: Member<'_>, role: &str) -> Result<(), StoreError> {
+        let tenant = by.name();
         let id = self.member_id(tenant, member).await?;
         let (table, column) = member.table_and_column();
         let sql =
             format!("INSERT INTO {table} (tenant_name, {column}, role) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING");
-        let added = self.client().await?.write(&sql, &[&tenant, &id, &role]).await?;
+        let added = self.writer(by).await?.write(&sql, &[&tenant, &id, &role]).await?;
         match added {
             0 => Err(StoreError::Conflict(format!(
                 "{member} is already associated with tenant `{tenant}`"
@@ -115,11 +117,12 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the tenant, user or group does not exist, or if the user or group is not a member.
-    pub async fn member_update(&self, tenant: &str, member: Member<'_>, role: &str) -> Result<(), StoreError> {
+    pub async fn member_update(&self, by: &WritableTenant, member: Member<'_>, role: &str) -> Result<(), StoreError> {
+        let tenant = by.name();
         let id = self.member_id(tenant, member).await?;
         let (table, column) = member.table_and_column();
         let sql = format!("UPDATE {table} SET role = $3 WHERE tenant_name = $1 AND {column} = $2");
-        let updated = self.client().await?.execute(&sql, &[&tenant, &id, &role]).await;
+        let updated = self.writer(by).await?.execute(&sql, &[&tenant, &id, &role]).await;
         found(updated, tenant, member)
     }
 
@@ -127,15 +130,16 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the tenant, user or group does not exist, or if the user or group is not a member.
-    pub async fn member_remove(&self, tenant: &str, member: Member<'_>) -> Result<(), StoreError> {
+    pub async fn member_remove(&self, by: &WritableTenant, member: Member<'_>) -> Result<(), StoreError> {
+        let tenant = by.name();
         let id = self.member_id(tenant, member).await?;
         let (table, column) = member.table_and_column();
         let sql = format!("DELETE FROM {table} WHERE tenant_name = $1 AND {column} = $2");
-        let removed = self.client().await?.execute(&sql, &[&tenant, &id]).await;
+        let removed = self.writer(by).await?.execute(&sql, &[&tenant, &id]).await;
         found(removed, tenant, member)
     }
 
-    async fn member_id(&self, tenant: &str, member: Member<'_>) -> Result<i32, StoreError> {
+    async fn member_id(&self, tenant: &TenantName, member: Member<'_>) -> Result<i32, StoreError> {
         if !self.tenant_exists(tenant).await? {
             return Err(StoreError::not_found("Tenant", tenant));
         }
@@ -146,7 +150,11 @@ impl Store {
     }
 }
 
-fn found(changed: Result<u64, tokio_postgres::Error>, tenant: &str, member: Member<'_>) -> Result<(), StoreError> {
+fn found(
+    changed: Result<u64, tokio_postgres::Error>,
+    tenant: &TenantName,
+    member: Member<'_>,
+) -> Result<(), StoreError> {
     match changed.map_err(StoreError::from_write)? {
         0 => Err(StoreError::NotFound(format!("{member} in tenant `{tenant}`"))),
         _ => Ok(()),

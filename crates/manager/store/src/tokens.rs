@@ -1,10 +1,12 @@
 //! API tokens and execution tokens.
 
+use conclave_model::TenantName;
 use conclave_types::ExecutionId;
 use jiff::Timestamp;
 
+use crate::authority::Bookkeeping;
 use crate::users::{USER_COLUMNS, user_from_row};
-use crate::{Store, StoreError, UserRow};
+use crate::{Authority, Store, StoreError, UserRow, WritableAccount, WritableCluster};
 
 /// The description of the tokens that are console sessions. Changing a password deletes them.
 pub const CONSOLE_SESSION: &str = "console";
@@ -17,7 +19,7 @@ pub struct TokenRow {
     pub secret_hash: String,
     pub expired: bool,
     /// The execution and its tenant, if the token is confined to them.
-    pub execution: Option<(ExecutionId, String)>,
+    pub execution: Option<(ExecutionId, TenantName)>,
 }
 
 /// A token to store.
@@ -25,15 +27,11 @@ pub struct TokenRow {
 pub struct NewToken {
     /// The public part of the token.
     pub id: String,
-    /// Row ID of the token's user.
-    pub user: i32,
     /// Hex-encoded SHA-256 hash of the secret.
     pub secret_hash: String,
     pub description: Option<String>,
     /// Expiry time, or `None` if the token never expires.
     pub expires_at: Option<Timestamp>,
-    /// The execution and its tenant, for a token that is given to code that runs in that tenant.
-    pub execution: Option<(ExecutionId, String)>,
 }
 
 impl Store {
@@ -62,28 +60,55 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn token_create(&self, new: &NewToken) -> Result<conclave_model::Token, StoreError> {
-        let mut client = self.client().await?;
+    pub async fn token_create(
+        &self,
+        account: &WritableAccount,
+        new: &NewToken,
+    ) -> Result<conclave_model::Token, StoreError> {
+        self.token_insert(account, account.user_id, None, new).await
+    }
+
+    /// Creates the token of a hook, which is confined like a token of `execution`.
+    pub async fn hook_token_create(
+        &self,
+        user: i32,
+        execution: ExecutionId,
+        tenant: &TenantName,
+        new: &NewToken,
+    ) -> Result<(), StoreError> {
+        self.token_insert(&Bookkeeping, user, Some((execution, tenant)), new)
+            .await
+            .map(drop)
+    }
+
+    async fn token_insert(
+        &self,
+        by: &dyn Authority,
+        user: i32,
+        confinement: Option<(ExecutionId, &TenantName)>,
+        new: &NewToken,
+    ) -> Result<conclave_model::Token, StoreError> {
+        let mut client = self.writer(by).await?;
         // The response is read in the same transaction, so that a failed read does not leave behind a token whose
         // secret was never returned.
         let transaction = client.transaction().await?;
         transaction
             .execute(
                 "DELETE FROM tokens WHERE user_id = $1 AND expires_at < health.trusted_now()",
-                &[&new.user],
+                &[&user],
             )
             .await
             .map_err(StoreError::from_read)?;
         let insert = "INSERT INTO tokens (id, user_id, secret_hash, description, expires_at, execution_id, tenant_name)
             VALUES ($1, $2, $3, $4, $5, $6, $7)";
-        let execution = new.execution.as_ref().map(|(id, _)| id.0);
-        let tenant = new.execution.as_ref().map(|(_, tenant)| tenant);
+        let execution = confinement.map(|(id, _)| id.0);
+        let tenant = confinement.map(|(_, tenant)| tenant);
         transaction
             .execute(
                 insert,
                 &[
                     &new.id,
-                    &new.user,
+                    &user,
                     &new.secret_hash,
                     &new.description,
                     &new.expires_at,
@@ -104,8 +129,22 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if no such token exists.
-    pub async fn token_delete(&self, id: &str, user: Option<i32>) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn token_delete(&self, account: &WritableAccount, id: &str) -> Result<(), StoreError> {
+        self.token_remove(account, id, Some(account.user_id)).await
+    }
+
+    /// Deletes a token of any user.
+    pub async fn token_revoke(&self, cluster: &WritableCluster, id: &str) -> Result<(), StoreError> {
+        self.token_remove(cluster, id, None).await
+    }
+
+    /// Deletes the token of a hook that has ended.
+    pub async fn hook_token_delete(&self, id: &str) -> Result<(), StoreError> {
+        self.token_remove(&Bookkeeping, id, None).await
+    }
+
+    async fn token_remove(&self, by: &dyn Authority, id: &str, user: Option<i32>) -> Result<(), StoreError> {
+        let client = self.writer(by).await?;
         let sql = "DELETE FROM tokens WHERE id = $1 AND ($2::integer IS NULL OR user_id = $2)";
         let deleted = client.write(sql, &[&id, &user]).await?;
         if deleted == 0 {
@@ -119,7 +158,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn token_used(&self, id: &str) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         client
             .write("UPDATE tokens SET last_used_at = now() WHERE id = $1", &[&id])
             .await?;
@@ -131,7 +170,10 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn execution_token_find(&self, hash: &str) -> Result<Option<(UserRow, ExecutionId, String)>, StoreError> {
+    pub async fn execution_token_find(
+        &self,
+        hash: &str,
+    ) -> Result<Option<(UserRow, ExecutionId, TenantName)>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT {USER_COLUMNS}, e.id AS execution, e.tenant_name FROM executions e JOIN users u ON u.id = e.created_by

@@ -1,5 +1,6 @@
 //! Deployment updates, from the request until they are finished or rolled back.
 
+use conclave_model::DeploymentId;
 use serde_json::Value;
 use tokio_postgres::types::Json;
 use uuid::Uuid;
@@ -10,19 +11,15 @@ use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deploym
 use crate::execution_ownership::ClaimedExecution;
 use crate::executions::{NewExecution, insert_execution};
 use crate::modifications::reconcile_instance_counts;
-use crate::{NewInstance, NewNode, PROTECTION_LABEL, Store, StoreError};
+use crate::{NewInstance, NewNode, PROTECTION_LABEL, Store, StoreError, WritableResource};
 
 /// A planned deployment update, for a preview or an execution.
 #[derive(Debug, Clone)]
 pub struct NewUpdate {
     /// Unique ID of the update.
     pub id: String,
-    /// The deployment's tenant.
-    pub tenant: String,
     /// Deployment ID.
-    pub deployment: String,
-    /// Row ID of the requesting user.
-    pub creator: i32,
+    pub deployment: WritableResource<DeploymentId>,
     /// The current blueprint.
     pub old_blueprint: String,
     /// The blueprint after the update.
@@ -123,9 +120,9 @@ impl Store {
     /// # Errors
     /// See [`Store::execution_create`].
     pub async fn update_create(&self, new: &NewUpdate, execution: Option<&NewExecution>) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&new.deployment).await?;
         let transaction = client.transaction().await?;
-        let deployment = lock_deployment(&transaction, &new.tenant, &new.deployment).await?;
+        let deployment = lock_deployment(&transaction, new.deployment.tenant(), new.deployment.id()).await?;
         if let Some(execution) = execution {
             insert_execution(&transaction, execution).await?;
         }
@@ -143,7 +140,7 @@ impl Store {
                     &deployment,
                     &execution.map(|execution| execution.id.0),
                     &state,
-                    &new.creator,
+                    &new.deployment.user_id(),
                     &new.old_blueprint,
                     &new.new_blueprint,
                     &new.old_inputs,
@@ -165,7 +162,7 @@ impl Store {
             if execute(&transaction, part, &[&plugins_update_id, &deployment, &execution.id.0]).await? == 0 {
                 let message = format!(
                     "another manager has started the update of deployment {}",
-                    new.deployment
+                    new.deployment.id()
                 );
                 return Err(StoreError::Conflict(message));
             }
@@ -222,7 +219,7 @@ impl Store {
     /// [`StoreError::Fenced`] if another manager now owns the execution; [`StoreError::NotFound`] if the new blueprint
     /// no longer exists.
     pub async fn update_start(&self, claim: &ClaimedExecution, start: &UpdateStart) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
         let save_state_sql = format!(
@@ -305,7 +302,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn update_end(&self, claim: &ClaimedExecution, is_finished: bool) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
         let find = "SELECT deployment_row_id, before, after FROM deployment_updates WHERE execution_id = $1 AND before IS NOT NULL";

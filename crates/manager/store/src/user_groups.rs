@@ -1,14 +1,21 @@
 //! User groups.
 
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, WritableCluster};
+use conclave_model::{GroupName, Username};
 
 impl Store {
     /// Creates a group.
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the name or the LDAP group is taken, in any case of its letters.
-    pub async fn user_group_create(&self, name: &str, role: &str, ldap_dn: Option<&str>) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn user_group_create(
+        &self,
+        cluster: &WritableCluster,
+        name: &GroupName,
+        role: &str,
+        ldap_dn: Option<&str>,
+    ) -> Result<(), StoreError> {
+        let client = self.writer(cluster).await?;
         let sql = "SELECT name FROM user_groups WHERE lower(name) = lower($1) OR lower(ldap_dn) = lower($2) LIMIT 1";
         if let Some(row) = client.read_opt(sql, &[&name, &ldap_dn]).await? {
             let existing: &str = row.get("name");
@@ -24,7 +31,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist.
-    pub async fn user_group_name(&self, name: &str) -> Result<String, StoreError> {
+    pub async fn user_group_name(&self, name: &GroupName) -> Result<GroupName, StoreError> {
         Ok(self.user_group_row(name).await?.get("name"))
     }
 
@@ -32,9 +39,14 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist.
-    pub async fn user_group_update(&self, name: &str, role: &str) -> Result<(), StoreError> {
+    pub async fn user_group_update(
+        &self,
+        cluster: &WritableCluster,
+        name: &GroupName,
+        role: &str,
+    ) -> Result<(), StoreError> {
         let sql = "UPDATE user_groups SET role = $2 WHERE name = $1";
-        let updated = self.client().await?.write(sql, &[&name, &role]).await?;
+        let updated = self.writer(cluster).await?.write(sql, &[&name, &role]).await?;
         match updated {
             0 => Err(StoreError::not_found("Group", name)),
             _ => Ok(()),
@@ -45,9 +57,9 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist; [`StoreError::InUse`] if it has members or is in a tenant.
-    pub async fn user_group_delete(&self, name: &str) -> Result<(), StoreError> {
+    pub async fn user_group_delete(&self, cluster: &WritableCluster, name: &GroupName) -> Result<(), StoreError> {
         let sql = "DELETE FROM user_groups WHERE name = $1";
-        let deleted = self.client().await?.execute(sql, &[&name]).await;
+        let deleted = self.writer(cluster).await?.execute(sql, &[&name]).await;
         match deleted.map_err(StoreError::from_write) {
             Ok(0) => Err(StoreError::not_found("Group", name)),
             Ok(_) => Ok(()),
@@ -63,10 +75,15 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the user or group does not exist; [`StoreError::Conflict`] if the user is already a
     /// member.
-    pub async fn user_group_add(&self, group: &str, username: &str) -> Result<(), StoreError> {
+    pub async fn user_group_add(
+        &self,
+        cluster: &WritableCluster,
+        group: &GroupName,
+        username: &Username,
+    ) -> Result<(), StoreError> {
         let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
         let sql = "INSERT INTO user_group_members (group_id, user_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
-        let added = self.client().await?.write(sql, &[&group_id, &user_id]).await?;
+        let added = self.writer(cluster).await?.write(sql, &[&group_id, &user_id]).await?;
         match added {
             0 => Err(StoreError::Conflict(format!(
                 "user `{username}` is already associated with group `{group}`"
@@ -79,10 +96,15 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the user or group does not exist, or if the user is not a member.
-    pub async fn user_group_remove(&self, group: &str, username: &str) -> Result<(), StoreError> {
+    pub async fn user_group_remove(
+        &self,
+        cluster: &WritableCluster,
+        group: &GroupName,
+        username: &Username,
+    ) -> Result<(), StoreError> {
         let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
         let sql = "DELETE FROM user_group_members WHERE group_id = $1 AND user_id = $2";
-        let removed = self.client().await?.write(sql, &[&group_id, &user_id]).await?;
+        let removed = self.writer(cluster).await?.write(sql, &[&group_id, &user_id]).await?;
         match removed {
             0 => Err(StoreError::NotFound(format!("user `{username}` in group `{group}`"))),
             _ => Ok(()),

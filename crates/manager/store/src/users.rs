@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, WritableAccount, WritableCluster};
+use conclave_model::{TenantName, Username};
 
 /// The fields of a user that authentication needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,7 +14,7 @@ pub struct UserRow {
     /// Row ID. The initial administrator has ID 0.
     pub id: i32,
     /// User name, with its original capitalization.
-    pub username: String,
+    pub username: Username,
     /// PHC string, or the name of the identity provider that verifies the password.
     pub password_hash: String,
     /// System roles, including those of the user's groups.
@@ -23,7 +25,7 @@ pub struct UserRow {
     /// verified and counted.
     pub failed_login_addresses: Vec<IpAddr>,
     /// Roles by tenant, including those of the user's groups.
-    pub tenants: BTreeMap<String, Vec<String>>,
+    pub tenants: BTreeMap<TenantName, Vec<String>>,
     /// Permission overrides that administrators have set: whether a permission is granted, by permission name and then
     /// by role.
     pub permission_changes: serde_json::Value,
@@ -34,8 +36,6 @@ pub struct UserRow {
 pub enum UserChange {
     /// The password, as a PHC string.
     Password(String),
-    /// The system role.
-    Role(String),
     /// Whether the console shows the getting-started guide to the user.
     GettingStarted(bool),
 }
@@ -72,7 +72,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn admin_bootstrap(&self, password_hash: &str) -> Result<(), StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = "WITH created AS (
                 INSERT INTO users (id, username, password_hash, role) VALUES (0, 'admin', $1, 'sys_admin') ON CONFLICT DO NOTHING RETURNING id)
             INSERT INTO tenant_users (tenant_name, user_id, role) SELECT 'default_tenant', id, 'user' FROM created";
@@ -84,7 +84,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn tenant_users(&self, tenant: &str) -> Result<Vec<UserRow>, StoreError> {
+    pub async fn tenant_users(&self, tenant: &TenantName) -> Result<Vec<UserRow>, StoreError> {
         let sql = format!(
             "SELECT {USER_COLUMNS} FROM users u WHERE u.id IN (SELECT user_id FROM tenant_roles WHERE tenant_name = $1)"
         );
@@ -96,8 +96,14 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if the name is taken.
-    pub async fn user_create(&self, username: &str, password_hash: &str, role: &str) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn user_create(
+        &self,
+        cluster: &WritableCluster,
+        username: &Username,
+        password_hash: &str,
+        role: &str,
+    ) -> Result<(), StoreError> {
+        let client = self.writer(cluster).await?;
         let sql = "INSERT INTO users (username, password_hash, role) VALUES ($1, $2, $3)";
         client.write(sql, &[&username, &password_hash, &role]).await?;
         Ok(())
@@ -117,8 +123,9 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the user does not exist.
-    pub async fn user_update(&self, id: i32, change: &UserChange) -> Result<(), StoreError> {
-        let client = self.client().await?;
+    pub async fn user_update(&self, account: &WritableAccount, change: &UserChange) -> Result<(), StoreError> {
+        let id = account.user_id;
+        let client = self.writer(account).await?;
         let set = |column| format!("UPDATE users SET {column} = $2 WHERE id = $1");
         let changed = match change {
             UserChange::Password(hash) => {
@@ -126,7 +133,6 @@ impl Store {
                 let sql = format!("{end_sessions} {}", set("password_hash"));
                 client.execute(&sql, &[&id, hash, &crate::CONSOLE_SESSION]).await
             }
-            UserChange::Role(role) => client.execute(&set("role"), &[&id, role]).await,
             UserChange::GettingStarted(is_enabled) => {
                 client.execute(&set("show_getting_started"), &[&id, is_enabled]).await
             }
@@ -137,12 +143,24 @@ impl Store {
         }
     }
 
+    /// Sets the system role of a user.
+    pub async fn user_role_set(&self, cluster: &WritableCluster, id: i32, role: &str) -> Result<(), StoreError> {
+        let client = self.writer(cluster).await?;
+        match client
+            .write("UPDATE users SET role = $2 WHERE id = $1", &[&id, &role])
+            .await?
+        {
+            0 => Err(StoreError::not_found("User", id)),
+            _ => Ok(()),
+        }
+    }
+
     /// Activates or deactivates a user. Returns whether the state changed.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn user_activate(&self, id: i32, active: bool) -> Result<bool, StoreError> {
-        let client = self.client().await?;
+    pub async fn user_activate(&self, cluster: &WritableCluster, id: i32, active: bool) -> Result<bool, StoreError> {
+        let client = self.writer(cluster).await?;
         let sql = "UPDATE users SET active = $2 WHERE id = $1 AND active <> $2";
         let changed = client.write(sql, &[&id, &active]).await?;
         Ok(changed > 0)
@@ -153,8 +171,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the user does not exist; [`StoreError::InUse`] with the reason why the user cannot
     /// be deleted.
-    pub async fn user_delete(&self, id: i32) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+    pub async fn user_delete(&self, cluster: &WritableCluster, id: i32) -> Result<(), StoreError> {
+        let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
         // The row lock prevents the user from being added to a tenant or group in the meantime.
         let sql = "SELECT username,

@@ -5,7 +5,7 @@
 //! the view.
 
 use crate::StoreError;
-use crate::connection::Connection;
+use crate::connection::Writer;
 
 macro_rules! definitions {
     ($($name:ident)*) => {
@@ -25,7 +25,7 @@ const VIEWS: &[(&str, &str)] = &definitions! {
 };
 
 /// Replaces the views whose definition has changed. A view's comment is the text that created it.
-pub(crate) async fn update(client: &Connection) -> Result<(), StoreError> {
+pub(crate) async fn update(client: &Writer) -> Result<(), StoreError> {
     for (name, definition) in VIEWS {
         let sql = "SELECT format('COMMENT ON VIEW %I IS %L', $1::text, $2::text)
             WHERE obj_description(to_regclass($1), 'pg_class') IS DISTINCT FROM $2";

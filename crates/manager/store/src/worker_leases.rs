@@ -1,5 +1,6 @@
 //! The remote tasks of management workers, which stay valid for as long as their leases are renewed.
 
+use crate::authority::Bookkeeping;
 use crate::remote_tasks::SHOULD_RUN;
 use crate::{ClaimedExecution, Store, StoreError, TaskOffer};
 
@@ -24,7 +25,7 @@ impl Store {
             is_resumed,
             token_hash,
         } = task;
-        let client = self.client().await?;
+        let client = self.writer(claim).await?;
         let row = client
             .write_one(
                 sql,
@@ -54,7 +55,11 @@ impl Store {
             "UPDATE remote_tasks t SET taken_by = worker, token_hash = $2, renewals = coalesce(renewals + 1, 0)
             WHERE token_hash IN ($1, $2) AND reply IS NULL AND {SHOULD_RUN}"
         );
-        let taken = self.client().await?.write(&sql, &[&offer_hash, &token_hash]).await?;
+        let taken = self
+            .writer(&Bookkeeping)
+            .await?
+            .write(&sql, &[&offer_hash, &token_hash])
+            .await?;
         Ok(taken > 0)
     }
 
@@ -65,7 +70,11 @@ impl Store {
     pub async fn lease_abandon(&self, token_hash: &str) -> Result<(), StoreError> {
         let sql = "WITH released AS (DELETE FROM directories.leases WHERE token_hash = $1)
             DELETE FROM remote_tasks WHERE token_hash = $1";
-        self.client().await?.write(sql, &[&token_hash]).await.map(drop)
+        self.writer(&Bookkeeping)
+            .await?
+            .write(sql, &[&token_hash])
+            .await
+            .map(drop)
     }
 
     /// Renews the leases of the tasks that may continue, and returns their token hashes. Cancelled tasks keep only their
@@ -80,7 +89,11 @@ impl Store {
                 WHERE token_hash = ANY($1) AND reply IS NULL AND {SHOULD_RUN} ORDER BY id FOR UPDATE)
             RETURNING token_hash"
         );
-        let rows = self.client().await?.write_rows(&sql, &[&token_hashes]).await?;
+        let rows = self
+            .writer(&Bookkeeping)
+            .await?
+            .write_rows(&sql, &[&token_hashes])
+            .await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 }

@@ -138,18 +138,18 @@ impl Workdirs {
         });
         for warning in warnings {
             tracing::warn!(
-                tenant,
-                deployment = id,
-                warning,
-                "adopted a working directory with a warning"
-            );
+            %tenant,
+            deployment = id,
+                            warning,
+                            "adopted a working directory with a warning"
+                        );
         }
         committed
     }
 
     /// Hooks use the system directory without opening a working copy, so it may be in use whenever its tenant exists.
     async fn remove_if_tenant_is_deleted(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
-        let exists = self.shared.store.tenant_exists(local.name.tenant()).await;
+        let exists = self.shared.store.tenant_exists(&local.name.tenant().into()).await;
         if !exists.map_err(database_error)? {
             self.remove_deployment(local).await?;
         }

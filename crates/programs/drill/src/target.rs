@@ -191,14 +191,21 @@ fn unavailable(error: StoreError) -> Failure {
 async fn create_token(State(target): State<Arc<DrillTarget>>) -> Result<Json<DrillToken>, Failure> {
     let token = ApiToken::random();
     let new = NewToken {
-        execution: None,
         id: token.id().to_owned(),
-        user: INITIAL_ADMIN_ID,
         secret_hash: token.secret_hash(),
         description: Some("conclave drill".to_owned()),
         expires_at: Some(clock::now() + TOKEN_TTL),
     };
-    target.store.token_create(&new).await.map_err(unavailable)?;
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the request was authenticated with a member's keys"
+    )]
+    let operator = conclave_auth::operator_authority();
+    target
+        .store
+        .token_create(&operator.account(INITIAL_ADMIN_ID), &new)
+        .await
+        .map_err(unavailable)?;
     Ok(Json(DrillToken {
         id: new.id,
         value: token.value(),

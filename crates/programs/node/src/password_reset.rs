@@ -28,10 +28,15 @@ pub async fn reset_password(
         !Ldap::is_ldap_user(&user),
         "{username} logs in with LDAP: change the password there"
     );
+    #[expect(clippy::disallowed_methods, reason = "only root on a node can open its database")]
+    let operator = conclave_auth::operator_authority();
     store
-        .user_update(user.id, &UserChange::Password(hash_password(password)))
+        .user_update(
+            &operator.account(user.id),
+            &UserChange::Password(hash_password(password)),
+        )
         .await?;
-    store.user_unlock(user.id).await?;
-    store.user_activate(user.id, true).await?;
+    store.user_unlock(&operator, user.id).await?;
+    store.user_activate(&operator, user.id, true).await?;
     Ok(())
 }

@@ -32,6 +32,7 @@ fn recoverable(error: impl std::fmt::Display) -> OperationError {
 #[async_trait::async_trait]
 impl PackageSource for ManagerPackageSource {
     async fn plugins(&self, tenant: &str, package: &str) -> Result<Vec<Wagon>, OperationError> {
+        let tenant = &tenant.into();
         retry_on_unavailable(|| self.store.plugins_usable(tenant, Some(package)))
             .await
             .map(|rows| rows.into_iter().map(Wagon::from).collect())
@@ -39,6 +40,8 @@ impl PackageSource for ManagerPackageSource {
     }
 
     async fn deployment(&self, tenant: &str, id: &str) -> Result<i64, OperationError> {
+        let tenant = &tenant.into();
+        let id = &id.into();
         retry_on_unavailable(|| self.store.deployment_row(tenant, id))
             .await
             .map_err(recoverable)

@@ -10,6 +10,8 @@ mod capability;
 mod database;
 mod postgres;
 mod process;
+#[cfg(feature = "store")]
+pub mod proofs;
 mod shared;
 mod wait;
 

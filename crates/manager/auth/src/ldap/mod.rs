@@ -7,8 +7,9 @@ mod settings;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_model::TenantName;
 use conclave_secrets::{SecretError, Secrets};
-use conclave_store::{EncryptedValueKind, EncryptedValueLocation, Store, StoreError, UserRow};
+use conclave_store::{EncryptedValueKind, EncryptedValueLocation, Store, StoreError, UserRow, WritableCluster};
 use tokio::sync::Semaphore;
 
 use session::Session;
@@ -51,7 +52,7 @@ pub struct Ldap {
 fn settings_location() -> EncryptedValueLocation {
     EncryptedValueLocation {
         kind: EncryptedValueKind::IdentityProvider,
-        tenant: String::new(),
+        tenant: TenantName::default(),
         name: PROVIDER_NAME.into(),
     }
 }
@@ -89,7 +90,7 @@ impl Ldap {
     /// # Errors
     /// Fails if the settings are invalid or a test connection with them fails. The previous settings then remain in
     /// effect.
-    pub async fn enable(&self, settings: &LdapSettings) -> Result<(), LdapError> {
+    pub async fn enable(&self, cluster: &WritableCluster, settings: &LdapSettings) -> Result<(), LdapError> {
         settings.validate().map_err(LdapError::Settings)?;
         for server in settings.servers() {
             let probed = self
@@ -103,7 +104,7 @@ impl Ldap {
             .await?;
         Ok(self
             .store
-            .identity_provider_put(PROVIDER_NAME, Some(&ciphertext))
+            .identity_provider_put(cluster, PROVIDER_NAME, Some(&ciphertext))
             .await?)
     }
 
@@ -111,8 +112,8 @@ impl Ldap {
     ///
     /// # Errors
     /// Fails if the database write fails.
-    pub async fn disable(&self) -> Result<(), StoreError> {
-        self.store.identity_provider_put(PROVIDER_NAME, None).await
+    pub async fn disable(&self, cluster: &WritableCluster) -> Result<(), StoreError> {
+        self.store.identity_provider_put(cluster, PROVIDER_NAME, None).await
     }
 
     /// Checks that one of the servers responds. It succeeds if LDAP is not configured.

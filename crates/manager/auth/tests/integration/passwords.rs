@@ -7,6 +7,7 @@ use conclave_auth::{AuthError, Authenticator, hash_password};
 use conclave_runtime::Tasks;
 use conclave_store::StoreError;
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use http::HeaderMap;
 
 const USER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
@@ -24,7 +25,7 @@ async fn lockout_applies_only_to_address_of_failed_logins() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
     store
-        .user_create("anna", &hash_password("right"), "default")
+        .user_create(&proofs::cluster(), &"anna".into(), &hash_password("right"), "default")
         .await
         .unwrap();
     let tasks = Tasks::new("test");
@@ -57,9 +58,9 @@ async fn lockout_applies_only_to_address_of_failed_logins() {
     );
 
     let anna = store.user_find("anna").await.unwrap().unwrap();
-    assert!(store.user_unlock(anna.id).await.unwrap());
+    assert!(store.user_unlock(&proofs::cluster(), anna.id).await.unwrap());
     assert!(
-        !store.user_unlock(anna.id).await.unwrap(),
+        !store.user_unlock(&proofs::cluster(), anna.id).await.unwrap(),
         "there is nothing left to unlock"
     );
     assert!(can_log_in("right", OTHER_ADDRESS).await);
@@ -79,7 +80,10 @@ async fn interrupted_logins_with_the_right_password_do_not_lock_the_user() {
     let database = TestDatabase::create().await;
     let store = database.store().await;
     let hash = hash_password("right");
-    store.user_create("anna", &hash, "default").await.unwrap();
+    store
+        .user_create(&proofs::cluster(), &"anna".into(), &hash, "default")
+        .await
+        .unwrap();
     let tasks = Tasks::new("test");
     let authenticator = Authenticator::new(store, &tasks, Vec::new());
     let headers = basic_auth_headers("anna", "right");
@@ -119,7 +123,10 @@ async fn unknown_user_can_retry_until_the_bootstrap_has_finished() {
     );
 
     let hash = hash_password("right");
-    store.user_create("first", &hash, "sys_admin").await.unwrap();
+    store
+        .user_create(&proofs::cluster(), &"first".into(), &hash, "sys_admin")
+        .await
+        .unwrap();
     bootstrap.send_replace(true);
     log_in("right").await.unwrap();
     let wrong = log_in("wrong").await;

@@ -7,6 +7,7 @@ use conclave_auth::{ApiToken, AuthError, Authenticator};
 use conclave_runtime::{StopReport, Tasks};
 use conclave_store::{NewToken, Resource, Store, TenantScope};
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use http::HeaderMap;
 
 const CLIENT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -15,14 +16,12 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 async fn create_token(store: &Store, expires_at: Option<&str>) -> ApiToken {
     let token = ApiToken::random();
     let new = NewToken {
-        execution: None,
         id: token.id().into(),
-        user: 0,
         secret_hash: token.secret_hash(),
         description: None,
         expires_at: expires_at.map(|at| at.parse().unwrap()),
     };
-    store.token_create(&new).await.unwrap();
+    store.token_create(&proofs::cluster().account(0), &new).await.unwrap();
     token
 }
 
@@ -60,7 +59,7 @@ async fn token_is_valid_until_deleted_or_expired() {
     let expired = create_token(&store, Some("2001-01-01T00:00:00Z")).await;
     assert_rejected(&expired.value(), "Token is expired").await;
 
-    store.token_delete(token.id(), None).await.unwrap();
+    store.token_revoke(&proofs::cluster(), token.id()).await.unwrap();
     assert_rejected(&token.value(), "token is not valid").await;
     assert_eq!(tasks.stop(TIMEOUT).await, StopReport::Clean);
 }

@@ -410,7 +410,7 @@ impl Storage for EvaluationCache<'_> {
     }
 
     fn sys(&self, entity: &str, property: &str) -> Result<PlanValue, BlueprintError> {
-        let found = match (entity, property) {
+        let found: &str = match (entity, property) {
             ("tenant", "name") => &self.facts.tenant,
             ("deployment", "id") => &self.facts.id,
             ("deployment", "name") => &self.facts.display_name,
@@ -418,6 +418,6 @@ impl Storage for EvaluationCache<'_> {
             ("deployment", "owner") => &self.facts.owner,
             _ => return Err(not_found("system property", &format!("{entity} {property}"))),
         };
-        Ok(found.as_str().into())
+        Ok(found.into())
     }
 }

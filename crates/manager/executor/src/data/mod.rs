@@ -18,6 +18,7 @@ use conclave_blueprint::functions::{
     EvaluationContext, MASK, evaluate, evaluate_capabilities, evaluate_outputs, not_found,
 };
 use conclave_blueprint::{BlueprintError, ErrorClass, Map as PlanMap, Text, Value as PlanValue};
+use conclave_model::DeploymentId;
 use conclave_operations::{NodeWithInstance, OperationCall};
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::InstanceRow;
@@ -151,7 +152,7 @@ impl DeploymentData {
         store: &Store,
         secrets: &Secrets,
         reader: TenantUser,
-        deployment: &str,
+        deployment: &DeploymentId,
         audience: Audience,
     ) -> Result<Self, StoreError> {
         let facts = store.deployment_info_get(&reader.tenant, deployment).await?;
@@ -471,10 +472,7 @@ impl DeploymentData {
                 DataKey::Instance(id) => instances.push(id),
                 DataKey::InstancesOf(node) => of_nodes.push(node),
                 DataKey::Secret(name) => {
-                    let row = self
-                        .store
-                        .secret_get(&self.reader.tenant, &self.reader.user, &name)
-                        .await?;
+                    let row = self.store.secret_get(&self.reader, &name.as_str().into()).await?;
                     if row.as_ref().is_some_and(|row| row.owner_if_protected().is_some()) {
                         cache.protected.insert(DataKey::Secret(name.clone()));
                     }
@@ -482,7 +480,11 @@ impl DeploymentData {
                     cache.secrets.insert(name, value);
                 }
                 DataKey::Group(id) => {
-                    let members = match self.store.deployment_group_members(&self.reader, &id).await {
+                    let members = match self
+                        .store
+                        .deployment_group_members(&self.reader, &id.as_str().into())
+                        .await
+                    {
                         Ok(members) => Ok(members),
                         Err(StoreError::NotFound(_)) => Err(not_found("deployment group", &id)),
                         Err(error) => return Err(error.into()),
@@ -514,7 +516,7 @@ impl DeploymentData {
             }
         }
         for (deployment, names) in capabilities {
-            let result = self.capabilities_of(&deployment, names).await?;
+            let result = self.capabilities_of(&deployment.as_str().into(), names).await?;
             cache.secrets_elsewhere.extend(result.secrets);
             let protected = result.protected.into_iter();
             cache
@@ -556,7 +558,7 @@ impl DeploymentData {
     /// to further deployments recursively.
     fn capabilities_of<'a>(
         &'a self,
-        deployment: &'a str,
+        deployment: &'a DeploymentId,
         names: Vec<String>,
     ) -> BoxFuture<'a, Result<EvaluatedCapabilities, StoreError>> {
         Box::pin(async move {

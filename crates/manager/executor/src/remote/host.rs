@@ -6,6 +6,7 @@ use conclave_agent_manager::AgentConfig;
 use conclave_agent_protocol::STOP_OPERATION;
 use conclave_auth::Permission;
 use conclave_auth::{Principal, new_secret, secret_hash};
+use conclave_model::{DeploymentId, TenantName, Username};
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::{Backoff, Shutdown};
 use conclave_store::{AgentRow, StoreError, TenantScope, TenantUser, retry_on_unavailable};
@@ -39,7 +40,7 @@ impl Executor {
         reader: &TenantUser,
         instance: &str,
         overrides: Option<&Value>,
-    ) -> Result<(String, AgentConfig), DataError> {
+    ) -> Result<(DeploymentId, AgentConfig), DataError> {
         let options = &self.inner.options;
         let scope = TenantScope::VisibleTo {
             tenants: vec![reader.tenant.clone()],
@@ -50,9 +51,9 @@ impl Executor {
         let host = row
             .host_id
             .as_deref()
-            .filter(|_| row.owner.tenant_name.0 == reader.tenant)
+            .filter(|_| row.owner.tenant_name == reader.tenant)
             .ok_or_else(missing)?;
-        let deployment = &*row.deployment_id;
+        let deployment = &row.deployment_id;
         let data = DeploymentData::load(
             &options.store,
             &options.secrets,
@@ -108,14 +109,14 @@ impl Attempt {
                     config.host()
                 )));
             };
-            if let Some(tenant) = tenant.filter(|tenant| *tenant != reader.tenant) {
-                if let Some(user) = self.user_without_rights_in(tenant).await? {
+            if let Some(tenant) = tenant.map(TenantName::from).filter(|tenant| *tenant != reader.tenant) {
+                if let Some(user) = self.user_without_rights_in(&tenant).await? {
                     return Ok(Err(format!(
                         "{user} can change this deployment, but is not permitted to run code in tenant {tenant}, \
                          which owns the proxy agent"
                     )));
                 }
-                tenant.clone_into(&mut reader.tenant);
+                reader.tenant = tenant;
             }
             next.clone_into(&mut instance);
         }
@@ -124,7 +125,7 @@ impl Attempt {
 
     /// Returns a user who can choose what this execution runs and where, and who may not run code in `tenant`. The
     /// rights of the user who started it are not enough, because other members write its blueprint and properties.
-    async fn user_without_rights_in(&self, tenant: &str) -> Result<Option<String>, StoreError> {
+    async fn user_without_rights_in(&self, tenant: &TenantName) -> Result<Option<Username>, StoreError> {
         let store = self.executor.store();
         let mut users = store.tenant_users(&self.claim.tenant).await?;
         users.extend(store.user_find(&self.claim.creator).await?);

@@ -92,7 +92,7 @@ impl Executor {
                     runtime_properties: Some(properties.into()),
                     ..InstancePatch::default()
                 };
-                json!(store.node_instance_update(&attempt.claim.tenant, &id, &patch).await?)
+                json!(store.node_instance_update(&attempt.claim, &id.into(), &patch).await?)
             }
             TaskRequest::Wagons(package) => {
                 let uploads = store.plugins_usable(&attempt.claim.tenant, Some(&package)).await?;

@@ -8,7 +8,7 @@ mod preview;
 use std::collections::HashSet;
 
 use conclave_auth::{new_secret, secret_hash};
-use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, StartUpdate};
+use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, DeploymentId, StartUpdate};
 use conclave_store::WritableResource;
 use conclave_store::{DeploymentRows, NewExecution, NewUpdate, SideEffects, StoreError, TenantUser};
 use conclave_types::ExecutionId;
@@ -29,10 +29,8 @@ use crate::run::{Run, StopReason, UPDATE};
 pub struct UpdateDeploymentRequest {
     /// The requesting user, in the deployment's tenant.
     pub reader: TenantUser,
-    /// The user's database ID.
-    pub creator: i32,
     /// The deployment's ID.
-    pub deployment: String,
+    pub deployment: DeploymentId,
     /// The workflow's parameters. If `blueprint_id` is null, the deployment keeps its blueprint.
     pub parameters: StartUpdate,
     /// The update of plugins that this update is part of. It provides the new plan.
@@ -68,7 +66,7 @@ impl Executor {
             Some(id) => store.plugins_update_plan_get(id).await?,
             None => store.blueprint_plan_get(&reader.tenant, blueprint).await?,
         };
-        let secrets = store.secret_keys(&reader.tenant, &reader.user).await?;
+        let secrets = store.secret_keys(reader).await?;
         Self::plan_update_of(rows, declared, request.parameters.clone(), secrets).await
     }
 
@@ -93,7 +91,7 @@ impl Executor {
     /// [`StoreError::Conflict`] if another execution of the deployment is active.
     pub async fn update_create(
         &self,
-        target: &WritableResource,
+        target: &WritableResource<DeploymentId>,
         request: &UpdateDeploymentRequest,
         plan: UpdatePlan,
         side_effects: SideEffects,
@@ -104,9 +102,7 @@ impl Executor {
         settings.update_plugins.get_or_insert(true);
         let new = NewUpdate {
             id: format!("{deployment}-{}", Uuid::new_v4()),
-            tenant: tenant.clone(),
-            deployment: deployment.clone(),
-            creator: request.creator,
+            deployment: target.clone(),
             new_blueprint: settings
                 .blueprint_id
                 .get_or_insert(current.blueprint_id.clone())
@@ -131,7 +127,7 @@ impl Executor {
             deployment: target.clone(),
             workflow: UPDATE.into(),
             parameters,
-            creator: request.creator,
+            creator: target.user_id(),
             is_dry_run: false,
             allow_custom_parameters: true,
             force: false,
@@ -180,7 +176,6 @@ impl Run {
                         tenant: claim.tenant.clone(),
                         user: claim.creator.clone(),
                     },
-                    creator: 0,
                     deployment: claim.deployment.clone(),
                     parameters: stored.settings,
                     plugins_update: stored.plugins_update_id,

@@ -101,10 +101,9 @@ impl Executor {
                     }
                 }
                 PluginsUpdateAction::Cancel(executions) => {
-                    for (deployment, id) in executions {
-                        let tenant = deployment.other_tenant.as_ref().unwrap_or(&update.reader.tenant);
+                    for (_, id) in executions {
                         // Any other error means that the execution is already ending or has ended.
-                        if let Err(StartError::Store(error)) = self.cancel(tenant, id, "cancel").await {
+                        if let Err(StartError::Store(error)) = self.cancel(&update, id, "cancel").await {
                             return Err(error);
                         }
                     }
@@ -142,11 +141,10 @@ impl Executor {
                 tenant: tenant.clone(),
                 user: update.reader.user.clone(),
             },
-            creator: update.creator,
             deployment: deployment.id.clone(),
             // A plugin update does not install or uninstall any instance.
             parameters: StartUpdate {
-                blueprint_id: Some(update.blueprint.clone().into()),
+                blueprint_id: Some(update.blueprint.clone()),
                 skip_install: true,
                 skip_uninstall: true,
                 skip_reinstall: true,
@@ -170,7 +168,7 @@ impl Executor {
             Err(UpdateError::Store(error)) if error.is_transient() => Err(error),
             Err(error) => {
                 self.store()
-                    .plugins_update_reject(update.id, tenant, &deployment.id, &error.to_string())
+                    .plugins_update_reject(update, tenant, &deployment.id, &error.to_string())
                     .await
             }
         }
@@ -209,7 +207,7 @@ mod tests {
     fn update(status: ExecutionStatus, parts: &[DeploymentPluginsState]) -> ActivePluginsUpdate {
         let target = |at: usize| PluginsUpdateTarget {
             other_tenant: None,
-            id: format!("d{at}"),
+            id: format!("d{at}").into(),
         };
         let parts = parts.iter().enumerate().map(|(at, state)| (target(at), state.clone()));
         ActivePluginsUpdate {

@@ -88,7 +88,10 @@ async fn truncate(session: &Session, request: AuditQuery) -> Result<DeletedAudit
             Error::bad_request("before is missing: it gives the time up to which records are deleted").with_status(422),
         );
     }
-    let deleted = session.store.audit_truncate(&list_query(request)?).await?;
+    let deleted = session
+        .store
+        .audit_truncate(&session.writable_cluster()?, &list_query(request)?)
+        .await?;
     Ok(DeletedAuditEntries { deleted })
 }
 

@@ -64,7 +64,7 @@ async fn maintenance(session: &Session) -> Result<Maintenance> {
 async fn set_maintenance(session: &Session, is_active: bool) -> Result<Rendered<Maintenance>> {
     let changed = match session
         .store
-        .maintenance_set(is_active.then(|| session.username()))
+        .maintenance_set(&session.writable_cluster()?, is_active)
         .await?
     {
         true => Some(maintenance(session).await?),

@@ -116,7 +116,8 @@ async fn tenants(session: &Session, options: GetData, mut selection: Selection<T
         session.authorize(conclave_auth::Permission::TenantListGetData)?;
     }
     if !session.principal.is_sys_admin() {
-        selection.query.equal.push(("name".into(), session.principal.tenants()));
+        let names = session.principal.tenants().into_iter().map(|tenant| tenant.0);
+        selection.query.equal.push(("name".into(), names.collect()));
     }
     list_with_data(session, options, selection).await
 }

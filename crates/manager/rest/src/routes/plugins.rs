@@ -35,7 +35,7 @@ pub(super) fn routes() -> Vec<Route> {
             Session::plugin_install(id: Path, request: Body).errors(&[ErrorCode::UnknownAction]);
         /// Stores the state of a plugin on one manager or agent.
         PUT "/plugins/{id}", Access::Handler(PluginUpload, "not for executions") =>
-            Session::plugin_state_set(id: Path, report: Body).precondition(Session::authorize_plugin_state);
+            Session::plugin_state_set(id: Path, report: Body).precondition(may_report_state);
         /// Downloads the wagon of a plugin.
         GET "/plugins/{id}/archive", PluginDownload => archive(id: Path, options: Query);
         /// Downloads the YAML file of a plugin.
@@ -54,6 +54,10 @@ pub(super) fn routes() -> Vec<Route> {
         /// Returns an update of plugins. It does nothing else, because the managers finalize it.
         POST "/plugins-updates/{id}/update/finalize", PluginsUpdateCreate => Session::get<PluginsUpdate>(id: Path);
     }
+}
+
+fn may_report_state(session: &Session) -> Result<()> {
+    session.authorize_plugin_state().map(drop)
 }
 
 async fn upload(

@@ -97,7 +97,7 @@ impl Keys {
             };
             let associated_data = EncryptedValueLocation {
                 kind: field_kind,
-                tenant: tenant.clone(),
+                tenant: tenant.as_str().into(),
                 name: name.clone(),
             };
             object[field] = format!(

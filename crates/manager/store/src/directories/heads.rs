@@ -1,10 +1,12 @@
 //! The current and earlier versions of each deployment's directories.
 
 use conclave_attempts::{CommitVerdict, Position, check_commit};
+use conclave_model::{DeploymentId, TenantName};
 use serde_json::Value;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
+use crate::authority::Bookkeeping;
 use crate::remote_tasks::STORE_REPLY;
 use crate::{DumpReader, Store, StoreError};
 
@@ -16,7 +18,7 @@ const SELECT_HEADS: &str = "SELECT h.*, (last_commits ->> $1)::uuid AS last_comm
 pub struct DirectoryHead {
     /// The deployment's row ID.
     pub deployment: i64,
-    pub tenant: String,
+    pub tenant: TenantName,
     pub id: String,
     pub tree: Value,
     /// The number under which users see the version.
@@ -67,8 +69,8 @@ impl Store {
     pub async fn directory_head(
         &self,
         node: &str,
-        tenant: &str,
-        id: &str,
+        tenant: &TenantName,
+        id: &DeploymentId,
     ) -> Result<Option<DirectoryHead>, StoreError> {
         let sql = format!("{SELECT_HEADS} WHERE tenant = $2 AND id = $3");
         let row = self.client().await?.read_opt(&sql, &[&node, &tenant, &id]).await?;
@@ -76,7 +78,7 @@ impl Store {
     }
 
     /// Returns the heads of one tenant's deployments, or of all.
-    pub async fn directory_heads(&self, tenant: Option<&str>) -> Result<Vec<DirectoryHead>, StoreError> {
+    pub async fn directory_heads(&self, tenant: Option<&TenantName>) -> Result<Vec<DirectoryHead>, StoreError> {
         let sql = format!("{SELECT_HEADS} WHERE $2::text IS NULL OR tenant = $2");
         let rows = self.client().await?.read(&sql, &[&"", &tenant]).await?;
         Ok(rows.iter().map(head).collect())
@@ -92,7 +94,11 @@ impl Store {
     /// Makes every commit that is still in transit outdated.
     pub async fn directory_settle(&self, deployment: i64) -> Result<(), StoreError> {
         let sql = "UPDATE directories.heads SET revision = revision + 1 WHERE deployment = $1";
-        self.client().await?.write(sql, &[&deployment]).await.map(drop)
+        self.writer(&Bookkeeping)
+            .await?
+            .write(sql, &[&deployment])
+            .await
+            .map(drop)
     }
 
     /// Commits a version and its operation's result in one transaction. Returns the version's number.
@@ -100,7 +106,7 @@ impl Store {
         &self,
         commit: &DirectoryCommit<'_>,
     ) -> Result<Result<i64, CommitVerdict>, StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         let mut is_authorized = true;
         if let Some(lease) = &commit.lease {
@@ -154,7 +160,7 @@ impl Store {
 
     /// Records that `node` keeps directories in the database. Returns whether some of the `members` may not.
     pub async fn directories_announce(&self, node: &str, members: &[String]) -> Result<bool, StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let sql = "UPDATE directories.state SET upgraded_nodes = array_append(array_remove(upgraded_nodes, $1), $1),
                 is_mirrored = NOT array_append(upgraded_nodes, $1) @> $2
             WHERE is_mirrored AND ($1::text <> ALL(upgraded_nodes) OR upgraded_nodes @> $2)";

@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 use conclave_attempts::{Admission, Applicant, Holder, LeaseTimes, LeaseWatch, admit};
+use conclave_model::TenantName;
 use conclave_types::ExecutionId;
 use tokio_postgres::Row;
 
+use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
 
@@ -116,7 +118,7 @@ impl Store {
             ..
         } = request;
         let execution = &request.execution.0;
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         if client
             .write(JOIN_HOLDER, &[deployment, execution, token_hash, node, owner_epoch])
             .await?
@@ -146,7 +148,7 @@ impl Store {
     }
 
     /// Waits until the operations of a deployment's ended executions have stopped, or their leases have expired.
-    pub(crate) async fn directory_wait_for_stopping(&self, tenant: &str, id: &str) -> Result<(), StoreError> {
+    pub(crate) async fn directory_wait_for_stopping(&self, tenant: &TenantName, id: &str) -> Result<(), StoreError> {
         let sql = "SELECT sum(l.renewals + coalesce(t.renewals, 0))::bigint
             FROM directories.heads h JOIN directories.leases l USING (deployment)
                 LEFT JOIN remote_tasks t ON t.token_hash = l.token_hash
@@ -175,24 +177,37 @@ impl Store {
             SELECT t.token_hash, e.deployment_row_id, e.id, t.worker
             FROM remote_tasks t JOIN executions e ON e.id = t.execution_id
             WHERE t.token_hash = $1 AND t.reply IS NULL FOR SHARE OF t ON CONFLICT DO NOTHING";
-        self.client().await?.write(sql, &[&token_hash]).await.map(drop)
+        self.writer(&Bookkeeping)
+            .await?
+            .write(sql, &[&token_hash])
+            .await
+            .map(drop)
     }
 
     /// Renews leases, and returns how many of them exist.
     pub async fn directory_renew(&self, token_hashes: &[String]) -> Result<usize, StoreError> {
         let sql = "UPDATE directories.leases SET renewals = renewals + 1 WHERE token_hash IN (
             SELECT token_hash FROM directories.leases WHERE token_hash = ANY($1) ORDER BY 1 FOR UPDATE) RETURNING 1";
-        Ok(self.client().await?.write_rows(sql, &[&token_hashes]).await?.len())
+        Ok(self
+            .writer(&Bookkeeping)
+            .await?
+            .write_rows(sql, &[&token_hashes])
+            .await?
+            .len())
     }
 
     /// Ends the lease of an attempt that has no processes and nothing left to store.
     pub async fn directory_release(&self, token_hash: &str) -> Result<(), StoreError> {
-        self.client().await?.write(RELEASE, &[&token_hash]).await.map(drop)
+        self.writer(&Bookkeeping)
+            .await?
+            .write(RELEASE, &[&token_hash])
+            .await
+            .map(drop)
     }
 
     /// Revokes a lease unless it was renewed since it was read, and closes its task with `reply`.
     pub async fn directory_revoke(&self, lease: &DirectoryLease, reply: &str) -> Result<(), StoreError> {
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         if lock(&transaction, &lease.token_hash).await? != Some(lease.renewals) {
             return Ok(());

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use conclave_attempts::oldest_valid_epoch;
 use serde_json::Value;
 
+use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// An object with either its content or its place in a pack.
@@ -41,7 +42,7 @@ impl Store {
     /// Protects objects from garbage collection. Returns those that exist, each with its pack.
     pub async fn objects_reserve(&self, hashes: &[&[u8]]) -> Result<HashMap<Vec<u8>, Option<String>>, StoreError> {
         let epoch = self.objects_epoch().await?;
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let touch = "UPDATE directories.objects SET epoch = $2 WHERE hash IN (
             SELECT hash FROM directories.objects WHERE hash = ANY($1) AND epoch < $2 ORDER BY hash FOR UPDATE)";
         client.write(touch, &[&hashes, &epoch]).await?;
@@ -60,7 +61,7 @@ impl Store {
         let packs = Vec::from_iter(objects.iter().map(|object| &object.pack));
         let starts = Vec::from_iter(objects.iter().map(|object| object.start));
         let lengths = Vec::from_iter(objects.iter().map(|object| object.length));
-        let mut client = self.client().await?;
+        let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         let epoch: i64 = transaction
             .read_one("SELECT epoch FROM directories.state FOR SHARE", &[])
@@ -86,13 +87,18 @@ impl Store {
     pub async fn collection_start(&self) -> Result<Option<i64>, StoreError> {
         let sql = "UPDATE directories.state SET epoch = epoch + 1, collected_at = now()
             WHERE collected_at NOT BETWEEN now() - interval '1 hour' AND now() + interval '1 hour' RETURNING epoch";
-        Ok(self.client().await?.write_opt(sql, &[]).await?.map(|row| row.get(0)))
+        Ok(self
+            .writer(&Bookkeeping)
+            .await?
+            .write_opt(sql, &[])
+            .await?
+            .map(|row| row.get(0)))
     }
 
     /// Deletes expired versions, and returns the trees that must stay. A version stays for an hour after it was
     /// replaced, for its readers. The last 50 that are not checkpoints stay for 30 days.
     pub async fn collection_roots(&self) -> Result<Vec<Value>, StoreError> {
-        let client = self.client().await?;
+        let client = self.writer(&Bookkeeping).await?;
         let expire = "DELETE FROM directories.versions v USING (
                 SELECT version, lag(created_at) OVER newest_first AS replaced_at,
                     count(*) FILTER (WHERE NOT is_checkpoint) OVER newest_first AS place
@@ -116,7 +122,7 @@ impl Store {
     pub async fn objects_delete(&self, epoch: i64, hashes: &[Vec<u8>]) -> Result<u64, StoreError> {
         let sql = "DELETE FROM directories.objects WHERE hash IN (
             SELECT hash FROM directories.objects WHERE epoch < $1 AND hash = ANY($2) FOR UPDATE SKIP LOCKED)";
-        self.client().await?.write(sql, &[&epoch, &hashes]).await
+        self.writer(&Bookkeeping).await?.write(sql, &[&epoch, &hashes]).await
     }
 
     /// Returns the number of bytes that objects use in each pack.

@@ -3,28 +3,39 @@
 use jiff::Timestamp;
 
 use super::{ListQuery, Resource, classify_query_error, conditions};
-use crate::{Store, StoreError};
+use crate::{Authority, Store, StoreError, WritableCluster, WritableScope};
 
 impl Store {
     /// Deletes the events and logs that match a query, ignoring its pagination. Returns the number deleted.
     ///
     /// # Errors
     /// [`StoreError::BadQuery`] if the query uses an unsupported field.
-    pub async fn events_delete(&self, query: &ListQuery) -> Result<u64, StoreError> {
-        self.remove(Resource::EVENTS, ("storage_id", "_storage_id"), query)
-            .await
+    pub async fn events_delete(&self, scope: &WritableScope, query: &ListQuery) -> Result<u64, StoreError> {
+        self.remove(
+            scope,
+            Resource::EVENTS,
+            ("storage_id", "_storage_id"),
+            &within(scope, query),
+        )
+        .await
     }
 
     /// Deletes the audit log records that match a query, ignoring its pagination. Returns the number deleted.
     ///
     /// # Errors
     /// Fails like [`Store::events_delete`].
-    pub async fn audit_truncate(&self, query: &ListQuery) -> Result<u64, StoreError> {
-        self.remove(Resource::AUDIT_LOG, ("id", "id"), query).await
+    pub async fn audit_truncate(&self, cluster: &WritableCluster, query: &ListQuery) -> Result<u64, StoreError> {
+        self.remove(cluster, Resource::AUDIT_LOG, ("id", "id"), query).await
     }
 
     /// Deletes the rows that match a query. `key` is the name of the key column in the table and in the view.
-    async fn remove(&self, resource: Resource, key: (&str, &str), query: &ListQuery) -> Result<u64, StoreError> {
+    async fn remove(
+        &self,
+        by: &dyn Authority,
+        resource: Resource,
+        key: (&str, &str),
+        query: &ListQuery,
+    ) -> Result<u64, StoreError> {
         let conditions = conditions(resource, query)?;
         let sql = format!(
             "DELETE FROM {} WHERE {} IN (SELECT {} FROM {}{})",
@@ -34,7 +45,7 @@ impl Store {
             resource.view(),
             conditions.where_clause()
         );
-        let client = self.client().await?;
+        let client = self.writer(by).await?;
         client
             .execute(&sql, &conditions.parameters())
             .await
@@ -49,10 +60,12 @@ impl Store {
     /// [`StoreError::BadQuery`] if the query uses an unsupported field.
     pub async fn executions_delete(
         &self,
+        scope: &WritableScope,
         query: &ListQuery,
         until: Option<Timestamp>,
         keep: i32,
     ) -> Result<u64, StoreError> {
+        let query = &within(scope, query);
         let mut conditions = conditions(Resource::EXECUTIONS, query)?;
         let (until, keep) = (conditions.bind(until), conditions.bind(i64::from(keep)));
         let sql = format!(
@@ -67,10 +80,17 @@ impl Store {
                 ORDER BY e.created_at DESC, e.id OFFSET ${keep})",
             conditions.where_clause()
         );
-        let client = self.client().await?;
+        let client = self.writer(scope).await?;
         client
             .execute(&sql, &conditions.parameters())
             .await
             .map_err(classify_query_error)
     }
+}
+
+/// Returns the query with the authorized scope in place of its own.
+fn within(scope: &WritableScope, query: &ListQuery) -> ListQuery {
+    let mut query = query.clone();
+    query.scope = scope.0.clone();
+    query
 }

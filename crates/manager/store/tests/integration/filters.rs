@@ -1,10 +1,11 @@
 //! Tests filter rules and saved filters against a real PostgreSQL server.
 
 use conclave_store::{
-    FilterRule, LabelOperator, ListQuery, NewBlueprint, NewFilter, Operator, Resource, StoreError, TenantScope,
-    TenantUser, Visibility,
+    FilterKey, FilterRule, LabelOperator, ListQuery, NewBlueprint, NewFilter, Operator, Resource, StoreError,
+    TenantScope, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use conclave_types::ExecutionId;
 use serde_json::json;
 use uuid::Uuid;
@@ -29,10 +30,9 @@ async fn rules_filter_by_labels_and_fields() {
         ("c", json!([label("tier", "roses")])),
     ] {
         let blueprint = NewBlueprint {
-            tenant: TENANT.into(),
+            tenant: proofs::tenant(TENANT),
             id: id.into(),
             visibility: Visibility::TENANT,
-            creator: 0,
             main_file_name: "blueprint.yaml".into(),
             description: None,
             plan: Ok(json!({})),
@@ -83,11 +83,10 @@ async fn filter_update_replaces_only_rules_of_the_same_type() {
     let store = server.store().await;
     let rule = |kind: &str, key: &str| json!({"key": key, "values": ["x"], "operator": "any_of", "type": kind});
     let new = NewFilter {
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         id: "mine".into(),
         visibility: Visibility::PRIVATE,
         rules: json!([rule("label", "a"), rule("attribute", "id")]),
-        creator: 0,
     };
     let kind = Resource::DEPLOYMENTS_FILTERS;
     store.filter_create(kind, &new).await.unwrap();
@@ -96,7 +95,11 @@ async fn filter_update_replaces_only_rules_of_the_same_type() {
         Err(StoreError::Conflict(_))
     ));
     store.filter_create(Resource::BLUEPRINTS_FILTERS, &new).await.unwrap();
-    let mine = store.writable_resource(&admin(), kind, "mine").await.unwrap();
+    let key = FilterKey {
+        filters: kind,
+        id: "mine".into(),
+    };
+    let mine = store.writable_resource(proofs::tenant(TENANT), &key).await.unwrap();
     let labels = json!([rule("label", "b"), rule("label", "c")]);
     store.filter_update(&mine, Some(&labels), None).await.unwrap();
     store

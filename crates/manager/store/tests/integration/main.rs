@@ -14,12 +14,3 @@ mod request_transactions;
 mod snapshots;
 mod visibility;
 mod waiting;
-
-/// Returns the proof that the administrator may start executions on a deployment.
-fn writable_deployment(tenant: &str, id: &str) -> conclave_store::WritableResource {
-    let reader = conclave_store::TenantUser {
-        tenant: tenant.into(),
-        user: "admin".into(),
-    };
-    conclave_store::WritableResource::unchecked(&reader, conclave_store::Resource::DEPLOYMENTS, id)
-}

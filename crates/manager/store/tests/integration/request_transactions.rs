@@ -5,6 +5,7 @@ use std::time::Duration;
 use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{NewSecret, StoreError, Visibility};
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use tokio::sync::oneshot;
 
 #[tokio::test]
@@ -13,16 +14,16 @@ async fn failed_request_rolls_back_nested_requests() {
     let store = database.store().await;
     let (sender, outcome) = oneshot::channel();
     let request = async {
-        request_transaction::run(Box::pin(store.tenant_create("first"))).await?;
+        request_transaction::run(Box::pin(store.tenant_create(&proofs::cluster(), &"first".into()))).await?;
         request_transaction::after_end(|outcome| async move { sender.send(outcome).unwrap() }).await;
-        assert!(store.tenant_exists("first").await?);
-        assert!(!request_transaction::outside(store.tenant_exists("first")).await?);
-        store.tenant_create("first").await
+        assert!(store.tenant_exists(&"first".into()).await?);
+        assert!(!request_transaction::outside(store.tenant_exists(&"first".into())).await?);
+        store.tenant_create(&proofs::cluster(), &"first".into()).await
     };
     let result = request_transaction::run(Box::pin(request)).await;
     assert!(matches!(result, Err(StoreError::Conflict(_))), "{result:?}");
     assert_eq!(outcome.await, Ok(Outcome::RolledBack));
-    assert!(!store.tenant_exists("first").await.unwrap());
+    assert!(!store.tenant_exists(&"first".into()).await.unwrap());
 }
 
 #[tokio::test]
@@ -31,7 +32,7 @@ async fn dropped_request_rolls_back_and_releases_its_connection() {
     let store = database.store().await;
     let (sender, written) = oneshot::channel();
     let request = async {
-        store.tenant_create("first").await?;
+        store.tenant_create(&proofs::cluster(), &"first".into()).await?;
         sender.send(()).unwrap();
         std::future::pending::<Result<(), StoreError>>().await
     };
@@ -40,7 +41,7 @@ async fn dropped_request_rolls_back_and_releases_its_connection() {
         written = written => written.unwrap(),
     }
     assert!(store.is_idle());
-    store.tenant_create("first").await.unwrap();
+    store.tenant_create(&proofs::cluster(), &"first".into()).await.unwrap();
 }
 
 #[tokio::test]
@@ -49,19 +50,19 @@ async fn uncommitted_global_resource_reserves_its_id_in_other_tenants() {
     let database = TestDatabase::create().await;
     let store = database.store().await;
     store.admin_bootstrap("hash").await.unwrap();
-    store.tenant_create("other").await.unwrap();
-    let secret = |tenant: &str, visibility| NewSecret {
-        tenant: tenant.to_owned(),
-        key: "key".to_owned(),
+    store.tenant_create(&proofs::cluster(), &"other".into()).await.unwrap();
+    let secret = |visibility| NewSecret {
+        key: "key".into(),
         value: Some(vec![1]),
         visibility,
         ..NewSecret::default()
     };
-    let local = secret("other", Visibility::TENANT);
-    let mut competitor = Box::pin(request_transaction::outside(store.secret_create(&local)));
+    let local = secret(Visibility::TENANT);
+    let other = proofs::tenant("other");
+    let mut competitor = Box::pin(request_transaction::outside(store.secret_create(&other, &local)));
     let request = async {
         store
-            .secret_create(&secret("default_tenant", Visibility::global()))
+            .secret_create(&proofs::tenant("default_tenant"), &secret(Visibility::global()))
             .await?;
         let waited = tokio::time::timeout(Duration::from_millis(300), &mut competitor).await;
         assert!(waited.is_err(), "{waited:?}");
@@ -77,14 +78,14 @@ async fn blocked_requests_leave_connections_for_other_work() {
     let store = database.store().await;
     let written = tokio::sync::Notify::new();
     let request = || async {
-        store.tenant_create("first").await?;
+        store.tenant_create(&proofs::cluster(), &"first".into()).await?;
         written.notify_one();
         std::future::pending::<Result<(), StoreError>>().await
     };
     let requests = (0..20).map(|_| request_transaction::run(Box::pin(request())));
     let other_work = async {
         written.notified().await;
-        store.tenant_create("second").await
+        store.tenant_create(&proofs::cluster(), &"second".into()).await
     };
     tokio::select! {
         result = futures::future::try_join_all(requests) => panic!("a request ended: {result:?}"),
@@ -98,8 +99,8 @@ async fn name_is_not_reused_before_its_files_are_removed() {
     let store = database.store().await;
     let files = conclave_store::ResourceWithFiles::Tenant { id: "first".to_owned() };
     let cleanup = store.file_cleanup_create(files, Duration::ZERO).await.unwrap();
-    let rejected = store.tenant_create("first").await;
+    let rejected = store.tenant_create(&proofs::cluster(), &"first".into()).await;
     assert!(matches!(rejected, Err(StoreError::Unavailable(_))), "{rejected:?}");
     store.file_cleanup_delete(cleanup.id).await.unwrap();
-    store.tenant_create("first").await.unwrap();
+    store.tenant_create(&proofs::cluster(), &"first".into()).await.unwrap();
 }

@@ -1,10 +1,12 @@
 //! Tests dumping and restoring the database against a real PostgreSQL server.
 
+use conclave_model::SnapshotId;
 use conclave_store::{
     ListQuery, NewBlueprint, NewDeployment, NewExecution, NewSnapshot, NewSnapshotJob, Resource, SnapshotJob,
     SnapshotTask, Store, StoreError, TableRows, TenantScope, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
@@ -21,10 +23,9 @@ fn admin() -> TenantUser {
 
 async fn blueprint(store: &Store, id: &str) {
     let new = NewBlueprint {
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         id: id.into(),
         visibility: Visibility::TENANT,
-        creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: Some("a\tb\\c\nd".into()),
         plan: Ok(json!({"nodes": []})),
@@ -36,7 +37,7 @@ async fn blueprint(store: &Store, id: &str) {
 
 async fn deployment(store: &Store) {
     let new = NewDeployment {
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         id: "dep".into(),
         display_name: "dep".into(),
         blueprint: "first".into(),
@@ -67,7 +68,7 @@ async fn execution(store: &Store) -> ExecutionId {
     let id = ExecutionId(Uuid::now_v7());
     let new = NewExecution {
         id,
-        deployment: crate::writable_deployment(TENANT, "dep"),
+        deployment: proofs::object(TENANT, "dep"),
         workflow: "install".into(),
         parameters: json!({}),
         creator: 0,
@@ -157,28 +158,45 @@ async fn database_restore_is_atomic() {
 
     let new = NewSnapshot {
         id: "s".into(),
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         visibility: Visibility::TENANT,
-        creator: "admin".into(),
     };
     store.snapshot_create(&new, None).await.unwrap();
-    store.snapshot_upload_finish(&new.id).await.unwrap();
+    store.snapshot_upload_finish(&new).await.unwrap();
     let rejected = |outcome: Result<(), StoreError>, reason: &str| match outcome {
         Err(StoreError::Illegal(text)) => assert!(text.contains(reason), "{text}"),
         other => panic!("{reason}: {other:?}"),
     };
     let restore_job = new_job();
-    rejected(store.snapshot_restore("s", true, &restore_job).await, "(install)");
+    rejected(
+        store
+            .snapshot_restore(&proofs::cluster(), &"s".into(), true, &restore_job)
+            .await,
+        "(install)",
+    );
     store
         .execution_finish(&claim, ExecutionStatus::Terminated, None, &[])
         .await
         .unwrap();
-    rejected(store.snapshot_restore("s", false, &restore_job).await, "--force");
-    store.snapshot_restore("s", true, &restore_job).await.unwrap();
+    rejected(
+        store
+            .snapshot_restore(&proofs::cluster(), &"s".into(), false, &restore_job)
+            .await,
+        "--force",
+    );
+    store
+        .snapshot_restore(&proofs::cluster(), &"s".into(), true, &restore_job)
+        .await
+        .unwrap();
     assert!(store.request_preconditions(None).await.unwrap().is_restoring);
-    rejected(store.snapshot_restore("s", true, &new_job()).await, "restore_snapshot");
+    rejected(
+        store
+            .snapshot_restore(&proofs::cluster(), &"s".into(), true, &new_job())
+            .await,
+        "restore_snapshot",
+    );
     let own = store
-        .writable_resource(&admin(), Resource::SNAPSHOTS, "s")
+        .writable_resource(proofs::tenant(TENANT), &SnapshotId::from("s"))
         .await
         .unwrap();
     assert!(matches!(store.snapshot_delete(&own).await, Err(StoreError::InUse(_))));
@@ -206,7 +224,7 @@ async fn database_restore_is_atomic() {
     assert_eq!(ids(&store).await, ["first"]);
     assert!(store.snapshot_is_loaded(&job).await.unwrap());
     // The execution that was running has failed, and its former owner is fenced.
-    let row = store.execution_get(TENANT, running).await.unwrap();
+    let row = store.execution_get(&TENANT.into(), running).await.unwrap();
     assert_eq!(row.status, ExecutionStatus::Failed);
     let late = store.execution_begin(&claim, &[]).await;
     assert!(matches!(late, Err(StoreError::Fenced(_))), "{late:?}");
@@ -229,9 +247,8 @@ async fn snapshot_is_created_by_one_manager() {
     let store = server.store().await;
     let new = NewSnapshot {
         id: "s".into(),
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         visibility: Visibility::TENANT,
-        creator: "admin".into(),
     };
     store.snapshot_create(&new, Some(&new_job())).await.unwrap();
     let duplicate = store.snapshot_create(&new, None).await;

@@ -1,12 +1,14 @@
 //! Tests access control against a real PostgreSQL server, with objects of all three visibilities and users of the same
 //! and of another tenant.
 
+use conclave_model::{BlueprintId, DeploymentId, SecretKey, SiteName};
 use conclave_store::{
     GroupChange, GroupMembers, ListQuery, Member, NestedItem, NewBlueprint, NewDeployment, NewExecution, NewInstance,
     NewNode, NewProvider, NewSecret, NewSite, Resource, SiteChange, Store, StoreError, TenantScope, TenantUser,
-    Visibility,
+    Visibility, WritableTenant,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -26,10 +28,14 @@ fn reader(tenant: &str, user: &str) -> TenantUser {
     }
 }
 
+async fn member(store: &Store, tenant: &str, user: &str) -> WritableTenant {
+    proofs::tenant_of_user(tenant, user, store.user_id(user).await.unwrap())
+}
+
 async fn store(server: &TestDatabase) -> Store {
     let store = server.store().await;
     for tenant in [NORTH, SOUTH] {
-        store.tenant_create(tenant).await.unwrap();
+        store.tenant_create(&proofs::cluster(), &tenant.into()).await.unwrap();
     }
     for (user, system, tenant, role) in [
         ("anna", "default", NORTH, "user"),
@@ -38,15 +44,30 @@ async fn store(server: &TestDatabase) -> Store {
         ("sue", "default", SOUTH, "manager"),
         ("root", "sys_admin", NORTH, "viewer"),
     ] {
-        store.user_create(user, "hash", system).await.unwrap();
-        store.member_add(tenant, Member::User(user), role).await.unwrap();
+        store
+            .user_create(&proofs::cluster(), &user.into(), "hash", system)
+            .await
+            .unwrap();
+        store
+            .member_add(&proofs::tenant(tenant), Member::User(&user.into()), role)
+            .await
+            .unwrap();
     }
     // Gil is a manager only through a group.
-    store.user_create("gil", "hash", "default").await.unwrap();
-    store.user_group_create("managers", "default", None).await.unwrap();
-    store.user_group_add("managers", "gil").await.unwrap();
     store
-        .member_add(NORTH, Member::Group("managers"), "manager")
+        .user_create(&proofs::cluster(), &"gil".into(), "hash", "default")
+        .await
+        .unwrap();
+    store
+        .user_group_create(&proofs::cluster(), &"managers".into(), "default", None)
+        .await
+        .unwrap();
+    store
+        .user_group_add(&proofs::cluster(), &"managers".into(), &"gil".into())
+        .await
+        .unwrap();
+    store
+        .member_add(&proofs::tenant(NORTH), Member::Group(&"managers".into()), "manager")
         .await
         .unwrap();
     store
@@ -54,10 +75,9 @@ async fn store(server: &TestDatabase) -> Store {
 
 fn blueprint(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> NewBlueprint {
     NewBlueprint {
-        tenant: tenant.into(),
+        tenant: proofs::tenant_of_user(tenant, "anna", creator),
         id: id.into(),
         visibility,
-        creator,
         main_file_name: "blueprint.yaml".into(),
         description: None,
         plan: Ok(json!({"nodes": []})),
@@ -88,7 +108,7 @@ fn deployment(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> N
         scaling_groups: json!([]),
     };
     NewDeployment {
-        tenant: tenant.into(),
+        tenant: proofs::tenant(tenant),
         id: id.into(),
         display_name: id.into(),
         blueprint: id.into(),
@@ -116,17 +136,17 @@ fn deployment(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> N
 
 fn site(tenant: &str, name: &str, visibility: Visibility, creator: i32) -> NewSite {
     NewSite {
-        tenant: tenant.into(),
+        tenant: proofs::tenant_of_user(tenant, "anna", creator),
         name: name.into(),
         location: Some((32.5, 34.0)),
         visibility,
-        creator,
     }
 }
 
 /// Creates Anna's resources with one visibility, each named after that visibility.
 async fn create_resources(store: &Store, anna: i32, visibility: Visibility) {
     let id = visibility.as_str();
+    let as_anna = proofs::tenant_of_user(NORTH, "anna", anna);
     store
         .blueprint_create(&blueprint(NORTH, id, visibility, anna))
         .await
@@ -143,32 +163,27 @@ async fn create_resources(store: &Store, anna: i32, visibility: Visibility) {
         }),
         ..GroupChange::default()
     };
-    store
-        .deployment_group_put(&reader(NORTH, "anna"), id, anna, &group)
-        .await
-        .unwrap();
+    store.deployment_group_put(&as_anna, &id.into(), &group).await.unwrap();
     let provider = NewProvider {
-        tenant: NORTH.into(),
+        tenant: as_anna.clone(),
         name: id.into(),
         kind: "local".into(),
         connection: None,
         visibility,
-        creator: anna,
     };
     store.provider_create(&provider).await.unwrap();
     let secret = NewSecret {
-        tenant: NORTH.into(),
         key: id.into(),
         value: Some(vec![1]),
         visibility,
         creator: anna,
         ..NewSecret::default()
     };
-    store.secret_create(&secret).await.unwrap();
+    store.secret_create(&as_anna, &secret).await.unwrap();
     store.site_create(&site(NORTH, id, visibility, anna)).await.unwrap();
     let execution = NewExecution {
         id: ExecutionId(Uuid::now_v7()),
-        deployment: crate::writable_deployment(NORTH, id),
+        deployment: proofs::object(NORTH, id),
         workflow: "install".into(),
         parameters: json!({}),
         creator: anna,
@@ -278,11 +293,14 @@ async fn users_see_exactly_the_permitted_resources() {
             let one = store.resource_get::<Value>(Resource::BLUEPRINTS, &scope, id).await;
             assert_eq!(one.is_ok(), expected_objects.contains(id), "{user}: {id}");
             let own = store
-                .writable_resource(&reader(tenant, user), Resource::DEPLOYMENTS, id)
+                .writable_resource(member(&store, tenant, user).await, &DeploymentId::from(*id))
                 .await;
             let may_write = tenant == NORTH && expected_objects.contains(id);
             assert_eq!(own.is_ok(), may_write, "{user}: {id}");
-            let secret = store.secret_get(tenant, user, id).await.unwrap();
+            let secret = store
+                .secret_get(&reader(tenant, user), &SecretKey::from(*id))
+                .await
+                .unwrap();
             assert_eq!(secret.is_some(), expected_objects.contains(id), "{user}: {id}");
         }
     }
@@ -305,13 +323,13 @@ async fn users_see_exactly_the_permitted_resources() {
         2
     );
     let from_south = store
-        .writable_resource(&reader(SOUTH, "sue"), Resource::BLUEPRINTS, "global")
+        .writable_resource(member(&store, SOUTH, "sue").await, &BlueprintId::from("global"))
         .await;
     assert!(matches!(from_south, Err(StoreError::Illegal(text)) if text.contains("its own, `north`")));
 
     let ben = TenantScope::from(&reader(NORTH, "ben"));
     let visibility_by_id = store
-        .visibility_by_id(Resource::BLUEPRINTS, &ben, Some(NORTH), None)
+        .visibility_by_id(Resource::BLUEPRINTS, &ben, Some(&NORTH.into()), None)
         .await;
     let mut visibility_by_id: Vec<_> = visibility_by_id.unwrap().into_iter().collect();
     visibility_by_id.sort();
@@ -345,13 +363,7 @@ async fn global_resource_id_is_reserved_in_all_tenants() {
     create(NORTH, "b", Visibility::TENANT).await.unwrap();
 
     // The same check applies when an existing object becomes global, and visibility cannot be narrowed.
-    let own = async |resource, id: &str| {
-        store
-            .writable_resource(&reader(NORTH, "admin"), resource, id)
-            .await
-            .unwrap()
-    };
-    let b = own(Resource::BLUEPRINTS, "b").await;
+    let b = proofs::object::<BlueprintId>(NORTH, "b");
     rejected(store.visibility_set(&b, global()).await, "cannot be global");
     rejected(
         store.visibility_set(&b, Visibility::PRIVATE).await,
@@ -368,10 +380,10 @@ async fn global_resource_id_is_reserved_in_all_tenants() {
         .deployment_create(&deployment(NORTH, "c", Visibility::TENANT, 0))
         .await
         .unwrap();
-    let c = own(Resource::DEPLOYMENTS, "c").await;
+    let c = proofs::object::<DeploymentId>(NORTH, "c");
     rejected(store.visibility_set(&c, Visibility::TENANT).await, "can't be wider");
     store
-        .visibility_set(&own(Resource::BLUEPRINTS, "c").await, Visibility::TENANT)
+        .visibility_set(&proofs::object::<BlueprintId>(NORTH, "c"), Visibility::TENANT)
         .await
         .unwrap();
     store.visibility_set(&c, Visibility::TENANT).await.unwrap();
@@ -388,10 +400,7 @@ async fn global_resource_id_is_reserved_in_all_tenants() {
 async fn deployment_needs_visible_site_and_follows_site_changes() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    let (anna, ben) = (
-        store.user_id("anna").await.unwrap(),
-        store.user_id("ben").await.unwrap(),
-    );
+    let anna = store.user_id("anna").await.unwrap();
     for visibility in [Visibility::PRIVATE, Visibility::TENANT] {
         let name = visibility.as_str();
         store.site_create(&site(NORTH, name, visibility, anna)).await.unwrap();
@@ -412,7 +421,7 @@ async fn deployment_needs_visible_site_and_follows_site_changes() {
     store.deployment_create(&at("hill")).await.unwrap();
 
     let deployment = store
-        .writable_resource(&reader(NORTH, "anna"), Resource::DEPLOYMENTS, "d")
+        .writable_resource(member(&store, NORTH, "ben").await, &DeploymentId::from("d"))
         .await
         .unwrap();
     let site_now = async || {
@@ -423,16 +432,16 @@ async fn deployment_needs_visible_site_and_follows_site_changes() {
         now["site_name"].as_str().map(str::to_owned)
     };
     assert_eq!(site_now().await.as_deref(), Some("hill"));
-    let unseen = store.deployment_site_set(&deployment, ben, Some("private")).await;
+    let unseen = store.deployment_site_set(&deployment, Some(&"private".into())).await;
     assert!(matches!(unseen, Err(StoreError::NotFound(_))));
     store
-        .deployment_site_set(&deployment, ben, Some("tenant"))
+        .deployment_site_set(&deployment, Some(&"tenant".into()))
         .await
         .unwrap();
 
     let own = async |name: &str| {
         store
-            .writable_resource(&reader(NORTH, "anna"), Resource::SITES, name)
+            .writable_resource(member(&store, NORTH, "anna").await, &SiteName::from(name))
             .await
             .unwrap()
     };

@@ -1,11 +1,13 @@
 //! Tests scheduled and queued executions while several managers try to start them concurrently.
 
+use conclave_model::ExecutionGroupId;
 use conclave_runtime::Tasks;
 use conclave_store::{
     ExecutionGroupChange, GroupChange, GroupExecution, ListQuery, NewExecution, NewExecutionGroup, Occurrence,
-    Resource, ScheduleSpec, Store, StoreOptions, TenantScope, TenantUser,
+    Resource, ScheduleSpec, Store, StoreOptions, TenantScope,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -40,7 +42,7 @@ async fn database_with_deployments(deployments: i32) -> (TestDatabase, Store) {
 fn execution(deployment: &str) -> NewExecution {
     NewExecution {
         id: ExecutionId(Uuid::now_v7()),
-        deployment: crate::writable_deployment(TENANT, deployment),
+        deployment: proofs::object(TENANT, deployment),
         workflow: "install".into(),
         parameters: json!({}),
         creator: 0,
@@ -85,7 +87,10 @@ async fn occurrence_starts_once_with_concurrent_managers() {
         enabled: true,
         next: Some(first),
     };
-    store.schedule_create(TENANT, "d0", 0, "daily", &spec).await.unwrap();
+    store
+        .schedule_create(&proofs::object(TENANT, "d0"), &"daily".into(), &spec)
+        .await
+        .unwrap();
     let second: Timestamp = "2026-01-02T08:00:00Z".parse().unwrap();
     let (due, _now) = store.schedules_due().await.unwrap().remove(0);
     let managers = (0..MANAGERS).map(|_| async {
@@ -98,13 +103,19 @@ async fn occurrence_starts_once_with_concurrent_managers() {
     });
     let started = join_all(managers).await.into_iter().filter(|started| *started).count();
     assert_eq!(started, 1);
-    let now = store.schedule_get(TENANT, "d0", "daily").await.unwrap();
+    let now = store
+        .schedule_get(&TENANT.into(), &"d0".into(), &"daily".into())
+        .await
+        .unwrap();
     assert_eq!(
         (now.spec.next, now.latest),
         (Some(second), Some(ExecutionStatus::Pending))
     );
     assert!(
-        !store.schedule_change(&due, &spec).await.unwrap(),
+        !store
+            .schedule_change(&proofs::object(TENANT, "d0"), &due, &spec)
+            .await
+            .unwrap(),
         "the schedule has changed since it was read"
     );
 
@@ -121,26 +132,24 @@ async fn occurrence_starts_once_with_concurrent_managers() {
         .unwrap();
     let missed = Occurrence::Missed("too late");
     assert!(!store.schedule_apply_occurrence(&now, missed, None).await.unwrap());
-    let stopped = store.schedule_get(TENANT, "d0", "daily").await.unwrap();
+    let stopped = store
+        .schedule_get(&TENANT.into(), &"d0".into(), &"daily".into())
+        .await
+        .unwrap();
     assert!(!stopped.spec.enabled && stopped.spec.next == Some(second));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn group_concurrency_limit_holds_under_concurrent_changes() {
     let (_server, store) = database_with_deployments(12).await;
-    let reader = TenantUser {
-        tenant: TENANT.into(),
-        user: "admin".into(),
-    };
     store
-        .deployment_group_put(&reader, "good", 0, &GroupChange::default())
+        .deployment_group_put(&proofs::tenant(TENANT), &"good".into(), &GroupChange::default())
         .await
         .unwrap();
     for round in 0..10 {
         let group = NewExecutionGroup {
             id: Uuid::now_v7(),
-            tenant: TENANT.into(),
-            creator: 0,
+            tenant: proofs::tenant(TENANT),
             workflow: "install".into(),
             deployment_group: None,
             concurrency: 3,
@@ -182,15 +191,16 @@ async fn group_concurrency_limit_holds_under_concurrent_changes() {
             success_group: Some("good".into()),
             ..ExecutionGroupChange::default()
         };
+        let target = proofs::object_with_id(TENANT, ExecutionGroupId(group.id));
         let (ends, cancelled, changed) = tokio::join!(
             join_all(ends),
             store.execution_group_cancel(
-                TENANT,
-                group.id,
+                &target,
+                *target.id(),
                 &[ExecutionStatus::Pending],
                 ExecutionStatus::Cancelling
             ),
-            store.execution_group_change(TENANT, group.id, &good),
+            store.execution_group_change(&target, &good),
         );
         ends.into_iter()
             .chain([cancelled, changed])

@@ -206,7 +206,8 @@ impl ResourceTree {
             _ => return Ok(Vec::new()),
         };
         let mut mounts = Vec::new();
-        for head in store.directory_heads(tenant.as_deref()).await.map_err(database_error)? {
+        let tenant = tenant.map(Into::into);
+        for head in store.directory_heads(tenant.as_ref()).await.map_err(database_error)? {
             if !decode_tree(&head.tree)?.is_empty() {
                 mounts.extend(DeploymentKey::of(&head).mounts()?.map(|mount| mount.public));
             }

@@ -53,7 +53,7 @@ impl Storage {
             );
             reachable.extend(marked.inspect_err(|error| {
                 tracing::error!(
-                    tenant = head.tenant, deployment = head.id, %error,
+                    tenant = %head.tenant, deployment = head.id, %error,
                     "failed to read a deployment's directories; no space is freed until it is restored or deleted"
                 );
             })?);

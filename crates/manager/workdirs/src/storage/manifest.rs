@@ -165,11 +165,11 @@ impl Storage {
             decode_tree(&head.tree)?.apply(changes, Conflicts::KeepBoth(&self.node), &mut writer)?;
         for conflict in conflicts {
             tracing::warn!(
-                head.tenant,
-                deployment = head.id,
-                conflict,
-                "merged a directory of release 3"
-            );
+            %head.tenant,
+                            deployment = head.id,
+                            conflict,
+                            "merged a directory of release 3"
+                        );
         }
         self.record(head, tree, Some(mirrored))
     }

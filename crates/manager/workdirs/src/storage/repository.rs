@@ -23,6 +23,8 @@ pub(crate) struct StoredDirectories {
 impl Storage {
     /// Returns the head of a deployment as `node` sees it, with every change that release 3 has made.
     pub(crate) fn find_head(&self, node: &str, tenant: &str, id: &str) -> Result<Option<DirectoryHead>> {
+        let tenant = &tenant.into();
+        let id = &id.into();
         loop {
             let Some(head) = self.query(|| self.store.directory_head(node, tenant, id))? else {
                 return Ok(None);

@@ -4,7 +4,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
 use conclave_cluster_state::settings::RESTORE_HOLD;
 use conclave_config::NodeConfig;
-use conclave_store::{HeldWork, Store};
+use conclave_store::{HeldWork, Store, WritableCluster};
 use conclave_types::ExecutionId;
 use serde_json::json;
 use uuid::Uuid;
@@ -126,6 +126,11 @@ fn describe(work: &HeldWork) -> String {
     lines.join("\n")
 }
 
+fn operator() -> WritableCluster {
+    #[expect(clippy::disallowed_methods, reason = "only root on a node can open its database")]
+    conclave_auth::operator_authority()
+}
+
 async fn release(selection: &Selection) -> Result<()> {
     let hold = Hold::read(&selection.node).await?;
     let ids = hold.select(selection)?;
@@ -133,7 +138,7 @@ async fn release(selection: &Selection) -> Result<()> {
         end(&hold.config, &hold.local).await?;
         format!("released {} executions; this cluster is no longer held", ids.len())
     } else {
-        hold.store.held_executions_release(&ids).await?;
+        hold.store.held_executions_release(&operator(), &ids).await?;
         format!("released {} executions; the rest of the work is still held", ids.len())
     };
     selection
@@ -146,10 +151,10 @@ async fn cancel(selection: &Selection) -> Result<()> {
     let hold = Hold::read(&selection.node).await?;
     ensure!(hold.local.hold.is_some(), "this cluster is not held");
     let ids = hold.select(selection)?;
-    hold.store.held_executions_cancel(&ids).await?;
+    hold.store.held_executions_cancel(&operator(), &ids).await?;
     let mut schedules = Vec::new();
     if selection.all {
-        hold.store.held_schedules_disable().await?;
+        hold.store.held_schedules_disable(&operator()).await?;
         schedules = hold.work.schedules;
     }
     let text = format!(

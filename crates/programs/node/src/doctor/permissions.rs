@@ -11,7 +11,7 @@ pub(super) async fn deployment_files(config: &NodeConfig) -> Option<Check> {
     let read = async {
         let identity = crate::check_config(config)?.context("the node is not initialized")?;
         let store = crate::open_store(config, &identity)?;
-        anyhow::Ok(Principal::of_user(&store, "admin").await?)
+        anyhow::Ok(Principal::of_user(&store, &"admin".into()).await?)
     };
     let admin = read
         .await

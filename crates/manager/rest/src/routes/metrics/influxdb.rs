@@ -145,7 +145,7 @@ async fn run_query(
         Some(tenant) => MetricsScope::Tenant(tenant),
     };
     if let (MetricsScope::Tenant(tenant), false) = (owner, lists_databases) {
-        caller.principal.authorize(PERMISSION, Some(tenant))?;
+        caller.principal.authorize(PERMISSION, Some(&tenant.into()))?;
     }
     form.reject_unknown()?;
     if query.is_empty() {
@@ -172,7 +172,7 @@ async fn databases(state: &RestState, caller: &Session) -> Result<BTreeSet<Strin
         TenantScope::VisibleTo { tenants, .. } => tenants,
         TenantScope::All => {
             let all = state.store.find::<Tenant>(&ListQuery::all(TenantScope::All)).await?;
-            all.into_iter().map(|tenant| tenant.name.0).collect()
+            all.into_iter().map(|tenant| tenant.name).collect()
         }
     };
     let default_database = tenants
@@ -183,6 +183,6 @@ async fn databases(state: &RestState, caller: &Session) -> Result<BTreeSet<Strin
         .into_iter()
         .chain([MANAGERS_DATABASE])
         .map(str::to_owned)
-        .chain(tenants)
+        .chain(tenants.into_iter().map(|tenant| tenant.0))
         .collect())
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use conclave_model::ExecutionGroupId;
 use conclave_store::{NewPluginsUpdate, PolicyConditions, RecoveredStore, TaskOffer};
+use conclave_testkit::proofs;
 
 use super::clock::connect;
 use super::*;
@@ -46,9 +48,8 @@ async fn held_database(server: &TestDatabase) -> Store {
     let update = NewPluginsUpdate {
         id: Uuid::now_v7(),
         execution: ExecutionId(Uuid::now_v7()),
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         blueprint: "bp".into(),
-        creator: 0,
         is_forced: false,
         auto_correct_types: false,
         all_tenants: false,
@@ -123,22 +124,34 @@ async fn held_executions_are_released_and_cancelled_one_by_one() {
     let store = held_database(&server).await;
     let held = store.held_work().await.unwrap().executions;
     let [running, due, update] = [0, 1, 2].map(|index| ExecutionId(held[index].id));
-    assert_eq!(store.held_executions_cancel(&[running, update]).await.unwrap(), 2);
-    assert_eq!(store.held_executions_cancel(&[running]).await.unwrap(), 0);
+    assert_eq!(
+        store
+            .held_executions_cancel(&proofs::cluster(), &[running, update])
+            .await
+            .unwrap(),
+        2
+    );
+    assert_eq!(
+        store
+            .held_executions_cancel(&proofs::cluster(), &[running])
+            .await
+            .unwrap(),
+        0
+    );
     for (id, status) in [
         (running, ExecutionStatus::Cancelled),
         (update, ExecutionStatus::Cancelling),
     ] {
-        assert_eq!(store.execution_get(TENANT, id).await.unwrap().status, status);
+        assert_eq!(store.execution_get(&TENANT.into(), id).await.unwrap().status, status);
     }
     let offers = store.remote_tasks_open("node1").await.unwrap();
     assert!(offers.iter().all(|offer| !offer.should_run));
 
-    store.held_executions_release(&[due]).await.unwrap();
+    store.held_executions_release(&proofs::cluster(), &[due]).await.unwrap();
     store.executions_promote().await.unwrap();
     let claimable = store.executions_claimable(&[]).await.unwrap();
     assert_eq!(Vec::from_iter(claimable.iter().map(|execution| execution.id)), [due]);
-    store.held_schedules_disable().await.unwrap();
+    store.held_schedules_disable(&proofs::cluster()).await.unwrap();
     store.hold_end().await.unwrap();
     assert!(store.schedules_due().await.unwrap().is_empty());
 }
@@ -158,11 +171,22 @@ async fn cancelling_a_held_parent_or_group_cancels_its_members() {
         connect(&server).await.batch_execute(&sql).await.unwrap();
         if cancels_group {
             let to = ExecutionStatus::Cancelling;
-            store.execution_group_cancel(TENANT, parent, &[], to).await.unwrap();
+            let group = ExecutionGroupId(parent);
+            store
+                .execution_group_cancel(&proofs::object_with_id(TENANT, group), group, &[], to)
+                .await
+                .unwrap();
         } else {
-            store.held_executions_cancel(&[ExecutionId(parent)]).await.unwrap();
+            store
+                .held_executions_cancel(&proofs::cluster(), &[ExecutionId(parent)])
+                .await
+                .unwrap();
         }
-        let status = store.execution_get(TENANT, ExecutionId(child)).await.unwrap().status;
+        let status = store
+            .execution_get(&TENANT.into(), ExecutionId(child))
+            .await
+            .unwrap()
+            .status;
         assert_eq!(status, ExecutionStatus::Cancelled);
         let held = store.held_work().await.unwrap().executions;
         assert!(held.iter().all(|execution| execution.id != child));

@@ -4,16 +4,19 @@ mod clock;
 mod hold;
 mod plugins;
 mod safeguards;
+mod tokens;
 
 use std::time::Duration;
 
+use conclave_model::DeploymentId;
 use conclave_store::{
     ClaimableExecution, ClaimedExecution, InstanceCheckResult, InstancePatch, ListQuery, NewBlueprint, NewDependency,
-    NewDeployment, NewExecution, NewInstance, NewNode, NewToken, NewUpdate, PlannedChanges, Progress, Resource, Store,
+    NewDeployment, NewExecution, NewInstance, NewNode, NewUpdate, PlannedChanges, Progress, Resource, Store,
     StoreError, StoredOperation, TenantScope, TenantUser, Transition, UpdateEnd, UpdateStart, Visibility,
-    WritableResource, request_transaction,
+    request_transaction,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -35,10 +38,6 @@ fn tenant_query() -> ListQuery {
     ListQuery::all(scope())
 }
 
-async fn writable(store: &Store, resource: Resource, id: &str) -> WritableResource {
-    store.writable_resource(&admin_in(TENANT), resource, id).await.unwrap()
-}
-
 async fn store(server: &TestDatabase) -> Store {
     let store = server.store().await;
     // Migrating again, as the next manager would, finds the schema up to date.
@@ -52,10 +51,9 @@ async fn create_deployment(store: &Store) {
 
 async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
     let blueprint = NewBlueprint {
-        tenant: tenant.into(),
+        tenant: proofs::tenant(tenant),
         id: "bp".into(),
         visibility: Visibility::TENANT,
-        creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: None,
         plan: Ok(json!({"nodes": []})),
@@ -92,7 +90,7 @@ async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
         scaling_groups: json!([]),
     };
     let deployment = NewDeployment {
-        tenant: tenant.into(),
+        tenant: proofs::tenant(tenant),
         id: "dep".into(),
         display_name: "dep".into(),
         blueprint: "bp".into(),
@@ -122,7 +120,7 @@ async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
 fn new_execution(id: ExecutionId) -> NewExecution {
     NewExecution {
         id,
-        deployment: crate::writable_deployment(TENANT, "dep"),
+        deployment: proofs::object(TENANT, "dep"),
         workflow: "install".into(),
         parameters: json!({}),
         creator: 0,
@@ -188,7 +186,7 @@ async fn lists_filter_sort_and_page() {
     );
     assert!(matches!(
         store
-            .blueprint_delete(&writable(&store, Resource::BLUEPRINTS, "bp").await, false)
+            .blueprint_delete(&proofs::object(TENANT, "bp"), false)
             .await,
         Err(StoreError::InUse(text)) if text.ends_with("ids: dep")
     ));
@@ -347,7 +345,7 @@ async fn deposed_owner_cannot_write() {
         )
     };
     assert_eq!(remaining().await, (3, 1));
-    let deployment = writable(&store, Resource::DEPLOYMENTS, "dep").await;
+    let deployment = proofs::object(TENANT, "dep");
     store.deployment_delete(&deployment, true).await.unwrap();
     assert_eq!(
         remaining().await,
@@ -445,9 +443,7 @@ async fn deployment_update_finishes_or_rolls_back() {
         };
         let new = NewUpdate {
             id: name.into(),
-            tenant: TENANT.into(),
-            deployment: "dep".into(),
-            creator: 0,
+            deployment: proofs::object(TENANT, "dep"),
             old_blueprint: "bp".into(),
             new_blueprint: "bp".into(),
             old_inputs: json!({}),
@@ -498,7 +494,12 @@ async fn deployment_update_finishes_or_rolls_back() {
     assert!(
         matches!(rejected, Err(StoreError::Conflict(reason)) if reason.contains("update first of deployment dep was interrupted"))
     );
-    assert!(store.execution_resume(claim.id, "hash", false).await.unwrap());
+    assert!(
+        store
+            .execution_resume(&proofs::object_with_id(TENANT, claim.id), claim.id, "hash", false)
+            .await
+            .unwrap()
+    );
     let claim = store
         .execution_claim(claim.id, claim.owner_epoch + 1, "node2", "hash")
         .await
@@ -511,13 +512,23 @@ async fn deployment_update_finishes_or_rolls_back() {
     assert_eq!(state("first").await, "failed");
     end(&claim, ExecutionStatus::Failed).await;
     // A rolled-back update has nothing to resume, so it restarts from the beginning.
-    assert!(store.execution_resume(claim.id, "hash", false).await.unwrap());
+    assert!(
+        store
+            .execution_resume(&proofs::object_with_id(TENANT, claim.id), claim.id, "hash", false)
+            .await
+            .unwrap()
+    );
     assert_eq!(
         store.update_for_execution(&claim).await.unwrap().unwrap().difference,
         None
     );
     store
-        .execution_status_change(claim.id, &[ExecutionStatus::Pending], ExecutionStatus::Cancelled)
+        .execution_status_change(
+            &proofs::object_with_id(TENANT, claim.id),
+            claim.id,
+            &[ExecutionStatus::Pending],
+            ExecutionStatus::Cancelled,
+        )
         .await
         .unwrap();
 
@@ -572,7 +583,14 @@ async fn queued_and_scheduled_executions_start_when_due() {
         store.executions_promote().await.unwrap();
         let mut found = Vec::new();
         for id in &ids {
-            found.push(store.execution_get(TENANT, *id).await.unwrap().status.to_string());
+            found.push(
+                store
+                    .execution_get(&TENANT.into(), *id)
+                    .await
+                    .unwrap()
+                    .status
+                    .to_string(),
+            );
         }
         found
     };
@@ -580,7 +598,12 @@ async fn queued_and_scheduled_executions_start_when_due() {
     let end = async |id: ExecutionId| {
         let from = [ExecutionStatus::Pending];
         let ended = store
-            .execution_status_change(id, &from, ExecutionStatus::Terminated)
+            .execution_status_change(
+                &proofs::object_with_id(TENANT, id),
+                id,
+                &from,
+                ExecutionStatus::Terminated,
+            )
             .await;
         assert!(ended.unwrap());
     };
@@ -648,15 +671,23 @@ async fn instance_versions_protect_against_lost_updates() {
         ..InstancePatch::default()
     };
     assert_eq!(
-        store.node_instance_update(TENANT, "a_abc123", &patch(1)).await.unwrap(),
+        store
+            .node_instance_update(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &patch(1))
+            .await
+            .unwrap(),
         2
     );
     assert!(matches!(
-        store.node_instance_update(TENANT, "a_abc123", &patch(1)).await,
+        store
+            .node_instance_update(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &patch(1))
+            .await,
         Err(StoreError::Conflict(_))
     ));
     assert_eq!(
-        store.node_instance_update(TENANT, "a_abc123", &patch(2)).await.unwrap(),
+        store
+            .node_instance_update(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &patch(2))
+            .await
+            .unwrap(),
         3
     );
     let forced = InstancePatch {
@@ -664,93 +695,39 @@ async fn instance_versions_protect_against_lost_updates() {
         ..patch(0)
     };
     assert_eq!(
-        store.node_instance_update(TENANT, "a_abc123", &forced).await.unwrap(),
+        store
+            .node_instance_update(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &forced)
+            .await
+            .unwrap(),
         4
     );
     // After a lost response, a newer version counts as the caller's own write only if it has the same values.
-    let foreign = store.node_instance_update_retry(TENANT, "a_abc123", &patch(3), 1).await;
+    let foreign = store
+        .node_instance_update_retry(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &patch(3), 1)
+        .await;
     assert!(matches!(foreign, Err(StoreError::Conflict(_))));
     let same = InstancePatch { version: 3, ..patch(0) };
     assert_eq!(
         store
-            .node_instance_update_retry(TENANT, "a_abc123", &same, 1)
+            .node_instance_update_retry(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &same, 1)
             .await
             .unwrap(),
         5
     );
     assert!(matches!(
-        store.node_instance_update(TENANT, "nope", &patch(1)).await,
+        store
+            .node_instance_update(&proofs::object(TENANT, "nope"), &"nope".into(), &patch(1))
+            .await,
         Err(StoreError::NotFound(_))
     ));
     assert!(matches!(
         store
-            .writable_resource(&admin_in(TENANT), Resource::DEPLOYMENTS, "nope")
+            .writable_resource(proofs::tenant(TENANT), &DeploymentId::from("nope"))
             .await,
         Err(StoreError::NotFound(_))
     ));
-    let dep = writable(&store, Resource::DEPLOYMENTS, "dep").await;
+    let dep = proofs::object(TENANT, "dep");
     store.deployment_delete(&dep, false).await.unwrap();
-}
-
-#[tokio::test]
-async fn tokens_belong_to_users_and_expire() {
-    let server = TestDatabase::create().await;
-    let store = store(&server).await;
-    store.user_create("guest", "hash", "default").await.unwrap();
-    let guest = store.user_find("guest").await.unwrap().unwrap().id;
-    let token = |id: &str, user: i32, expires_at: &str| NewToken {
-        execution: None,
-        id: id.into(),
-        user,
-        secret_hash: format!("hash of {id}"),
-        description: Some(format!("for {id}")),
-        expires_at: Some(expires_at.parse().unwrap()),
-    };
-    let (past, future) = ("2001-02-03T04:05:06Z", "2121-02-03T04:05:06Z");
-    let created = store.token_create(&token("long", guest, future)).await.unwrap();
-    let expected = json!({
-        "id": "long", "username": "guest", "value": "ctok-long-********", "role": "default",
-        "expiration_date": "2121-02-03T04:05:06.000Z", "last_used": null, "description": "for long",
-    });
-    assert_eq!(json!(created), expected);
-    let found = async |id: &str| store.token_find(id).await.unwrap();
-    let long = found("long").await.unwrap();
-    assert_eq!(
-        (long.user.id, long.secret_hash.as_str(), long.expired),
-        (guest, "hash of long", false)
-    );
-    for (id, user) in [("over", guest), ("admins", 0)] {
-        store.token_create(&token(id, user, past)).await.unwrap();
-        assert!(found(id).await.unwrap().expired);
-    }
-    let endless = NewToken {
-        execution: None,
-        expires_at: None,
-        ..token("endless", guest, past)
-    };
-    store.token_create(&endless).await.unwrap();
-    assert!(!found("endless").await.unwrap().expired);
-    assert_eq!(
-        (found("over").await, found("admins").await.is_some()),
-        (None, true),
-        "creating a token deletes only the same user's expired tokens"
-    );
-    let duplicate = store.token_create(&token("long", 0, future)).await;
-    assert!(matches!(duplicate, Err(StoreError::Conflict(_))));
-    let odd = NewToken {
-        execution: None,
-        description: Some("nul \0 byte".into()),
-        ..token("odd", guest, future)
-    };
-    assert!(matches!(store.token_create(&odd).await, Err(StoreError::BadQuery(_))));
-
-    let missing = |outcome: Result<(), StoreError>| assert!(matches!(outcome, Err(StoreError::NotFound(_))));
-    missing(store.token_delete("admins", Some(guest)).await);
-    missing(store.token_delete("nope", None).await);
-    store.token_delete("long", Some(guest)).await.unwrap();
-    missing(store.token_delete("long", Some(guest)).await);
-    store.token_delete("endless", None).await.unwrap();
-    assert_eq!((found("long").await, found("endless").await), (None, None));
 }
 
 #[tokio::test]
@@ -776,14 +753,17 @@ async fn instance_update_retried_after_lost_response_does_not_conflict_with_itse
             state: Some("mine".into()),
             ..InstancePatch::default()
         };
-        let (done, ()) = tokio::join!(store.node_instance_update(TENANT, "a_abc123", &patch), disconnect);
+        let instance = proofs::object(TENANT, "a_abc123");
+        let (done, ()) = tokio::join!(store.node_instance_update(&instance, instance.id(), &patch), disconnect);
         assert!(
             matches!((&done, is_own), (Ok(12), true) | (Err(StoreError::Conflict(_)), false)),
             "{done:?}"
         );
         // Two writers that start from the same version may write the same values, and one of them must still get a
         // conflict.
-        let repeated = store.node_instance_update(TENANT, "a_abc123", &patch).await;
+        let repeated = store
+            .node_instance_update(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &patch)
+            .await;
         assert!(matches!(repeated, Err(StoreError::Conflict(_))), "{repeated:?}");
     }
 }

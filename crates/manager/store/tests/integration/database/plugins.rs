@@ -1,12 +1,14 @@
 //! Tests plugin ownership and installation state.
 
+use conclave_model::PluginId;
 use conclave_store::{NewBlueprint, NewPlugin, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility};
 use conclave_testkit::TestDatabase;
+use conclave_testkit::proofs;
 use conclave_types::{ExecutionId, Package};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{TENANT, admin_in, store, tenant_query, writable};
+use super::{TENANT, admin_in, store, tenant_query};
 
 fn plugin(tenant: &str, version: &str) -> NewPlugin {
     let package = Package {
@@ -30,7 +32,6 @@ fn plugin(tenant: &str, version: &str) -> NewPlugin {
     };
     NewPlugin {
         plugin,
-        creator: 0,
         uploaded_at: None,
     }
 }
@@ -39,26 +40,26 @@ fn plugin(tenant: &str, version: &str) -> NewPlugin {
 async fn plugins_belong_to_tenants_and_to_hosts() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    store.tenant_create("other").await.unwrap();
+    store.tenant_create(&proofs::cluster(), &"other".into()).await.unwrap();
     let (one, foreign) = (plugin(TENANT, "1.0"), plugin("other", "2.0"));
-    store.plugins_create(&[one.clone(), foreign.clone()]).await.unwrap();
+    for new in [&one, &foreign] {
+        let tenant = proofs::tenant(&new.plugin.tenant);
+        store.plugins_create(&tenant, std::slice::from_ref(new)).await.unwrap();
+    }
     let duplicate = store
-        .plugins_create(&[plugin(TENANT, "3.0"), plugin(TENANT, "1.0")])
+        .plugins_create(&proofs::tenant(TENANT), &[plugin(TENANT, "3.0"), plugin(TENANT, "1.0")])
         .await;
     assert!(matches!(duplicate, Err(StoreError::Conflict(_))), "{duplicate:?}");
 
     let usable = async |package: Option<&str>| {
-        let found = store.plugins_usable(TENANT, package).await.unwrap();
+        let found = store.plugins_usable(&TENANT.into(), package).await.unwrap();
         found.into_iter().map(|found| found.id).collect::<Vec<_>>()
     };
     assert_eq!(usable(None).await, [one.plugin.id]);
-    let id = foreign.plugin.id.to_string();
-    let not_ours = store.writable_resource(&admin_in(TENANT), Resource::PLUGINS, &id).await;
+    let id = PluginId(foreign.plugin.id);
+    let not_ours = store.writable_resource(proofs::tenant(TENANT), &id).await;
     assert!(matches!(not_ours, Err(StoreError::NotFound(_))));
-    let theirs = store
-        .writable_resource(&admin_in("other"), Resource::PLUGINS, &id)
-        .await
-        .unwrap();
+    let theirs = store.writable_resource(proofs::tenant("other"), &id).await.unwrap();
     let patch = PluginPatch {
         labels: Some(json!({})),
         ..PluginPatch::default()
@@ -66,7 +67,7 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     store.plugin_patch(&theirs, &patch).await.unwrap();
     #[allow(clippy::disallowed_methods, reason = "this test does not check permissions")]
     store.visibility_set(&theirs, Visibility::global()).await.unwrap();
-    let not_ours = store.writable_resource(&admin_in(TENANT), Resource::PLUGINS, &id).await;
+    let not_ours = store.writable_resource(proofs::tenant(TENANT), &id).await;
     assert!(matches!(not_ours, Err(StoreError::Illegal(_))));
     assert_eq!(usable(Some("pack")).await, [one.plugin.id, foreign.plugin.id]);
     assert!(usable(Some("nope")).await.is_empty());
@@ -100,10 +101,9 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
         Vec::<String>::new()
     );
     let blueprint = NewBlueprint {
-        tenant: TENANT.into(),
+        tenant: proofs::tenant(TENANT),
         id: "uses".into(),
         visibility: Visibility::TENANT,
-        creator: 0,
         main_file_name: "blueprint.yaml".into(),
         description: None,
         plan: Ok(
@@ -114,9 +114,8 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     };
     store.blueprint_create(&blueprint).await.unwrap();
     assert_eq!(store.plugin_blueprints(&one.plugin, "admin").await.unwrap(), ["uses"]);
-    let one_id = one.plugin.id.to_string();
     store
-        .plugin_delete(&writable(&store, Resource::PLUGINS, &one_id).await)
+        .plugin_delete(&proofs::object_with_id(TENANT, PluginId(one.plugin.id)))
         .await
         .unwrap();
     let after_delete = store.plugin_state_set(one.plugin.id, &node, "installed", None).await;

@@ -1,6 +1,7 @@
 //! Tests the safeguards for executions and agents.
 
 use conclave_store::AgentRow;
+use conclave_testkit::proofs;
 
 use super::*;
 
@@ -28,7 +29,7 @@ async fn agent_metrics_resolve_only_within_its_tenant() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
     create_deployment(&store).await;
-    store.tenant_create("other").await.unwrap();
+    store.tenant_create(&proofs::cluster(), &"other".into()).await.unwrap();
     create_deployment_in(&store, "other", "xyz789").await;
     let is_found = async |sender, instance| {
         store
@@ -46,7 +47,10 @@ async fn agent_metrics_resolve_only_within_its_tenant() {
         state: "started".into(),
         ..AgentRow::default()
     };
-    store.agent_put(&agent).await.unwrap();
+    store
+        .agent_put(&proofs::object("other", "dep"), &"dep".into(), &agent)
+        .await
+        .unwrap();
     for sender in [Some("agent-other"), None] {
         assert!(
             is_found(sender, "b_xyz789").await && !is_found(sender, "a_abc123").await,
