@@ -97,7 +97,12 @@ impl Cfy {
     #[must_use]
     pub fn admin(test: &TestCluster, name: &str, node: u8) -> Self {
         let admin = test.cluster.admin();
-        Self::connect(test, name, node, &["-u", &admin.username, "-p", &admin.password])
+        Self::connect(
+            test,
+            name,
+            node,
+            &["-u", &admin.username, "-p", admin.password.expose()],
+        )
     }
 
     /// Runs a command. Returns whether it succeeded, and its output.

@@ -37,7 +37,7 @@ pub struct TestCluster {
     pub(crate) launchers: Arc<Launchers>,
     logs_printed: Once,
     // Dropped before the directory, which holds the nodes' files.
-    nodes: Nodes,
+    pub(crate) nodes: Nodes,
     dir: tempfile::TempDir,
 }
 

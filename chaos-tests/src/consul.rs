@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_net::HttpsClient;
+use conclave_types::Credential;
 use http::Request;
 use http_body_util::{BodyExt, Full};
 use serde_json::Value;
@@ -17,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ConsulClient {
     https: HttpsClient,
     base: String,
-    token: String,
+    token: Credential,
 }
 
 impl ConsulClient {
@@ -25,13 +26,13 @@ impl ConsulClient {
         Self {
             https: HttpsClient::trusting_file(ca_file).expect("failed to read the cluster's CA"),
             base: base.to_owned(),
-            token: token.to_owned(),
+            token: token.into(),
         }
     }
 
     fn request(&self, path: &str) -> Request<Full<Bytes>> {
         Request::get(format!("{}{path}", self.base))
-            .header("x-consul-token", &self.token)
+            .header("x-consul-token", self.token.expose())
             .body(Full::default())
             .expect("the request path is invalid")
     }
@@ -54,7 +55,7 @@ impl ConsulClient {
     /// If the key is not valid in a URL path.
     pub async fn put(&self, key: &str, value: &'static str) -> Option<()> {
         let request = Request::put(format!("{}/v1/kv/{key}", self.base))
-            .header("x-consul-token", &self.token)
+            .header("x-consul-token", self.token.expose())
             .body(Full::from(value))
             .expect("the key is not valid in a URL path");
         let response = self.https.send(request, TIMEOUT).await.ok()?;
@@ -67,7 +68,7 @@ impl ConsulClient {
     /// If the path is not valid in a URL.
     pub async fn put_path(&self, path: &str, body: &'static str) -> Option<()> {
         let request = Request::put(format!("{}{path}", self.base))
-            .header("x-consul-token", &self.token)
+            .header("x-consul-token", self.token.expose())
             .body(Full::from(body))
             .expect("the request path is invalid");
         let response = self.https.send(request, TIMEOUT).await.ok()?;

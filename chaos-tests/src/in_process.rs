@@ -121,6 +121,18 @@ impl TestCluster {
         Self::standalone_with(Map::new()).await
     }
 
+    /// Returns direct access to the database of a standalone API or of in-process managers.
+    ///
+    /// # Panics
+    /// If the nodes are processes.
+    #[must_use]
+    pub fn store(&self) -> Store {
+        let Nodes::InProcess(nodes) = &self.nodes else {
+            panic!("only in-process nodes have a test database");
+        };
+        Store::open(&nodes.database.store_options()).expect("failed to open the test database")
+    }
+
     /// Like [`Self::standalone`], with additional configuration keys.
     pub async fn standalone_with(config: Map<String, Value>) -> Self {
         Self::start_threads(NodeKind::Standalone, 1, config).await

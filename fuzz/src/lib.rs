@@ -1,5 +1,8 @@
 //! Helpers for the fuzz targets: in-memory blueprints, sequential IDs and JSON-backed storage.
 
+#[cfg(feature = "manager")]
+pub mod manager;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
 use conclave_runtime::clock;
+use conclave_types::Credential;
 
 use crate::manifest::{Manifest, PostgresManifest, VERSION, Verified};
 use crate::programs::{Programs, control_value, run};
@@ -25,7 +26,7 @@ pub struct CreateOptions {
     /// User with the replication privilege.
     pub user: String,
     /// Password of `user`.
-    pub password: String,
+    pub password: Credential,
     /// Staging directory for the copy, which needs as much space as the data directory. It is emptied first and removed
     /// at the end.
     pub spool: PathBuf,
@@ -103,7 +104,7 @@ async fn copy_and_upload(
 /// Copies the primary with `pg_basebackup`, including the WAL that makes the copy self-contained.
 async fn copy(options: &CreateOptions, dir: &Path, data: &Path) -> Result<(), BackupError> {
     let passfile = dir.join("passfile");
-    let line = format!("*:*:*:{}:{}\n", options.user, options.password);
+    let line = format!("*:*:*:{}:{}\n", options.user, options.password.expose());
     write_private(&passfile, &line)?;
     options.programs.account.chown(&passfile)?;
     let mut command = options.programs.command("pg_basebackup", dir);

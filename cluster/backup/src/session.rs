@@ -25,7 +25,7 @@ pub(crate) async fn connect(server: &LocalServer) -> Result<Client, BackupError>
         .host_path(&server.socket_dir)
         .port(server.port)
         .user(conclave_postgres::SUPERUSER)
-        .password(&server.password)
+        .password(server.password.expose())
         .dbname("postgres")
         .application_name("conclave archiver")
         .options("-c statement_timeout=0")

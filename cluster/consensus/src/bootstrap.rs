@@ -12,6 +12,7 @@ use conclave_net::{
 use conclave_proto::consensus::JoinRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_runtime::clock;
+use conclave_types::Credential;
 
 use crate::ConsensusError;
 
@@ -45,7 +46,7 @@ pub struct JoinOptions {
     pub address: String,
     pub ports: NodePorts,
     /// The one-time join token.
-    pub token: String,
+    pub token: Credential,
     /// `host:port` of the gRPC listener of any current member.
     pub peer: String,
 }
@@ -128,11 +129,11 @@ pub fn bootstrap_cluster_with_key(
 /// Fails if the node already belongs to a cluster, the member is not in the token's cluster, or the token is rejected.
 pub async fn join(options: &JoinOptions) -> Result<NodeIdentity, ConsensusError> {
     ensure_no_identity(&options.data_dir)?;
-    let token = JoinSecret::parse(&options.token)?;
+    let token = JoinSecret::parse(options.token.expose())?;
     let (key_pem, csr) = new_key_and_request(&options.node_name)?;
     let ports = to_json(&options.ports).map_err(ConsensusError::storage("serialize the ports"))?;
     let request = JoinRequest {
-        token: options.token.trim().to_owned(),
+        token: options.token.expose().trim().to_owned(),
         node_name: options.node_name.clone(),
         address: options.address.clone(),
         csr,

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use conclave_cluster_state::settings::EXTRA_CERTIFICATE_NAMES;
 use conclave_cluster_state::{ClientFacingCa, ClusterIdentity, ClusterState, Command, NodeId};
 use conclave_net::{CertificateAuthority, ClusterKey, Generation, Generations};
+use conclave_types::Credential;
 use serde::{Deserialize, Serialize};
 
 use crate::ConsensusError;
@@ -18,7 +19,7 @@ use crate::ConsensusError;
 struct KeyMaterial {
     generations: Generations,
     /// Private key (PEM) of the current generation's CA.
-    authority_key: String,
+    authority_key: Credential,
 }
 
 /// The certificates issued to one node.
@@ -83,7 +84,7 @@ pub(crate) fn switch_client_ca_command(
     let authority = ClientFacingCa {
         id: material.generations.current.id,
         certificate: material.generations.current.authority,
-        sealed_key: STANDARD.encode(cluster_key.seal(material.authority_key.as_bytes())?),
+        sealed_key: STANDARD.encode(cluster_key.seal(material.authority_key.expose().as_bytes())?),
     };
     Ok(authority.activate_command())
 }
@@ -106,7 +107,7 @@ pub(crate) fn next_generation_command(
             },
             former: Some(before.current),
         },
-        authority_key: successor.key_pem(),
+        authority_key: successor.key_pem().into(),
     };
     let plain = serde_json::to_vec(&material).map_err(|error| unreadable(&error))?;
     Ok(state.begin_generation(id, STANDARD.encode(cluster_key.seal(&plain)?)))
@@ -128,7 +129,8 @@ fn current_generations(
     if state.is_generation_complete()? {
         material.generations.former = None;
     }
-    let authority = CertificateAuthority::load(&material.generations.current.authority, &material.authority_key)?;
+    let authority =
+        CertificateAuthority::load(&material.generations.current.authority, material.authority_key.expose())?;
     Ok((material.generations, authority))
 }
 

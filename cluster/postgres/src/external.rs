@@ -9,6 +9,7 @@ use std::time::Duration;
 use conclave_net::{ExternalConnector, NetError, NodeIdentity};
 use conclave_runtime::{Shutdown, Tasks, progress};
 use conclave_status::details::{ExternalPostgres, ExternalRole};
+use conclave_types::Credential;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -41,7 +42,7 @@ pub struct ExternalOptions {
     pub port: u16,
     /// The manager's role, which owns the database.
     pub user: String,
-    pub password: String,
+    pub password: Credential,
     pub database: String,
     /// PEM file with the CA certificates that verify the server's certificate. Without it, TLS is disabled.
     pub ca_file: Option<PathBuf>,
@@ -297,7 +298,7 @@ impl Watcher {
             .host(self.proxy.ip().to_string())
             .port(self.proxy.port())
             .user(&self.options.user)
-            .password(&self.options.password)
+            .password(self.options.password.expose())
             .dbname(&self.options.database)
             .application_name("conclave watcher");
         let (client, connection) = config.connect(NoTls).await.map_err(|error| error_message(&error))?;

@@ -151,20 +151,20 @@ impl Database {
             archive_timeout: options.archive_timeout,
             verify_interval: options.verify_interval,
             disk_wait: options.disk_wait,
-            password: superuser_password(&options.identity),
-            replication_password: replication_password(&options.identity),
+            password: superuser_password(&options.identity).into(),
+            replication_password: replication_password(&options.identity).into(),
         };
         let (driver, layout) = Driver::start(driver_options, consensus.state(), tasks)?;
         let local = LocalServer {
             socket_dir: layout.socket_dir.clone(),
             port: driver::LOCAL_PORT,
-            password: superuser_password(&options.identity),
+            password: superuser_password(&options.identity).into(),
             data: layout.data.clone(),
         };
         let manager = Arc::new(ManagerRole {
             layout: layout.clone(),
-            superuser_password: superuser_password(&options.identity),
-            password: password(&options.identity),
+            superuser_password: superuser_password(&options.identity).into(),
+            password: password(&options.identity).into(),
         });
         let clients = Clients::new();
         let mut acceptor = Acceptor::new(&options.identity, RESERVED_USERS)?;

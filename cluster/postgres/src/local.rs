@@ -1,5 +1,6 @@
 //! Direct access to this node's server, for components in this process that maintain it alongside the driver.
 
+use conclave_types::Credential;
 use std::path::PathBuf;
 
 /// Location and credentials for reaching this node's server without the proxy. Callers must use
@@ -11,7 +12,7 @@ pub struct LocalServer {
     /// The port number in the socket's file name.
     pub port: u16,
     /// The password of [`crate::SUPERUSER`].
-    pub password: String,
+    pub password: Credential,
     /// The server's data directory.
     pub data: PathBuf,
 }

@@ -3,6 +3,7 @@
 
 use crate::driver::{Layout, Session};
 use crate::{DATABASE, DatabaseError};
+use conclave_types::Credential;
 
 /// Creates the role and makes it the owner of the manager's objects, which belong to the superuser in databases from
 /// earlier versions. Each node runs this at startup, serialized by an advisory lock, even while the primary still runs
@@ -32,8 +33,8 @@ const SET_UP_ROLE_SQL: &str = "
 /// Paths and credentials for setting up the manager's role.
 pub(crate) struct ManagerRole {
     pub(crate) layout: Layout,
-    pub(crate) superuser_password: String,
-    pub(crate) password: String,
+    pub(crate) superuser_password: Credential,
+    pub(crate) password: Credential,
 }
 
 impl ManagerRole {
@@ -42,11 +43,11 @@ impl ManagerRole {
     pub(crate) async fn set_up(&self, is_primary: bool) -> Result<(), DatabaseError> {
         if is_primary {
             let (session, connection_closed) =
-                Session::connect(&self.layout, &self.superuser_password, DATABASE).await?;
+                Session::connect(&self.layout, self.superuser_password.expose(), DATABASE).await?;
             self.execute_setup(session, connection_closed).await
         } else {
             let (session, connection_closed) =
-                Session::connect_upstream(&self.layout, &self.superuser_password, DATABASE).await?;
+                Session::connect_upstream(&self.layout, self.superuser_password.expose(), DATABASE).await?;
             self.execute_setup(session, connection_closed).await
         }
     }
@@ -56,7 +57,7 @@ impl ManagerRole {
         superuser: Session,
         connection_closed: impl Future<Output = ()>,
     ) -> Result<(), DatabaseError> {
-        let password = self.password.replace('\'', "''");
+        let password = self.password.expose().replace('\'', "''");
         let login_limits = crate::logins::default_limits_sql();
         let statements = format!("{SET_UP_ROLE_SQL} {login_limits} ALTER ROLE conclave_manager PASSWORD '{password}';");
         tokio::select! {

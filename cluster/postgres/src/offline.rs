@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use conclave_runtime::account::Account;
+use conclave_types::Credential;
 
 use crate::DatabaseError;
 use crate::driver::{Layout, Programs};
@@ -33,8 +34,8 @@ impl StoppedDatabase {
             layout: Layout::prepare(data_dir, bin, &account)?,
             account,
             archive_timeout: None,
-            password: String::new(),
-            replication_password: String::new(),
+            password: Credential::default(),
+            replication_password: Credential::default(),
         };
         if let Some(server) = programs.postmaster() {
             return Err(DatabaseError::Unexpected(format!(
@@ -73,7 +74,7 @@ impl StoppedDatabase {
     /// Fails if no newer version is installed or `pg_upgrade` fails. The contents of the current database are
     /// unchanged.
     pub async fn upgrade(&mut self, password: String) -> Result<Upgraded, DatabaseError> {
-        self.programs.password = password;
+        self.programs.password = password.into();
         let old = &self.programs;
         let version = old.layout.installed.newer_version(&old.layout.data).ok_or_else(|| {
             DatabaseError::Unexpected(

@@ -2,11 +2,14 @@
 //! the names of the document's examples, so a new route is covered without a change here.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_chaos_tests::{Api, TestCluster};
+use conclave_chaos_tests::{Api, TestCluster, wait_for};
 use conclave_localcluster::RestClient;
 use conclave_rest::Access;
+use conclave_store::NewToken;
 use serde_json::{Map, Value, json};
 
 const PASSWORD: &str = "long-enough-1";
@@ -112,6 +115,30 @@ async fn create_objects(admin: &Api, visibility: &str) -> BTreeMap<&'static str,
     ])
 }
 
+/// Sends the marker in each kind of credential that belongs to no tenant. Some of the requests are meant to fail.
+async fn plant_credentials(admin: &Api) {
+    admin
+        .send("PUT /users", json!({"username": "alice", "password": MARKER}))
+        .await;
+    admin
+        .send("POST /users/alice", json!({"password": format!("{MARKER}-2")}))
+        .await;
+    for client in [
+        admin.0.clone().as_user("alice", MARKER),
+        admin.0.clone().with_token(&format!("ctok-a-{MARKER}")),
+    ] {
+        assert_eq!(client.get("/api/v3.1/blueprints").await.unwrap().status, 401);
+    }
+    let ldap = json!({
+        "ldap_server": "ldap://127.0.0.1:1", "ldap_base_dn": "dc=a", "ldap_username": "a", "ldap_password": MARKER,
+    });
+    let import = json!({"secrets_list": [{"key": "a b", "value": MARKER}], "passphrase": MARKER});
+    for (request, body) in [("POST /ldap", ldap), ("POST /secrets/share/import", import)] {
+        let response = format!("{:?}", admin.try_send(request, body).await);
+        assert!(!response.contains(MARKER), "{request}: {response}");
+    }
+}
+
 struct Request {
     method: String,
     /// The path with its parameters in braces.
@@ -138,7 +165,7 @@ async fn requests(admin: &Api, ids: &BTreeMap<&str, Value>) -> Vec<Request> {
     let document = admin.0.get("/api/openapi.json").await.unwrap();
     let document = document.body;
     let mut requests = Vec::new();
-    // A stream does not end.
+    // A stream does not end, so `Streams` reads those routes.
     let paths = document["paths"].as_object().unwrap().iter();
     for (route, operations) in paths.filter(|(route, _)| !route.ends_with("/stream")) {
         for (method, operation) in operations.as_object().unwrap() {
@@ -207,6 +234,155 @@ async fn send(client: &RestClient, request: &Request) -> (u16, String) {
     (response.status, context)
 }
 
+async fn api_token(api: &Api) -> RestClient {
+    let token = api.send("POST /tokens", json!({})).await;
+    api.0.clone().with_token(token["value"].as_str().unwrap())
+}
+
+/// Starts an execution that does not end. Returns its ID, and a client with the token that its script has.
+async fn running_execution(api: &Api) -> (Value, RestClient) {
+    let create = json!({"implementation": "wait.sh", "executor": "central_deployment_agent"});
+    let node =
+        json!({"type": "cloudify.nodes.Root", "interfaces": {"cloudify.interfaces.lifecycle": {"create": create}}});
+    let script = "#!/bin/sh\nctx instance runtime-properties token \"reversed $(ctx execution_token | rev)\"\n\
+                  ctx instance update\nsleep 600";
+    api.deploy(
+        "waiting",
+        &format!("node_templates: {{node: {node}}}"),
+        &[("wait.sh", script)],
+    )
+    .await;
+    let execution = api.start("waiting", "install", json!({})).await;
+    let token = wait_for("the script's token", TIMEOUT, || async {
+        let instance = api.instances("waiting", "node").await.remove(0);
+        let reversed = instance["runtime_properties"]["token"]
+            .as_str()?
+            .strip_prefix("reversed ")?;
+        Some(reversed.chars().rev().collect::<String>())
+    });
+    let client = api.0.clone().with_token(&token.await);
+    Api(client.clone()).get("/deployments/waiting").await;
+    (execution, client)
+}
+
+/// Returns a client with the token that a hook gets for the administrator's execution in the tenant `other`.
+async fn hook_token(test: &TestCluster, execution: &Value) -> RestClient {
+    let token = conclave_auth::ApiToken::random();
+    let new = NewToken {
+        id: token.id().into(),
+        secret_hash: token.secret_hash(),
+        description: None,
+        expires_at: None,
+    };
+    let execution = execution.as_str().unwrap().parse().unwrap();
+    test.store()
+        .hook_token_create(0, execution, &"other".into(), &new)
+        .await
+        .unwrap();
+    let client = test.client(1).in_tenant("other").with_token(&token.value());
+    Api(client.clone()).get("/deployments/waiting").await;
+    client
+}
+
+/// The output of every stream route for one user.
+struct Streams {
+    files: Vec<PathBuf>,
+    _clients: Vec<tokio::process::Child>,
+}
+
+impl Streams {
+    async fn open(test: &TestCluster, user: &str) -> Self {
+        let mut files = Vec::new();
+        let mut clients = Vec::new();
+        for route in conclave_rest::routes()
+            .iter()
+            .filter(|route| route.path.ends_with("/stream"))
+        {
+            let file = test.dir().join(format!("{user}-stream-{}", files.len()));
+            let mut curl = tokio::process::Command::new("curl");
+            curl.args([
+                "-siN",
+                "--noproxy",
+                "*",
+                "-H",
+                "Tenant: default_tenant",
+                "-u",
+                &format!("{user}:{PASSWORD}"),
+            ]);
+            curl.arg("--cacert").arg(test.cluster.ca_file());
+            curl.arg(format!("{}/api/v3.1{}", test.cluster.node(1).rest, route.path));
+            curl.stdout(std::fs::File::create(&file).unwrap());
+            clients.push(curl.kill_on_drop(true).spawn().unwrap());
+            let has_status = || async { (file.metadata().unwrap().len() > 0).then_some(()) };
+            wait_for(route.path, TIMEOUT, has_status).await;
+            files.push(file);
+        }
+        Self {
+            files,
+            _clients: clients,
+        }
+    }
+
+    /// Returns all that has arrived, once it contains `expected`.
+    async fn text_until(&self, expected: &str) -> String {
+        wait_for(expected, TIMEOUT, || async {
+            let text: String = self
+                .files
+                .iter()
+                .map(|file| std::fs::read_to_string(file).unwrap())
+                .collect();
+            text.contains(expected).then_some(text)
+        })
+        .await
+    }
+}
+
+/// Returns the files below `dir` that every account on the machine can open.
+fn public_files(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in dir.read_dir().into_iter().flatten().flatten() {
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() && metadata.mode() & 0o001 != 0 => {
+                found.extend(public_files(&entry.path()))
+            }
+            Ok(metadata) if metadata.is_file() && metadata.mode() & 0o004 != 0 => found.push(entry.path()),
+            _ => {}
+        }
+    }
+    found
+}
+
+/// Checks the support bundle, which contains the logs of the manager and the database, and the data directory.
+fn assert_no_marker_on_the_node(test: &TestCluster) {
+    let bundle = test.dir().join("bundle.zip");
+    test.conclave(1, &["support-bundle", bundle.to_str().unwrap()]).unwrap();
+    let unpacked = test.dir().join("bundle");
+    conclave_archive::unpack(&bundle, &unpacked, &conclave_archive::Limits::default()).unwrap();
+    assert!(unpacked.join("node1/manager.log").exists());
+    let search = std::process::Command::new("grep")
+        .args(["-ri", MARKER])
+        .arg(&unpacked)
+        .output()
+        .unwrap();
+    assert_eq!(
+        search.status.code(),
+        Some(1),
+        "{}",
+        String::from_utf8_lossy(&search.stdout)
+    );
+
+    let data_dir = test.cluster.node(1).data_dir;
+    let shared = ["identity/ca.pem", "identity/node.json", "python", "operations/commands"];
+    for file in public_files(&data_dir) {
+        let is_shared = shared.iter().any(|path| file.starts_with(data_dir.join(path)));
+        assert!(
+            is_shared || file.parent() == Some(&data_dir),
+            "every account can read {}",
+            file.display()
+        );
+    }
+}
+
 async fn objects_of_admin(admin: &Api) -> Vec<Value> {
     let mut objects = Vec::new();
     for list in LISTS {
@@ -223,8 +399,19 @@ async fn no_role_reaches_private_objects_or_another_tenant_through_any_route() {
     admin.send("POST /tenants/other", json!({})).await;
     let requests = requests(&admin, &create_objects(&admin, "private").await).await;
     let before = objects_of_admin(&admin).await;
-    for role in ["viewer", "operations", "user"] {
-        let client = member(&test, "default_tenant", role).await.0;
+    let viewer = member(&test, "default_tenant", "viewer").await;
+    let operator = member(&test, "default_tenant", "operations").await;
+    let user = member(&test, "default_tenant", "user").await;
+    let (_, users_execution) = running_execution(&user).await;
+    let callers = [
+        ("viewer", api_token(&viewer).await),
+        ("viewer", viewer.0),
+        ("operations", operator.0),
+        ("user", users_execution),
+        ("user", api_token(&user).await),
+        ("user", user.0),
+    ];
+    for (role, client) in callers {
         for request in &requests {
             let (status, context) = send(&client, request).await;
             let mut routes = conclave_rest::routes().iter();
@@ -239,10 +426,26 @@ async fn no_role_reaches_private_objects_or_another_tenant_through_any_route() {
             assert!(!(is_list && status == 200 && names_object), "{role}: {context}");
         }
     }
-    let stranger = member(&test, "other", "manager").await.0;
-    for client in [stranger.clone(), stranger.in_tenant("default_tenant")] {
-        for request in &requests {
-            send(&client, request).await;
+    // The tokens of code in another tenant belong to the administrator, and must still be confined to that tenant.
+    let stranger = member(&test, "other", "manager").await;
+    let (execution, admins_execution) = running_execution(&Api(test.client(1).in_tenant("other"))).await;
+    let strangers = [
+        admins_execution,
+        hook_token(&test, &execution).await,
+        api_token(&stranger).await,
+        stranger.0,
+    ];
+    for stranger in strangers {
+        for tenant in ["default_tenant", "other"] {
+            let client = stranger.clone().in_tenant(tenant);
+            for request in &requests {
+                let (status, context) = send(&client, request).await;
+                let needs_tenant = LISTS.contains(&request.route.as_str());
+                assert!(
+                    !(needs_tenant && tenant == "default_tenant") || status == 403,
+                    "{context}"
+                );
+            }
         }
     }
     assert_eq!(objects_of_admin(&admin).await, before);
@@ -250,13 +453,15 @@ async fn no_role_reaches_private_objects_or_another_tenant_through_any_route() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_route_shows_a_hidden_secret_to_a_reader_who_may_not_see_it() {
-    let test = TestCluster::standalone().await;
+    let test = TestCluster::minimal(1).await;
     let admin = test.api(1);
+    let viewer = member(&test, "default_tenant", "viewer").await;
+    let streams = Streams::open(&test, "default_tenant-viewer").await;
+    plant_credentials(&admin).await;
     let ids = create_objects(&admin, "tenant").await;
     let mut requests = requests(&admin, &ids).await;
     // The objects must exist for as long as possible.
     requests.sort_by_key(|request| ["GET", "POST", "PATCH", "PUT", "DELETE"].map(|method| method != request.method));
-    let viewer = member(&test, "default_tenant", "viewer").await;
     let operator = member(&test, "default_tenant", "operations").await;
 
     let path = format!("/node-instances/{}", ids["node-instances"].as_str().unwrap());
@@ -277,9 +482,16 @@ async fn no_route_shows_a_hidden_secret_to_a_reader_who_may_not_see_it() {
         .send("PATCH /secrets/db_password", json!({"value": format!("{MARKER}-2")}))
         .await;
 
-    for reader in [viewer, operator] {
+    let streamed = streams.text_until(r#""added":true"#).await;
+    assert!(
+        streamed.contains("password=********") && !streamed.to_lowercase().contains(MARKER),
+        "{streamed}"
+    );
+
+    for reader in [api_token(&viewer).await, viewer.0, operator.0] {
         for request in &requests {
-            send(&reader.0, request).await;
+            send(&reader, request).await;
         }
     }
+    assert_no_marker_on_the_node(&test);
 }

@@ -95,7 +95,7 @@ fn wait_for_file_on(test: &TestCluster, node: u8, path: &str, content: &[u8]) {
 async fn file_server_serves_files_to_authorized_users() {
     let test = TestCluster::in_process(3).await;
     let admin = test.cluster.admin();
-    let login = format!("{}:{}", admin.username, admin.password);
+    let login = format!("{}:{}", admin.username, admin.password.expose());
     let as_admin = |node| Curl {
         test: &test,
         node,

@@ -18,6 +18,7 @@ mod hooks;
 mod idempotency_keys;
 mod isolation;
 mod operations;
+mod parsers;
 mod permissions;
 mod plugin_sources;
 mod plugins;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use conclave_chaos_tests::{Api, TestCluster};
+use conclave_store::{Resource, TenantScope};
 use serde_json::{Map, Value, json};
 
 use super::every_route::member;
@@ -12,7 +13,7 @@ const UPPER: &str = "capabilities: {position: {value: {string_find: [{string_upp
 const TENANT: &str = "default_tenant";
 
 async fn file_status(api: &Api, method: &str, name: &str, bytes: usize) -> u16 {
-    let path = format!("/resources/deployments/default_tenant/app/{name}");
+    let path = format!("/resources/deployments/default_tenant/{name}");
     let body = vec![b'x'; bytes];
     let response = api.0.call(method, &path, body.into(), Duration::from_secs(60)).await;
     response.unwrap().status
@@ -54,6 +55,17 @@ async fn no_request_changes_or_names_a_private_deployment_indirectly() {
     )
     .await;
     check("DELETE /deployments/parent", Value::Null, "(hidden)").await;
+    let dependency = json!({
+        "dependency_creator": "sharedresource.node", "source_deployment": "parent", "target_deployment": "unlisted",
+        "target_deployment_func": {"get_input": "target"},
+    });
+    operator
+        .assert_rejected(
+            "PUT /deployments/inter-deployment-dependencies",
+            dependency,
+            &["not found"],
+        )
+        .await;
     let consumers = json!({"deployment_id": "parent", "payload": {"ids": {"get_consumers": "ids"}}});
     for (api, ids) in [(&operator, json!([])), (&owner, json!(["unlisted"]))] {
         assert_eq!(
@@ -61,6 +73,15 @@ async fn no_request_changes_or_names_a_private_deployment_indirectly() {
             ids
         );
     }
+
+    owner.deploy("shared", EMPTY, &[]).await;
+    let dependency = json!({
+        "dependency_creator": "sharedresource.node", "source_deployment": "unlisted", "target_deployment": "shared",
+    });
+    owner
+        .send("PUT /deployments/inter-deployment-dependencies", dependency)
+        .await;
+    assert_eq!(operator.get("/deployments/shared").await["labels"], json!([]));
 
     // A group starts the uninstall without the check of a single request.
     let start = json!({"deployment_ids": ["parent"], "workflow_id": "uninstall", "default_parameters": recursive});
@@ -89,7 +110,9 @@ async fn a_component_passes_references_to_secrets_and_its_visibility_to_its_chil
     let url = json!({"concat": [{"get_input": "user"}, {"get_secret": "key"}]});
     let deployment = json!({"id": "child", "inputs": {"url": url, "name": {"get_sys": ["deployment", "id"]}}});
     let config = json!({"blueprint": {"id": "child", "external_resource": true}, "deployment": deployment});
-    let node = json!({"type": "cloudify.nodes.Component", "properties": {"resource_config": config}});
+    let secrets = json!({"copy": {"string_upper": {"get_secret": "key"}}, "plain": {"get_input": "user"}});
+    let node =
+        json!({"type": "cloudify.nodes.Component", "properties": {"resource_config": config, "secrets": secrets}});
     let parent = format!("inputs: {{user: {{default: ann}}}}\nnode_templates: {{part: {node}}}");
     owner.upload("parent", &parent, &[]).await;
     owner
@@ -103,6 +126,13 @@ async fn a_component_passes_references_to_secrets_and_its_visibility_to_its_chil
     let url = json!({"concat": ["ann", {"get_secret": "key"}]});
     assert_eq!(child["inputs"], json!({"url": url, "name": "parent"}));
     assert_eq!(child["visibility"], "private");
+    for (key, value, is_hidden) in [("copy", "A-VALUE", true), ("plain", "ann", false)] {
+        let secret = test.api(1).get(&format!("/secrets/{key}")).await;
+        assert!(
+            secret["value"] == value && secret["is_hidden_value"] == is_hidden,
+            "{secret}"
+        );
+    }
     assert_eq!(
         owner.get("/deployments/child/capabilities").await["capabilities"]["position"],
         8
@@ -114,8 +144,8 @@ async fn a_component_passes_references_to_secrets_and_its_visibility_to_its_chil
         )
         .await;
     assert_eq!(owner.get("/deployments/child").await["visibility"], "tenant");
-    let request = json!({"blueprint_id": "parent", "inputs": {"user": ""}});
-    owner.run("parent", "uninstall", json!({})).await;
+    let request = json!({"blueprint_id": "parent", "inputs": {"user": "a"}});
+    test.api(1).run("parent", "uninstall", json!({})).await;
     owner.send("PUT /deployments/short", request).await;
     owner
         .run_failing("short", "install", json!({}), "does not meet its constraints")
@@ -138,24 +168,145 @@ async fn files_follow_the_rules_for_roles_names_and_quotas() {
     let test = TestCluster::standalone_with(config).await;
     let user = member(&test, TENANT, "user").await;
     user.deploy("app", EMPTY, &[]).await;
-    for (name, bytes, status) in [("state", 600_000, 200), ("more", 600_000, 400), ("caf%E9", 1, 400)] {
+    for (name, bytes, status) in [
+        ("app/state", 600_000, 200),
+        ("app/more", 600_000, 400),
+        ("app/caf%E9", 1, 400),
+        ("future/state", 600_000, 200),
+        ("future/state", 600_000, 200),
+        ("future/more", 600_000, 400),
+    ] {
         assert_eq!(file_status(&user, "PUT", name, bytes).await, status, "{name}");
     }
-    assert_eq!(file_status(&user, "GET", "state", 0).await, 200);
+    assert_eq!(file_status(&user, "GET", "app/state", 0).await, 200);
     for role in ["viewer", "operations"] {
         let api = member(&test, TENANT, role).await;
         for method in ["GET", "PUT", "DELETE"] {
-            assert_eq!(file_status(&api, method, "state", 0).await, 403, "{role} {method}");
+            assert_eq!(file_status(&api, method, "app/state", 0).await, 403, "{role} {method}");
         }
     }
 
     let large = "x".repeat(600_000);
-    user.upload("first", EMPTY, &[("large", &large)]).await;
-    let rejected = user
-        .try_upload("second", EMPTY, &[("large", &large)])
+    let files = [("large", large.as_str())];
+    let uploads = ["first", "second", "third", "fourth"].map(|id| user.try_upload(id, EMPTY, &files));
+    let rejected: Vec<_> = futures::future::join_all(uploads)
         .await
-        .unwrap_err();
-    assert!(rejected.contains("uploads.tenant_quota"), "{rejected}");
+        .into_iter()
+        .filter_map(Result::err)
+        .collect();
+    assert_eq!(
+        rejected.len(),
+        3,
+        "only one of the concurrent uploads fits: {rejected:?}"
+    );
+    assert!(
+        rejected.iter().all(|error| error.contains("uploads.tenant_quota")),
+        "{rejected:?}"
+    );
     let uploads = test.cluster.node(1).data_dir.join("uploads").metadata().unwrap();
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&uploads) & 0o777, 0o700);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proxy_agent_of_another_tenant_needs_the_rights_of_every_member() {
+    let test = TestCluster::standalone().await;
+    let admin = test.api(1);
+    admin.send("POST /tenants/other", json!({})).await;
+    let agent = json!({"install_method": "provided", "extra": {"proxy": {"node_instance": "vm_1", "tenant": "other"}}});
+    let run = json!({"implementation": "run.sh", "executor": "host_agent", "max_retries": 0});
+    let host = json!({
+        "type": "cloudify.nodes.Compute", "properties": {"agent_config": agent}, "interfaces": {"test": {"run": run}},
+    });
+    admin
+        .deploy(
+            "app",
+            &format!("node_templates: {{host: {host}}}"),
+            &[("run.sh", "#!/bin/sh")],
+        )
+        .await;
+    let operation = json!({"operation": "test.run"});
+    admin
+        .run_failing("app", "execute_operation", operation.clone(), "vm_1")
+        .await;
+
+    member(&test, TENANT, "user").await;
+    let expected = "default_tenant-user can change this deployment, but is not permitted to run code in tenant other";
+    admin.run_failing("app", "execute_operation", operation, expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_install_token_is_not_stored_in_runtime_properties() {
+    let test = TestCluster::standalone().await;
+    let admin = test.api(1);
+    let inputs = json!({"LINK": {"get_attribute": ["SELF", "link"]}});
+    let run = json!({"implementation": "run.sh", "executor": "central_deployment_agent", "inputs": inputs});
+    let agent = json!({"install_method": "provided"});
+    let host = json!({
+        "type": "cloudify.nodes.Compute", "properties": {"agent_config": agent}, "interfaces": {"test": {"run": run}},
+    });
+    let script = "#!/bin/sh\nown=$(ctx instance runtime-properties link)\n\
+                  ctx instance runtime-properties secrets \"${LINK##*.} ${own##*.}\"";
+    admin
+        .deploy(
+            "app",
+            &format!("node_templates: {{host: {host}}}"),
+            &[("run.sh", script)],
+        )
+        .await;
+    let host = admin.instances("app", "host").await.remove(0);
+    let id = host["id"].as_str().unwrap();
+    let link = admin
+        .send(&format!("POST /agents/{id}/install-script"), json!({}))
+        .await["link"]
+        .take();
+    let (_, secret) = link.as_str().unwrap().rsplit_once('.').unwrap();
+    let path = format!("/node-instances/{id}");
+    admin
+        .send(
+            &format!("PATCH {path}"),
+            json!({"version": host["version"], "runtime_properties": {"link": link}}),
+        )
+        .await;
+
+    let stored: Value = test
+        .store()
+        .resource_get(Resource::NODE_INSTANCES, &TenantScope::All, id)
+        .await
+        .unwrap();
+    let for_viewer = member(&test, TENANT, "viewer").await.get(&path).await;
+    for instance in [stored, for_viewer] {
+        assert!(
+            instance.to_string().contains("token=setup.") && !instance.to_string().contains(secret),
+            "{instance}"
+        );
+    }
+    let for_operator = member(&test, TENANT, "operations").await.get(&path).await;
+    assert_eq!(for_operator["runtime_properties"]["link"], link);
+    admin
+        .run("app", "execute_operation", json!({"operation": "test.run"}))
+        .await;
+    assert_eq!(
+        admin.get(&path).await["runtime_properties"]["secrets"],
+        format!("{secret} {secret}")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_that_exceeds_its_limits_fails_outside_the_manager() {
+    let test = TestCluster::shared().await;
+    let aliases = ["*text"; 20].join(", ");
+    let yaml = format!(
+        "resource_tags: {{one: &text {}, many: [{aliases}]}}",
+        "x".repeat(1 << 20)
+    );
+    let archive = super::parsers::checks::plugin_archive(super::parsers::checks::PACKAGE.as_bytes(), yaml.as_bytes());
+    let api = test.api(1);
+    let error = api
+        .0
+        .expect("POST", "/api/v3.1/plugins", archive.into())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("its result is larger than 16 MiB"), "{error}");
+    assert!(api.list("/plugins?package_name=tools").await.is_empty());
 }

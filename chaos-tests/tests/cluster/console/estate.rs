@@ -69,7 +69,7 @@ impl Estate {
         let admin = estate.test.cluster.admin();
         estate
             .browser
-            .log_in(&estate.url("/blueprints"), &admin.username, &admin.password);
+            .log_in(&estate.url("/blueprints"), &admin.username, admin.password.expose());
         estate.browser.wait_for_text("h1", "Blueprints");
         estate
     }

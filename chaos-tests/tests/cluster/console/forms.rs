@@ -47,7 +47,7 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
     let url = |page: &str| format!("{base}{TENANT}{page}");
     browser.goto(&url("/upload"));
     browser.fill("#username", &admin.username);
-    browser.fill_and_submit("#password", &admin.password);
+    browser.fill_and_submit("#password", admin.password.expose());
     browser.wait_for_text("h1", "Upload blueprint");
 
     // Each validation error is shown in its source line, and nothing is stored.

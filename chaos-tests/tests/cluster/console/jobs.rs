@@ -356,7 +356,7 @@ async fn plugin_and_snapshot_are_uploaded_and_maintenance_is_entered() {
     browser.click(":popover-open .main");
     browser.wait_for_text(".head", "Maintenance mode is active");
     let admin = estate.test.cluster.admin();
-    browser.log_in(&estate.url("/deployments"), &admin.username, &admin.password);
+    browser.log_in(&estate.url("/deployments"), &admin.username, admin.password.expose());
     browser.wait_for_text("h1", "Maintenance mode");
     estate.open("/cluster").click("[popovertarget=maintenance-deactivate]");
     browser.click(":popover-open .main");

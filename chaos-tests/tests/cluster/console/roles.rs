@@ -82,7 +82,7 @@ async fn check_pages(sample_interval: usize) {
     let users = ROLES.map(|role| (role, PASSWORD));
     let users = users
         .into_iter()
-        .chain([(admin.username.as_str(), admin.password.as_str())]);
+        .chain([(admin.username.as_str(), admin.password.expose())]);
     let mut pages = BTreeSet::new();
     for (name, password) in users {
         browser.log_in(&format!("{base}{TENANT}"), name, password);

@@ -135,7 +135,11 @@ async fn check_streams_behind_nginx(test: &TestCluster) {
         .arg(test.dir());
     let _nginx = nginx.kill_on_drop(true).spawn().unwrap();
     let admin = test.cluster.admin();
-    let login = format!("-u {}:{} -H Tenant:default_tenant", admin.username, admin.password);
+    let login = format!(
+        "-u {}:{} -H Tenant:default_tenant",
+        admin.username,
+        admin.password.expose()
+    );
     for (port, path) in [(8081, "api/v3.1/changes/stream"), (8082, "v1/cluster/events")] {
         // The response headers only arrive early if nginx does not buffer the stream.
         let request = format!(
@@ -164,7 +168,7 @@ async fn check_password_reset(test: &TestCluster) {
     }
     let reset = test.conclave(1, &["admin", "reset-password"]).unwrap();
     assert_eq!(status(reset["password"].as_str().unwrap()).await, 200);
-    assert_eq!(status(&test.cluster.admin().password).await, 401);
+    assert_eq!(status(test.cluster.admin().password.expose()).await, 401);
     let unknown = test
         .conclave(1, &["admin", "reset-password", "--user", "nobody"])
         .unwrap_err();

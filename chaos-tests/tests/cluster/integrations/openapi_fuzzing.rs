@@ -16,7 +16,7 @@ async fn generated_requests_get_responses_that_match_openapi() {
     let output = Command::new(python_program("schemathesis-4", "schemathesis"))
         .arg("run")
         .arg(format!("https://{}/api/openapi.json", node.address))
-        .args(["--auth", &format!("admin:{}", test.cluster.admin().password)])
+        .args(["--auth", &format!("admin:{}", test.cluster.admin().password.expose())])
         .args(["--header", "Tenant:default_tenant", "--tls-verify"])
         .arg(test.cluster.ca_file())
         .args(["--exclude-path-regex", EXCLUDED, "--checks", CHECKS])

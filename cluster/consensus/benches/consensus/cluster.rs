@@ -161,7 +161,7 @@ impl Cluster {
             node_name: format!("node{number}"),
             address: ADDRESS.into(),
             ports: ports(port),
-            token,
+            token: token.into(),
             peer: format!("{ADDRESS}:{}", first.port),
         })
         .await?;

@@ -394,7 +394,7 @@ fn duplicate_name_or_address_is_rejected_without_using_the_token() {
             node_name: name.into(),
             address: "127.0.0.1".into(),
             ports: ports(port),
-            token: token.clone(),
+            token: token.clone().into(),
             peer: format!("127.0.0.1:{}", one.port),
         };
         one.block_on(join(&options)).map(|identity| identity.node_id)
@@ -419,7 +419,7 @@ fn duplicate_name_or_address_is_rejected_without_using_the_token() {
             node_name: name.into(),
             address: "127.0.0.1".into(),
             ports: ports(port),
-            token,
+            token: token.into(),
             peer: peer.clone(),
         });
     let options: Vec<JoinOptions> = options.collect();

@@ -336,7 +336,7 @@ fn join_member(switch: &Switch, root: &Path, first: &Member, number: u8) -> Memb
         node_name: format!("node{number}"),
         address: address(number),
         ports: ports(),
-        token,
+        token: token.into(),
         peer: format!("{}:{PORT}", address(1)),
     };
     namespace.run(move || {

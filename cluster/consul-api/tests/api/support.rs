@@ -213,7 +213,7 @@ async fn join_node(root: &Path, first: &Node, number: usize) -> Node {
         node_name: format!("node{number}"),
         address: "127.0.0.1".into(),
         ports: listeners.node_ports(),
-        token,
+        token: token.into(),
         peer: format!("127.0.0.1:{}", first.peer),
     })
     .await

@@ -32,7 +32,7 @@ impl DriverTask {
         let probe = async {
             let (source, connection_closed) = {
                 let programs = &self.programs;
-                Session::connect_upstream(&programs.layout, &programs.password, "postgres").await?
+                Session::connect_upstream(&programs.layout, programs.password.expose(), "postgres").await?
             };
             tokio::select! {
                 prepared = source.prepare_as_source() => prepared,

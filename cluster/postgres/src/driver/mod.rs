@@ -35,6 +35,7 @@ use conclave_runtime::account::Account;
 use conclave_runtime::process::StartMonitor;
 use conclave_runtime::{Tasks, WaitTimer};
 use conclave_status::details::ManagedPostgres;
+use conclave_types::Credential;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -65,8 +66,8 @@ pub(crate) struct DriverOptions {
     pub(crate) archive_timeout: Option<Duration>,
     pub(crate) verify_interval: Option<Duration>,
     pub(crate) disk_wait: WaitTimer,
-    pub(crate) password: String,
-    pub(crate) replication_password: String,
+    pub(crate) password: Credential,
+    pub(crate) replication_password: Credential,
 }
 
 /// Handle to this node's driver.
@@ -145,7 +146,7 @@ impl Driver {
             state,
             promise: Mutex::new(promise),
         });
-        let probe = Probe::new(Arc::clone(&shared), options.password.clone());
+        let probe = Probe::new(Arc::clone(&shared), options.password.expose().to_owned());
         let programs = Programs {
             layout: layout.clone(),
             account: options.account,

@@ -189,7 +189,7 @@ mod tests {
             account,
             archive_timeout: None,
             password: "password".into(),
-            replication_password: String::new(),
+            replication_password: "".into(),
         };
         programs.initdb().await.unwrap();
         let data = &programs.layout.data;

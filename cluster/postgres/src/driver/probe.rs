@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use conclave_runtime::{FailureTimeout, Shutdown, Tasks, WaitTimer, allow_blocking, progress};
 use conclave_status::details::Stall;
+use conclave_types::Credential;
 use tokio::time::Instant;
 
 use super::Shared;
@@ -86,7 +87,7 @@ impl Waits {
 
 pub(super) struct Probe {
     shared: Arc<Shared>,
-    password: String,
+    password: Credential,
     session: Option<(Session, Instant)>,
     last: Option<Activity>,
 }
@@ -95,7 +96,7 @@ impl Probe {
     pub(super) fn new(shared: Arc<Shared>, password: String) -> Self {
         Self {
             shared,
-            password,
+            password: password.into(),
             session: None,
             last: None,
         }
@@ -127,7 +128,8 @@ impl Probe {
         let (session, opened_at) = match self.session.take() {
             Some((session, opened_at)) if opened_at.elapsed() < SESSION_LIFETIME => (session, opened_at),
             _ => {
-                let (session, connection) = Session::connect(&self.shared.layout, &self.password, "postgres").await?;
+                let (session, connection) =
+                    Session::connect(&self.shared.layout, self.password.expose(), "postgres").await?;
                 Tasks::new("database probe").spawn("session", connection);
                 (session, Instant::now())
             }

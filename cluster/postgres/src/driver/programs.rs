@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use conclave_runtime::account::Account;
 use conclave_runtime::process::{Process, Signal, detached_command, kill_all};
+use conclave_types::Credential;
 use tokio::process::Command;
 
 use super::layout::{COPY_PORT, Layout};
@@ -25,8 +26,8 @@ pub(crate) struct Programs {
     pub(crate) layout: Layout,
     pub(crate) account: Account,
     pub(crate) archive_timeout: Option<Duration>,
-    pub(crate) password: String,
-    pub(crate) replication_password: String,
+    pub(crate) password: Credential,
+    pub(crate) replication_password: Credential,
 }
 
 /// PostgreSQL shutdown mode.
@@ -43,7 +44,7 @@ impl Programs {
     pub(crate) async fn initdb(&self) -> Result<(), DatabaseError> {
         let staging = self.reset_staging_dir("initdb")?;
         let password_file = self.layout.base.join("initdb.password");
-        self.write_secret(&password_file, &self.password)?;
+        self.write_secret(&password_file, self.password.expose())?;
         let mut command = self.command("initdb");
         command
             .arg("--pgdata")
@@ -168,7 +169,8 @@ impl Programs {
     pub(crate) fn write_passfile(&self) -> Result<(), DatabaseError> {
         let text = format!(
             "*:*:*:conclave:{}\n*:*:*:conclave_replication:{}\n",
-            self.password, self.replication_password
+            self.password.expose(),
+            self.replication_password.expose()
         );
         self.write_secret(&self.layout.passfile(), &text)
     }

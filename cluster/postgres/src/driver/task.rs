@@ -174,7 +174,7 @@ impl DriverTask {
         };
         self.expects_server = true;
         if self.session.is_none() {
-            let connected = Session::connect(&self.programs.layout, &self.programs.password, "postgres").await;
+            let connected = Session::connect(&self.programs.layout, self.programs.password.expose(), "postgres").await;
             self.server_starting = match connected {
                 Err(DatabaseError::NotAcceptingConnections(_)) => true,
                 Err(DatabaseError::Timeout(_)) => postmaster.is_runnable().await,
@@ -310,7 +310,9 @@ impl DriverTask {
                 .session
                 .as_ref()
                 .ok_or(DatabaseError::Timeout("connecting to the new server"))?;
-            session.create_roles(&self.programs.replication_password).await?;
+            session
+                .create_roles(self.programs.replication_password.expose())
+                .await?;
             self.driver_state.initialized = true;
             self.shared.wake.notify_one();
         }
@@ -490,7 +492,7 @@ impl DriverTask {
         // Rewinding from this node requires a checkpoint on the new timeline. The promotion does not wait for it.
         let (layout, password) = (self.programs.layout.clone(), self.programs.password.clone());
         Tasks::new("database driver").spawn("checkpoint after promotion", async move {
-            if let Ok((session, connection_closed)) = Session::connect(&layout, &password, "postgres").await {
+            if let Ok((session, connection_closed)) = Session::connect(&layout, password.expose(), "postgres").await {
                 let checkpoint = session.checkpoint();
                 tokio::select! { _ = checkpoint => {}, () = connection_closed => {} }
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::process::kill_all;
+use conclave_types::Credential;
 
 use super::layout::Layout;
 use super::programs::{COPY_TIMEOUT, Programs, ShutdownMode, run};
@@ -116,7 +117,7 @@ impl Programs {
             account: self.account.clone(),
             archive_timeout: None,
             password: self.password.clone(),
-            replication_password: String::new(),
+            replication_password: Credential::default(),
         };
         new.initdb().await?;
         new.write_passfile()?;

@@ -247,7 +247,7 @@ fn join_node(root: &Path, member: &Node, number: usize) -> Node {
             node_name: name(number),
             address: "127.0.0.1".into(),
             ports: ports.to_node_ports(),
-            token,
+            token: token.into(),
             peer: format!("127.0.0.1:{}", member.ports.peer),
         };
         join(&options).await

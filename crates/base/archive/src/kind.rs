@@ -1,7 +1,7 @@
 //! Archive format detection.
 
 /// A supported archive format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ArchiveKind {
     /// `.zip`
     Zip,

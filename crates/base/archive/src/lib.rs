@@ -4,12 +4,14 @@
 //! directory. Symbolic links that point outside it are rejected, as are archives that would fill the disk. This crate
 //! does not interpret the contents of an archive.
 
+mod job;
 mod kind;
 mod metered;
 mod unpack;
 
+pub use job::{UnpackJob, unpack};
 pub use kind::ArchiveKind;
-pub use unpack::{ArchiveError, Limits, single_dir, unpack};
+pub use unpack::{ArchiveError, Limits, single_dir};
 
 use std::path::Path;
 

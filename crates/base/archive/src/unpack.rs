@@ -1,15 +1,19 @@
 //! Archive extraction with protection against path traversal and decompression bombs.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
+use conclave_runtime::isolation::{JobFailed, io_error};
+use serde::{Deserialize, Serialize};
+
 use crate::ArchiveKind;
 use crate::metered::{Meter, Metered};
 
 /// Limits on the unpacked size of an archive.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     /// Maximum number of files, directories and links.
     pub entries: usize,
@@ -31,7 +35,7 @@ impl Default for Limits {
 }
 
 /// An error from unpacking an archive. No partially unpacked files remain.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum ArchiveError {
     /// The file is not in a supported format.
     #[error("the file is not an archive: expected zip, tar, tar.gz or tar.bz2")]
@@ -41,20 +45,37 @@ pub enum ArchiveError {
     Damaged(String),
     /// An entry escapes the target directory, or is not a file, directory or symbolic link.
     #[error("archive entry {0:?} was rejected: {1}")]
-    Rejected(String, &'static str),
+    Rejected(String, Cow<'static, str>),
     /// The archive exceeds a limit.
     #[error("the unpacked archive would exceed {0}")]
     TooLarge(String),
     /// A file system operation failed.
     #[error("the archive cannot be unpacked: {source}")]
-    System { path: PathBuf, source: std::io::Error },
+    System {
+        path: PathBuf,
+        #[serde(with = "io_error")]
+        source: std::io::Error,
+    },
+    /// Unpacking has exceeded its limit on memory or time.
+    #[error("the archive cannot be unpacked: {0}")]
+    Exhausting(JobFailed),
 }
 
-/// Unpacks `archive` into the directory `into`, which must not exist yet. This function blocks.
-///
-/// # Errors
-/// See [`ArchiveError`]. After an error, `into` does not exist.
-pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKind, ArchiveError> {
+impl ArchiveError {
+    /// Converts the failure of a job that has read `archive`.
+    #[must_use]
+    pub fn from_job(failure: JobFailed, archive: &Path) -> Self {
+        match failure {
+            JobFailed::Process(_) => Self::System {
+                path: archive.to_owned(),
+                source: std::io::Error::other(failure),
+            },
+            _ => Self::Exhausting(failure),
+        }
+    }
+}
+
+pub(crate) fn extract(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKind, ArchiveError> {
     let io_error = |source| ArchiveError::System {
         path: archive.to_owned(),
         source,
@@ -86,11 +107,6 @@ pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKin
         ArchiveKind::TarGz => extractor.extract_tar(flate2::read::MultiGzDecoder::new(reader)),
         ArchiveKind::TarBz2 => extractor.extract_tar(bzip2::read::MultiBzDecoder::new(reader)),
     };
-    if outcome.is_err() {
-        // A cleanup failure is ignored: the original error matters more, and any leftovers are in a temporary
-        // directory.
-        let _cleanup_result = std::fs::remove_dir_all(into);
-    }
     outcome.map(|()| kind)
 }
 
@@ -184,7 +200,7 @@ impl Extractor<'_> {
                 _ => {
                     return Err(ArchiveError::Rejected(
                         name,
-                        "it is not a regular file, directory or symbolic link",
+                        "it is not a regular file, directory or symbolic link".into(),
                     ));
                 }
             }
@@ -198,7 +214,7 @@ impl Extractor<'_> {
         if self.entries > self.limits.entries {
             return Err(ArchiveError::TooLarge(format!("{} entries", self.limits.entries)));
         }
-        let rejected = |reason| ArchiveError::Rejected(name.to_owned(), reason);
+        let rejected = |reason: &'static str| ArchiveError::Rejected(name.to_owned(), reason.into());
         let mut path = self.root.to_owned();
         for component in Path::new(name).components() {
             match component {
@@ -267,11 +283,11 @@ impl Extractor<'_> {
     }
 
     fn link(&self, name: &str, path: &Path, link: &Path) -> Result<(), ArchiveError> {
-        let rejected = || ArchiveError::Rejected(name.to_owned(), "the link points outside the archive");
+        let rejected = || ArchiveError::Rejected(name.to_owned(), "the link points outside the archive".into());
         if link.to_str().is_none() {
             return Err(ArchiveError::Rejected(
                 name.to_owned(),
-                "the link's target is not valid UTF-8",
+                "the link's target is not valid UTF-8".into(),
             ));
         }
         let parent_dir = path.parent().unwrap_or(self.root);
@@ -311,6 +327,7 @@ mod tests {
     use std::io::Write;
 
     use super::*;
+    use crate::unpack;
 
     fn build_tar(entries: &[(&str, &str)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use conclave_types::Credential;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -24,7 +25,7 @@ pub struct Credentials(Arc<ArcSwap<CertifiedPair>>);
 #[derive(Clone)]
 pub(crate) struct CertifiedPair {
     pub(crate) certificate_pem: String,
-    pub(crate) key_pem: String,
+    pub(crate) key_pem: Credential,
     /// The chain presented in handshakes: the certificate followed by a CA certificate.
     pub(crate) certified: Arc<CertifiedKey>,
     pub(crate) valid: Validity,
@@ -70,7 +71,7 @@ impl Credentials {
 
     /// Returns the private key as PEM.
     pub fn key_pem(&self) -> String {
-        self.0.load().key_pem.clone()
+        self.0.load().key_pem.expose().to_owned()
     }
 
     /// Returns the certificate's validity period.
@@ -110,7 +111,7 @@ impl CertifiedPair {
         certified.keys_match().map_err(|error| unusable(&error))?;
         Ok(Self {
             certificate_pem,
-            key_pem,
+            key_pem: key_pem.into(),
             certified: Arc::new(certified),
             valid,
         })

@@ -3,6 +3,7 @@
 //! The fingerprint is the SHA-256 hash of the cluster's CA certificate. The joining node uses it to verify the server
 //! before sending the secret, so there is no trust on first use.
 
+use conclave_types::Credential;
 use ring::rand::{SecureRandom, SystemRandom};
 use sha2::{Digest, Sha256};
 
@@ -14,7 +15,7 @@ pub struct JoinSecret {
     /// Identifies the token within the cluster.
     pub id: String,
     /// Proves possession of the token.
-    pub secret: String,
+    pub secret: Credential,
     /// SHA-256 hash of the CA certificate (DER), in hexadecimal.
     pub ca_fingerprint: String,
 }
@@ -39,7 +40,7 @@ impl JoinSecret {
         let (id, secret) = bytes.split_at(4);
         Ok(Self {
             id: hex::encode(id),
-            secret: hex::encode(secret),
+            secret: hex::encode(secret).into(),
             ca_fingerprint: sha256_hex(ca_certificate_der),
         })
     }
@@ -54,12 +55,12 @@ impl JoinSecret {
 
     /// Returns the hash that the cluster stores instead of the secret.
     pub fn secret_hash(&self) -> String {
-        sha256_hex(self.secret.as_bytes())
+        sha256_hex(self.secret.expose().as_bytes())
     }
 
     /// Returns the token as the string that is given to the joining node.
     pub fn text(&self) -> String {
-        format!("{}.{}.{}", self.id, self.secret, self.ca_fingerprint)
+        format!("{}.{}.{}", self.id, self.secret.expose(), self.ca_fingerprint)
     }
 
     /// Parses a token.

@@ -147,7 +147,7 @@ impl MemberKeys {
         Self::new(
             generations,
             inner.own.certificate_pem.clone(),
-            inner.own.key_pem.clone(),
+            inner.own.key_pem.expose().to_owned(),
         )
     }
 
@@ -186,7 +186,7 @@ impl MemberKeys {
     /// Returns the member certificate followed by its private key, as PEM.
     pub(crate) fn certificate_and_key_pem(&self) -> String {
         let inner = self.0.load();
-        inner.own.certificate_pem.clone() + &inner.own.key_pem
+        inner.own.certificate_pem.clone() + inner.own.key_pem.expose()
     }
 
     pub(crate) fn to_json(&self) -> Result<Vec<u8>, NetError> {
@@ -194,7 +194,7 @@ impl MemberKeys {
         let stored = StoredMemberKeys {
             generations: inner.generations.clone(),
             certificate: inner.own.certificate_pem.clone(),
-            key: inner.own.key_pem.clone(),
+            key: inner.own.key_pem.expose().to_owned(),
         };
         serde_json::to_vec(&stored).map_err(|error| NetError::Certificate(error.to_string()))
     }

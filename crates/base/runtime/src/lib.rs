@@ -12,6 +12,7 @@ mod compute;
 mod detached;
 mod disk;
 mod failure_timeout;
+pub mod isolation;
 mod poll_monitor;
 pub mod process;
 pub mod progress;

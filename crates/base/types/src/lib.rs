@@ -3,14 +3,18 @@
 //! Values are parsed at the system boundary, so that internal code does not pass unvalidated strings. This crate
 //! depends on no other part of Conclave.
 
+mod credential;
 mod event;
 mod execution;
 mod ids;
+mod install_token;
 mod operation;
 mod plugin;
 
+pub use credential::Credential;
 pub use event::{EventKind, EventRecord};
 pub use execution::{ExecutionStatus, UnknownExecutionStatus};
 pub use ids::{ExecutionId, GraphId, OperationId};
+pub use install_token::InstallToken;
 pub use operation::{OperationState, UnknownOperationState};
 pub use plugin::{Package, Wagon};

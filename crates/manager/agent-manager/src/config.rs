@@ -2,6 +2,7 @@
 
 use conclave_agent_protocol::AgentSettings;
 use conclave_operations::NodeWithInstance;
+use conclave_types::Credential;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -120,7 +121,7 @@ impl AgentConfig {
         &self,
         deployment: &str,
         queue: String,
-        broker_pass: String,
+        broker_pass: Credential,
     ) -> Result<AgentSettings, AgentManagerError> {
         let field = |key: &str| self.fields.get(key).unwrap_or(&Value::Null);
         if field("windows") == true {

@@ -6,6 +6,7 @@ use conclave_agent_protocol::AgentSettings;
 use conclave_operations::{OperationCall, OperationServices, ServiceError, Subject};
 use conclave_runtime::{Backoff, clock};
 use conclave_store::{AgentChange, AgentRow, ClaimedExecution, retry_on_unavailable};
+use conclave_types::Credential;
 use conclave_worker::ManagementWorker;
 use serde_json::{Value, json};
 
@@ -314,7 +315,7 @@ impl HostOperation<'_> {
     async fn run_daemons_command(&self, agent: &AgentRow, command: &str) -> Result<(), AgentManagerError> {
         let settings = AgentSettings {
             name: agent.name.clone(),
-            ..self.config.settings("", String::new(), String::new())?
+            ..self.config.settings("", String::new(), Credential::default())?
         };
         self.run_over_ssh(agent, &script::daemons_script(&settings, command))
             .await

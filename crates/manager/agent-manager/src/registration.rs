@@ -1,15 +1,23 @@
 //! Agent registration, setup tokens, authentication and heartbeats.
 
+use std::collections::HashMap;
+
 use conclave_agent_protocol::{AgentSettings, Heartbeat, HeartbeatResponse, SETUP_TOKEN_PREFIX, SetupResponse};
 use conclave_auth::{new_secret, secret_hash};
 use conclave_messaging::{AgentAccount, topology};
-use conclave_model::DeploymentId;
+use conclave_model::{DeploymentId, TenantName};
+use conclave_secrets::Secrets;
+use conclave_store::Store;
 use conclave_store::{
     AgentChange, AgentRow, EncryptedValueKind, EncryptedValueLocation, ObjectAuthority, retry_on_unavailable,
 };
+use conclave_types::InstallToken;
 use uuid::Uuid;
 
 use crate::{AgentConfig, AgentManager, AgentManagerError};
+
+/// The number of agents that are looked up for one text. The tokens of further agents keep their placeholder.
+const MAX_TOKEN_LOOKUPS: usize = 1000;
 
 fn associated_data(tenant: &str, name: &str) -> EncryptedValueLocation {
     EncryptedValueLocation {
@@ -22,11 +30,50 @@ fn associated_data(tenant: &str, name: &str) -> EncryptedValueLocation {
 /// Returns the token that authorizes an agent's setup. It appears in user data, which every account on the host can
 /// read. It therefore does not reveal the password, and expires when the agent is first seen.
 pub(crate) fn setup_token(settings: &AgentSettings) -> String {
-    format!(
-        "{SETUP_TOKEN_PREFIX}{}.{}",
-        settings.queue,
-        secret_hash(&format!("{SETUP_TOKEN_PREFIX}{}", settings.broker_pass))
-    )
+    format!("{SETUP_TOKEN_PREFIX}{}.{}", settings.queue, setup_secret(settings))
+}
+
+fn setup_secret(settings: &AgentSettings) -> String {
+    secret_hash(&format!("{SETUP_TOKEN_PREFIX}{}", settings.broker_pass.expose()))
+}
+
+async fn stored_settings(secrets: &Secrets, agent: &AgentRow) -> Result<AgentSettings, AgentManagerError> {
+    let text = secrets
+        .decrypt(&associated_data(&agent.tenant, &agent.name), &agent.settings)
+        .await?;
+    // The parser's message could quote the password.
+    serde_json::from_str(&text).map_err(|error| {
+        let column = error.column();
+        AgentManagerError::NonRecoverable(format!(
+            "the settings of agent {} are damaged at column {column}",
+            agent.name
+        ))
+    })
+}
+
+/// Fills in the secrets of the install tokens in a text, for the agents of the tenants that `may_read` accepts. It
+/// removes the secrets of other agents, which an earlier release may have stored.
+///
+/// # Errors
+/// Fails if the database or the key for secrets is unavailable.
+pub async fn fill_install_tokens(
+    store: &Store,
+    secrets: &Secrets,
+    text: &mut String,
+    may_read: impl Fn(&TenantName) -> bool,
+) -> Result<(), AgentManagerError> {
+    let mut known = HashMap::new();
+    for token in InstallToken::find_all(text) {
+        if !known.contains_key(&token.queue) && known.len() < MAX_TOKEN_LOOKUPS {
+            let secret = match store.agent_find(&token.queue).await? {
+                Some(agent) if may_read(&agent.tenant) => Some(setup_secret(&stored_settings(secrets, &agent).await?)),
+                _ => None,
+            };
+            known.insert(token.queue.clone(), secret);
+        }
+        token.fill(text, known.get(&token.queue).and_then(Option::as_deref));
+    }
+    Ok(())
 }
 
 impl AgentManager {
@@ -50,7 +97,7 @@ impl AgentManager {
             Some(expected) => (expected.queue.clone(), self.setup(expected).await?.settings.broker_pass),
             None => (
                 format!("{}{}", topology::AGENT_PREFIX, Uuid::new_v4().simple()),
-                new_secret(32),
+                new_secret(32).into(),
             ),
         };
         let settings = config.settings(deployment, queue, password)?;
@@ -67,7 +114,7 @@ impl AgentManager {
             name: settings.name.clone(),
             host: config.host.clone(),
             queue: settings.queue.clone(),
-            password_hash: AgentAccount::hash(&settings.broker_pass),
+            password_hash: AgentAccount::hash(settings.broker_pass.expose()),
             settings: encrypted,
             state: "creating".into(),
             install_method: config.install_method()?.to_owned(),
@@ -84,21 +131,8 @@ impl AgentManager {
     /// # Errors
     /// Returns an error if the settings cannot be decrypted because another cluster encrypted them.
     pub async fn setup(&self, agent: &AgentRow) -> Result<SetupResponse, AgentManagerError> {
-        let text = self
-            .options
-            .secrets
-            .decrypt(&associated_data(&agent.tenant, &agent.name), &agent.settings)
-            .await?;
-        // The parser's message could quote the password.
-        let settings = serde_json::from_str(&text).map_err(|error| {
-            AgentManagerError::NonRecoverable(format!(
-                "the settings of agent {} are damaged at column {}",
-                agent.name,
-                error.column()
-            ))
-        })?;
         Ok(SetupResponse {
-            settings,
+            settings: stored_settings(&self.options.secrets, agent).await?,
             cluster: self.cluster(),
         })
     }
@@ -128,7 +162,7 @@ impl AgentManager {
     /// [`AgentManagerError::InvalidCredentials`] if the account or password is wrong.
     pub async fn heartbeat(&self, heartbeat: &Heartbeat) -> Result<HeartbeatResponse, AgentManagerError> {
         let store = &self.options.store;
-        self.authenticate(&heartbeat.queue, &heartbeat.password).await?;
+        self.authenticate(&heartbeat.queue, heartbeat.password.expose()).await?;
         let change = AgentChange {
             incarnation: Some(&heartbeat.incarnation),
             version: Some(&heartbeat.version),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use conclave_operations::{Origin, Outcome};
+use conclave_types::Credential;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use uuid::Uuid;
@@ -27,7 +28,7 @@ pub struct AgentSettings {
     /// The name of the agent's broker account and exchange.
     pub queue: String,
     /// The password for both brokers and managers.
-    pub broker_pass: String,
+    pub broker_pass: Credential,
     /// The host account that runs the agent. Defaults to the account that runs the setup.
     pub user: Option<String>,
     /// The parent of the agent's directory. Defaults to the account's home directory.
@@ -95,7 +96,7 @@ pub struct SetupResponse {
 pub struct Heartbeat {
     /// The agent's account name.
     pub queue: String,
-    pub password: String,
+    pub password: Credential,
     /// An ID that changes each time the agent starts. Tasks that an earlier incarnation claimed are treated as lost.
     #[serde(rename = "life")]
     pub incarnation: String,

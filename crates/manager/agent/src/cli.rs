@@ -141,7 +141,8 @@ async fn run_daemons_command(command: DaemonsCommand) -> Result<ExitCode, AgentE
         DaemonsCommand::Inspect(selector) => {
             let mut config = selector.load_config()?;
             let settings = &mut config.settings;
-            for secret in settings.extra_env.values_mut().chain([&mut settings.broker_pass]) {
+            settings.broker_pass = "********".into();
+            for secret in settings.extra_env.values_mut() {
                 *secret = "********".into();
             }
             println!("{}", serde_json::to_string_pretty(&config)?);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use conclave_agent_protocol::{AgentSettings, TaskRequest};
 use conclave_operations::{OperationCall, OperationError};
 use conclave_plugins::PackageSource;
-use conclave_types::Wagon;
+use conclave_types::{Credential, Wagon};
 use conclave_worker::{ManagerClient, ManagerError, ManagerRequest};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use uuid::Uuid;
@@ -23,7 +23,7 @@ const BASE_PACKAGES_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) struct HostPackageSource {
     managers: ManagerClient,
     name: String,
-    credentials: String,
+    credentials: Credential,
     /// The deployment of each running task, by token.
     tasks: Mutex<HashMap<String, TaskDeployment>>,
 }
@@ -53,7 +53,7 @@ impl HostPackageSource {
         Self {
             managers,
             name: settings.name.clone(),
-            credentials: format!("{}:{}", settings.queue, settings.broker_pass),
+            credentials: format!("{}:{}", settings.queue, settings.broker_pass.expose()).into(),
             tasks: Mutex::default(),
         }
     }
@@ -74,7 +74,7 @@ impl HostPackageSource {
             deployment: call.plugin.deployment.clone(),
             number: call.context.deployment_number,
         };
-        lock(&self.tasks).insert(call.token.clone(), owner);
+        lock(&self.tasks).insert(call.token.expose().to_owned(), owner);
     }
 
     /// Sends a request with the token of each running task of `tenant` (or of any tenant), and returns the first
@@ -131,7 +131,7 @@ impl PackageSource for HostPackageSource {
     async fn fetch(&self, path: &str, destination: &Path) -> Result<bool, OperationError> {
         if let Some((id, _)) = path.strip_prefix("plugins/").and_then(|rest| rest.split_once('/')) {
             let request = ManagerRequest::get(format!("/agent/wagon/{id}"))
-                .with_header("authentication-token", &self.credentials);
+                .with_header("authentication-token", self.credentials.expose());
             let content = self.managers.send(&request, Duration::MAX).await.map_err(recoverable)?;
             return tokio::fs::write(destination, content)
                 .await
@@ -182,7 +182,7 @@ impl PackageSource for HostPackageSource {
 
     async fn fetch_base_packages(&self, archive: &Path) -> Result<bool, OperationError> {
         let request = ManagerRequest::get("/agent/python-packages".to_owned())
-            .with_header("authentication-token", &self.credentials);
+            .with_header("authentication-token", self.credentials.expose());
         let content = self
             .managers
             .send(&request, BASE_PACKAGES_TIMEOUT)

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use conclave_agent_protocol::{TaskLogLine, TaskRequest};
 use conclave_operations::OperationCall;
 use conclave_runtime::clock;
+use conclave_types::Credential;
 use conclave_worker::{ManagerClient, ManagerError, TaskChannel, TaskServices};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -21,7 +22,7 @@ pub(crate) type HostServices = TaskServices<HostChannel>;
 
 pub(crate) struct HostChannel {
     managers: ManagerClient,
-    token: String,
+    token: Credential,
     /// The log line queue. `None` marks its end.
     lines: mpsc::Sender<Option<TaskLogLine>>,
 }
@@ -64,7 +65,11 @@ impl HostChannel {
                 if let Err(error) = log_file::append(&file, &text, settings.log_max_bytes, settings.log_max_history) {
                     tracing::warn!(%error, "{} is missing some lines", file.display());
                 }
-                if let Err(error) = agent.managers.send_for_task(&token, &TaskRequest::Lines(lines)).await {
+                if let Err(error) = agent
+                    .managers
+                    .send_for_task(token.expose(), &TaskRequest::Lines(lines))
+                    .await
+                {
                     tracing::warn!(%error, "failed to deliver some log lines to the manager");
                 }
             }
@@ -87,7 +92,7 @@ impl HostChannel {
 #[async_trait::async_trait]
 impl TaskChannel for HostChannel {
     async fn send_request(&self, request: &TaskRequest) -> Result<Bytes, ManagerError> {
-        self.managers.send_for_task(&self.token, request).await
+        self.managers.send_for_task(self.token.expose(), request).await
     }
 
     async fn queue_line(&self, line: TaskLogLine) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use conclave_agent_protocol::{ProcessManagement, SETUP_TOKEN_PREFIX, SetupResponse, shell_quote};
 use conclave_net::CaBundle;
 use conclave_operations::ApiAccess;
+use conclave_types::Credential;
 use conclave_worker::{ManagerClient, ManagerRequest};
 use serde_json::Value;
 
@@ -37,7 +38,7 @@ pub(crate) struct SetupOptions {
     tenant_name: String,
     /// The install script's token, or an API token.
     #[arg(long, env = "CONCLAVE_AGENT_TOKEN", hide_env_values = true)]
-    rest_token: String,
+    rest_token: Credential,
     /// A directory for the agent's files. It is deleted with the agent.
     #[arg(long)]
     agent_dir: PathBuf,
@@ -106,12 +107,12 @@ async fn fetch_setup(options: &SetupOptions) -> Result<SetupResponse, AgentError
         options.rest_port,
         authorities,
     ))?;
-    let path = match options.rest_token.starts_with(SETUP_TOKEN_PREFIX) {
+    let path = match options.rest_token.expose().starts_with(SETUP_TOKEN_PREFIX) {
         true => "/agent/setup".to_owned(),
         false => format!("/api/v3.1/agents/{}", options.name),
     };
     let request = ManagerRequest::get(path)
-        .with_header("authentication-token", &options.rest_token)
+        .with_header("authentication-token", options.rest_token.expose())
         .with_header("tenant", &options.tenant_name)
         .with_header("x-bypass-maintenance", &options.bypass_maintenance.to_string());
     let mut response: Value = serde_json::from_slice(&managers.send(&request, SETUP_TIMEOUT).await?)?;

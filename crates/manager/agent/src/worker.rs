@@ -299,7 +299,7 @@ impl Agent {
         let password = settings.broker_pass.clone();
         let access = BrokerCredentials {
             username: settings.queue.clone(),
-            passwords: Arc::new(move || vec![password.clone()]),
+            passwords: Arc::new(move || vec![password.expose().to_owned()]),
             authorities: self.managers.access.authorities.clone(),
         };
         let mut backoff = Backoff::new(

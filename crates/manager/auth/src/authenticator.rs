@@ -7,7 +7,7 @@ use std::time::Duration;
 use conclave_model::TenantName;
 use conclave_runtime::Tasks;
 use conclave_store::{Coalescer, Store, StoreError, TokenRow, UserRow};
-use conclave_types::ExecutionId;
+use conclave_types::{Credential, ExecutionId};
 use http::HeaderMap;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
@@ -106,7 +106,7 @@ impl Authenticator {
             Credentials::None => Err(AuthError::Unauthorized("no authentication info provided")),
             Credentials::Malformed => Err(AuthError::Unauthorized("Invalid token structure")),
             Credentials::Execution(token) => {
-                let (store, hash) = (self.store.clone(), secret_hash(token));
+                let (store, hash) = (self.store.clone(), secret_hash(token.expose()));
                 let lookup_key = hash.clone();
                 let find = move || async move { store.execution_token_find(&lookup_key).await };
                 let found = self.execution_lookups.run(&hash, find).await?;
@@ -121,7 +121,7 @@ impl Authenticator {
                 let find = move || async move { store.token_find(&lookup_key).await };
                 let found = self.token_lookups.run(id, find).await?;
                 let token = found.ok_or(AuthError::Unauthorized("token is not valid"))?;
-                if token.secret_hash != secret_hash(secret) {
+                if token.secret_hash != secret_hash(secret.expose()) {
                     return Err(AuthError::Unauthorized("token is not valid"));
                 }
                 if token.expired {
@@ -135,7 +135,7 @@ impl Authenticator {
             Credentials::Basic { username, password } => {
                 let from = client_address(from, headers, &self.trusted_proxies);
                 let short_name = self.ldap_short_name(username).await?;
-                self.check_password(short_name.as_ref().unwrap_or(username), password, from)
+                self.check_password(short_name.as_ref().unwrap_or(username), password.expose(), from)
                     .await
             }
         }
@@ -209,7 +209,7 @@ impl Authenticator {
             return Ok(result);
         };
         if self.store.login_is_locked(id, attempt.from).await? {
-            self.matches_hash(&attempt.password, None).await;
+            self.matches_hash(attempt.password.expose(), None).await;
             return Ok(LoginResult::Invalid);
         }
         // The task outlives the request, so that a client cannot disconnect to prevent a failed attempt from being
@@ -233,7 +233,7 @@ impl Authenticator {
 
     async fn verify(&self, attempt: &LoginAttempt) -> Result<LoginResult, StoreError> {
         if let Some(ldap) = self.ldap.as_ref().filter(|_| !attempt.is_local) {
-            match ldap.log_in(&attempt.username, &attempt.password).await {
+            match ldap.log_in(&attempt.username, attempt.password.expose()).await {
                 Ok(Some(id)) => return Ok(LoginResult::VerifiedByLdap(id)),
                 Ok(None) => {}
                 Err(LdapError::Store(error)) => return Err(error),
@@ -245,7 +245,7 @@ impl Authenticator {
         }
         let local = attempt.user.as_ref().filter(|_| attempt.is_local);
         let matches_hash = self
-            .matches_hash(&attempt.password, local.map(|(_, hash)| hash.clone()))
+            .matches_hash(attempt.password.expose(), local.map(|(_, hash)| hash.clone()))
             .await;
         Ok(if matches_hash {
             LoginResult::Valid
@@ -316,7 +316,7 @@ struct LoginAttempt {
     /// Whether the user exists and has a local password. Such users are never checked against LDAP.
     is_local: bool,
     username: String,
-    password: String,
+    password: Credential,
     from: IpAddr,
     /// Whether this user has recent failed logins from this address.
     has_recent_failures: bool,
@@ -333,7 +333,7 @@ impl LoginAttempt {
             user: user.map(|user| (user.id, user.password_hash.clone())),
             is_local: user.is_some_and(|user| !Ldap::is_ldap_user(user)),
             username: username.to_owned(),
-            password: password.to_owned(),
+            password: password.into(),
             from,
             has_recent_failures: user.is_some_and(|user| user.failed_login_addresses.contains(&from)),
             cache_key: secret_hash(&format!("{id:?}\0{stored}\0{password}")),

@@ -1,6 +1,7 @@
 //! Parses the credentials in a request's headers (docs/reference/rest-api.md#authentication).
 
 use base64::Engine;
+use conclave_types::Credential;
 use http::HeaderMap;
 
 use crate::token::PREFIX;
@@ -9,15 +10,15 @@ use crate::token::PREFIX;
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Credentials {
     /// The token of an execution.
-    Execution(String),
+    Execution(Credential),
     /// User name and password.
-    Basic { username: String, password: String },
+    Basic { username: String, password: Credential },
     /// An API token: `ctok-<id>-<secret>`.
     Token {
         /// The public part.
         id: String,
         /// The secret part.
-        secret: String,
+        secret: Credential,
     },
     /// A token with an invalid format.
     Malformed,
@@ -31,7 +32,7 @@ impl Credentials {
     pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
         let header_value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         if let Some(token) = header_value("execution-token") {
-            return Self::Execution(token.to_owned());
+            return Self::Execution(token.into());
         }
         if let Some(credentials) = header_value("authorization").and_then(parse_basic) {
             return credentials;
@@ -68,7 +69,7 @@ fn parse_token(token: &str) -> Credentials {
             secret: secret.into(),
         },
         // Workers send their execution token in either header.
-        _ if token.len() == 32 || token.len() == 36 => Credentials::Execution(token.to_owned()),
+        _ if token.len() == 32 || token.len() == 36 => Credentials::Execution(token.into()),
         _ => Credentials::Malformed,
     }
 }
@@ -87,15 +88,15 @@ mod tests {
     #[test]
     fn first_applicable_method_is_used() {
         let basic = ("authorization", "Basic YWRtaW46cGE6c3M=");
-        assert!(
-            matches!(read(&[basic]), Credentials::Basic { username, password } if username == "admin" && password == "pa:ss")
-        );
+        assert!(matches!(read(&[basic]), Credentials::Basic { username, password }
+                if username == "admin" && password.expose() == "pa:ss"));
         assert!(matches!(
             read(&[basic, ("execution-token", "x")]),
             Credentials::Execution(_)
         ));
         assert!(
-            matches!(read(&[("authentication-token", "ctok-ab-c-d")]), Credentials::Token { secret, .. } if secret == "c-d")
+            matches!(read(&[("authentication-token", "ctok-ab-c-d")]), Credentials::Token { secret, .. }
+                if secret.expose() == "c-d")
         );
         assert!(matches!(
             read(&[("authentication-token", "nonsense")]),

@@ -1,6 +1,7 @@
 //! API tokens: `ctok-<id>-<secret>` (docs/reference/rest-api.md#authentication).
 
 use crate::password::{new_secret, secret_hash};
+use conclave_types::Credential;
 
 /// The prefix of all API tokens.
 pub(crate) const PREFIX: &str = "ctok";
@@ -10,7 +11,7 @@ const SECRET_LENGTH: usize = 40;
 /// A newly generated API token. Its value is shown to the user once, and only the hash is stored.
 pub struct ApiToken {
     id: String,
-    secret: String,
+    secret: Credential,
 }
 
 impl ApiToken {
@@ -19,7 +20,7 @@ impl ApiToken {
     pub fn random() -> Self {
         Self {
             id: new_secret(ID_LENGTH),
-            secret: new_secret(SECRET_LENGTH),
+            secret: new_secret(SECRET_LENGTH).into(),
         }
     }
 
@@ -32,13 +33,13 @@ impl ApiToken {
     /// Returns the complete token that a client sends to authenticate.
     #[must_use]
     pub fn value(&self) -> String {
-        format!("{PREFIX}-{}-{}", self.id, self.secret)
+        format!("{PREFIX}-{}-{}", self.id, self.secret.expose())
     }
 
     /// Returns the hash of the secret part, for storage.
     #[must_use]
     pub fn secret_hash(&self) -> String {
-        secret_hash(&self.secret)
+        secret_hash(self.secret.expose())
     }
 }
 
@@ -57,8 +58,11 @@ mod tests {
         let Credentials::Token { id, secret } = Credentials::from_headers(&headers) else {
             panic!("{} is not read as a token", token.value());
         };
-        assert_eq!((id.as_str(), secret_hash(&secret)), (token.id(), token.secret_hash()));
-        assert_eq!((id.len(), secret.len()), (10, 40));
+        assert_eq!(
+            (id.as_str(), secret_hash(secret.expose())),
+            (token.id(), token.secret_hash())
+        );
+        assert_eq!((id.len(), secret.expose().len()), (10, 40));
         assert_ne!(ApiToken::random().value(), token.value());
     }
 }

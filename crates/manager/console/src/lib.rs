@@ -27,6 +27,7 @@ use axum::routing::get;
 use conclave_net::{EncryptionKey, NetError};
 use conclave_runtime::Tasks;
 use conclave_store::Store;
+use conclave_types::Credential;
 use tokio::sync::watch;
 
 use crate::change_watcher::ChangeWatcher;
@@ -58,7 +59,7 @@ pub struct ConsoleOptions {
     /// The database, which is polled for changes.
     pub store: Store,
     /// A secret that all nodes of the cluster share. The key for failover tokens is derived from it.
-    pub secret: String,
+    pub secret: Credential,
 }
 
 #[derive(Clone)]
@@ -76,7 +77,7 @@ struct Console {
 /// # Errors
 /// Fails if no key can be derived from the secret.
 pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError> {
-    let key = blake3::derive_key("conclave console pass", options.secret.as_bytes());
+    let key = blake3::derive_key("conclave console pass", options.secret.expose().as_bytes());
     let cluster = ClusterStatusCache::new(options.status);
     let console = Console {
         changes: ChangeWatcher::watch(options.store, cluster.clone(), tasks),

@@ -89,7 +89,7 @@ impl Attempt {
         let cancel = ShutdownTrigger::new();
         let supervision = Supervision {
             attempt: Self {
-                token: new_secret(32),
+                token: new_secret(32).into(),
                 is_resumed,
                 ..self.clone()
             },
@@ -154,7 +154,7 @@ impl Supervision {
         let owner = owner.filter(|_| outcome != Outcome::Cancelled && !self.is_lost);
         let is_sent = owner.is_some_and(|owner| owner.send(ended).is_ok());
         if !is_sent || confirmation.await.is_err() {
-            attempt.executor.store_outcome(&attempt.token, &outcome).await;
+            attempt.executor.store_outcome(attempt.token.expose(), &outcome).await;
         }
         if let Some(task) = self.task {
             task.release().await;
@@ -163,7 +163,7 @@ impl Supervision {
 
     async fn create_lease(&self, requester: &Requester) -> Result<bool, StoreError> {
         let attempt = &self.attempt;
-        let (store, token_hash) = (attempt.executor.store(), secret_hash(&attempt.token));
+        let (store, token_hash) = (attempt.executor.store(), secret_hash(attempt.token.expose()));
         if let Requester::Peer(offer) = requester {
             return retry_on_unavailable(|| store.lease_take(offer, &token_hash)).await;
         }
@@ -180,7 +180,7 @@ impl Supervision {
     /// Acquires the directories after the task was created, so that revoking their lease always closes the task.
     async fn acquire_directories(&self) -> Result<bool, StoreError> {
         let executor = &self.attempt.executor;
-        let token_hash = secret_hash(&self.attempt.token);
+        let token_hash = secret_hash(self.attempt.token.expose());
         let request = executor.directory_request(&self.attempt.claim, &token_hash);
         let is_granted = retry_on_unavailable(|| executor.store().directory_acquire(&request)).await?;
         if !is_granted {
@@ -197,7 +197,7 @@ impl Supervision {
             task,
             is_lost,
         } = self;
-        let (options, token_hash) = (&attempt.executor.inner.options, [secret_hash(&attempt.token)]);
+        let (options, token_hash) = (&attempt.executor.inner.options, [secret_hash(attempt.token.expose())]);
         let (context, services) = (call.context.clone(), attempt.services());
         let lease = options
             .workdirs
@@ -234,7 +234,7 @@ impl Executor {
     /// Supervises an operation that an earlier manager process of this node started.
     pub(crate) fn inherit(&self, task: WorkerTask) {
         let inner = &self.inner;
-        let lease = self.task_lease(secret_hash(&task.info().token));
+        let lease = self.task_lease(secret_hash(task.info().token.expose()));
         let directories = match inner.options.workdirs.inherit(task.info(), lease) {
             Ok(directories) => directories,
             Err(error) => return tracing::error!(%error, "failed to open the directories of a running operation"),
@@ -254,7 +254,7 @@ impl Executor {
 
     async fn supervise_inherited(&self, mut task: WorkerTask, directories: Inherited) -> Result<(), crate::DataError> {
         let token = task.info().token.clone();
-        let token_hash = secret_hash(&token);
+        let token_hash = secret_hash(token.expose());
         // Without an open task the worker cannot renew the lease, and cancels the operation.
         let Some(row) = retry_on_unavailable(|| self.store().remote_task_find(&token_hash)).await? else {
             return Ok(());
@@ -262,7 +262,7 @@ impl Executor {
         if task.info().directories.is_none() {
             retry_on_unavailable(|| self.store().directory_adopt(&token_hash)).await?;
         }
-        let attempt = retry_on_unavailable(|| self.attempt_of(&row, &token)).await?;
+        let attempt = retry_on_unavailable(|| self.attempt_of(&row, token.expose())).await?;
         retry_on_unavailable(|| attempt.data()).await?;
         tracing::info!(execution = %row.execution, operation = %row.offer.id, "continuing an operation of the management worker");
         let (services, never) = (attempt.services(), Shutdown::never());
@@ -272,7 +272,7 @@ impl Executor {
                 .unwrap_or_else(|lost| lost.outcome())
         };
         let outcome = directories.run(&services, operation).await;
-        self.store_outcome(&token, &outcome).await;
+        self.store_outcome(token.expose(), &outcome).await;
         task.release().await;
         Ok(())
     }

@@ -172,7 +172,7 @@ impl Executor {
                 allowed_uploads: Some(uploads),
                 ..PluginSpec::default()
             },
-            token: token.value(),
+            token: token.value().into(),
         };
         let outcome = self
             .worker()

@@ -6,7 +6,7 @@ use conclave_agent_manager::AgentLifecycleStep;
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::Shutdown;
 use conclave_store::{ClaimedExecution, retry_on_unavailable};
-use conclave_types::OperationId;
+use conclave_types::{Credential, OperationId};
 use conclave_workflow::{OperationTask, Placement};
 use serde_json::Value;
 use tokio::sync::{OnceCell, oneshot};
@@ -23,7 +23,7 @@ pub(crate) struct Attempt {
     pub(crate) executor: Executor,
     pub(crate) claim: ClaimedExecution,
     /// The execution token that the plugin uses for the REST API.
-    pub(crate) token: String,
+    pub(crate) token: Credential,
     /// Cached deployment data, shared by the operations of the run.
     pub(crate) data: Arc<OnceCell<DeploymentData>>,
     pub(crate) id: OperationId,
@@ -164,7 +164,7 @@ impl Attempt {
         let mut call = self
             .data()
             .await?
-            .call(self.id, &self.task, &self.claim, &self.token)
+            .call(self.id, &self.task, &self.claim, self.token.expose())
             .await?;
         if self.is_resumed {
             call.context.fields.insert("resume".into(), true.into());

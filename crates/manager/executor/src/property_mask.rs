@@ -1,22 +1,16 @@
 //! Masks what a reader may not see in runtime properties, where plugins store secrets and the manager stores the
 //! install links of agents.
 
-use std::sync::LazyLock;
-
 use conclave_auth::{Permission, Principal};
 use conclave_blueprint::Text;
 use conclave_blueprint::functions::MASK;
 use conclave_model::TenantName;
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::{Store, StoreError};
-use regex::Regex;
+use conclave_types::InstallToken;
 use serde_json::Value;
 
 use crate::secret_mask::{SecretMask, store_error, used_secret_location};
-
-#[expect(clippy::expect_used, reason = "the pattern is a constant")]
-static INSTALL_TOKEN: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(r"(setup\.agent-[0-9A-Za-z_-]+\.)[0-9a-f]{64}").expect("the pattern is valid"));
 
 /// The values that one reader may not see in the runtime properties of one tenant.
 #[derive(Default)]
@@ -83,8 +77,10 @@ impl PropertyMask {
                 if let Some(secrets) = &self.secrets {
                     secrets.apply(text);
                 }
-                if self.hides_install_tokens && INSTALL_TOKEN.is_match(text) {
-                    *text = INSTALL_TOKEN.replace_all(text, format!("${{1}}{MASK}")).into_owned();
+                if self.hides_install_tokens {
+                    for token in InstallToken::find_all(text) {
+                        token.fill(text, None);
+                    }
                 }
             }
             Value::Array(items) => items.iter_mut().for_each(|item| self.apply(item)),

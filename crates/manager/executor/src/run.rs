@@ -8,7 +8,7 @@ use conclave_auth::Principal;
 use conclave_operations::{ErrorKind, OperationError, Outcome};
 use conclave_runtime::{Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, compute};
 use conclave_store::{ClaimedExecution, Store, StoreError};
-use conclave_types::{EventRecord, ExecutionStatus, GraphId, OperationId};
+use conclave_types::{Credential, EventRecord, ExecutionStatus, GraphId, OperationId};
 use conclave_workflow::{
     Engine, Failure, FailureKind, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, WorkflowCall,
 };
@@ -98,7 +98,7 @@ pub(crate) struct Run {
     pub(crate) executor: Executor,
     pub(crate) claim: ClaimedExecution,
     /// The execution token that operations use for the REST API.
-    pub(crate) token: String,
+    pub(crate) token: Credential,
     /// Cached deployment data for the operations. The first operation loads it.
     pub(crate) data: Arc<OnceCell<DeploymentData>>,
     /// Wakes the run when its execution is changed externally.
@@ -130,7 +130,7 @@ impl Run {
         Self {
             executor,
             claim,
-            token,
+            token: token.into(),
             data: Arc::default(),
             changed,
             handover: stop.child(),

@@ -65,7 +65,8 @@ impl Executor {
                 Err(error) if error.is_transient() => return Err(error),
                 // A failing schedule does not block the others.
                 Err(error) => {
-                    tracing::warn!(schedule = schedule.id, deployment = %schedule.deployment, %error, "failed to evaluate a schedule")
+                    let deployment = &schedule.deployment;
+                    tracing::warn!(schedule = schedule.id, %deployment, %error, "failed to evaluate a schedule")
                 }
                 Ok(()) => {}
             }

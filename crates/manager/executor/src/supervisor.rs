@@ -150,7 +150,9 @@ impl Executor {
             self.lock_running().insert(id, Arc::clone(&changed));
             let (executor, stop) = (self.clone(), tasks.shutdown());
             // A span of this level is enabled under every filter that logs anything.
-            let span = tracing::error_span!("execution", tenant = claim.tenant.as_str(), deployment = claim.deployment.as_str(), execution = %id);
+            let tenant = claim.tenant.as_str();
+            let deployment = claim.deployment.as_str();
+            let span = tracing::error_span!("execution", tenant, deployment, execution = %id);
             tasks.spawn("execution", async move {
                 let run = Run::new(executor.clone(), claim, token, changed, stop).run(free.owner.is_some());
                 run.instrument(span).await;

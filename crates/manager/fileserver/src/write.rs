@@ -56,11 +56,22 @@ pub(crate) async fn put(
         let root = target.path.clone();
         let unpacking = run_blocking(move || {
             let files = unpack_upload(&upload, &root)?;
-            Ok((upload, files))
+            let sizes = files
+                .iter()
+                .map(|(_, file)| file.symlink_metadata().map(|metadata| metadata.len()));
+            let bytes = sizes
+                .sum::<std::io::Result<u64>>()
+                .map_err(FileServerError::system("read an unpacked upload"))?;
+            Ok((upload, files, bytes))
         });
         // `upload` keeps the temporary directory alive until its files have been stored.
-        let (upload, files) = unpacking.await?;
-        let stored = server.workdirs.tree().put_local(&target.path, files).await;
+        let (upload, files, bytes) = unpacking.await?;
+        let tree = server.workdirs.tree();
+        let store = async {
+            tree.check_early_upload(&target.path, bytes, files.len()).await?;
+            tree.put_local(&target.path, files).await
+        };
+        let stored = store.await;
         // Removing thousands of files takes seconds, so it runs on the blocking pool.
         run_blocking(move || {
             drop(upload);
@@ -71,9 +82,13 @@ pub(crate) async fn put(
     } else {
         let failed = || FileServerError::system("read an upload");
         let file = File::open(&upload.file).map_err(failed())?;
+        let bytes = file.metadata().map_err(failed())?.len();
+        server.files.check_file_space(bytes)?;
         server
-            .files
-            .check_file_space(file.metadata().map_err(failed())?.len())?;
+            .workdirs
+            .tree()
+            .check_early_upload(&target.path, bytes, 1)
+            .await?;
         let modified = upload
             .modified
             .unwrap_or_else(|| modified_at(conclave_runtime::clock::now()));

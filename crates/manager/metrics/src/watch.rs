@@ -155,7 +155,8 @@ impl Metrics {
                 Ok(None) => {}
                 Err(_) if source.contains("://") => {}
                 Err(error) => {
-                    tracing::info!(%error, deployment = %deployment.id, source, "a policy is waiting for its source file");
+                    let deployment = deployment.id.as_str();
+                    tracing::info!(%error, deployment, source, "a policy is waiting for its source file");
                     return None;
                 }
             }

@@ -1,5 +1,6 @@
 //! The agents on hosts.
 
+use conclave_types::Credential;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -62,7 +63,7 @@ pub struct AgentDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rabbitmq_username: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rabbitmq_password: Option<String>,
+    pub rabbitmq_password: Option<Credential>,
     /// The settings and certificates that `conclave-agent` needs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub setup: Option<Value>,
@@ -96,7 +97,7 @@ pub struct CreateAgent {
     #[serde(default)]
     pub create_rabbitmq_user: bool,
     pub rabbitmq_username: Option<String>,
-    pub rabbitmq_password: Option<String>,
+    pub rabbitmq_password: Option<Credential>,
     pub rabbitmq_exchange: Option<String>,
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use conclave_types::Credential;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -96,7 +97,7 @@ pub struct Broker {
     pub management_host: String,
     pub port: u16,
     pub username: Option<String>,
-    pub password: Option<String>,
+    pub password: Option<Credential>,
     pub params: JsonObject,
     pub networks: BTreeMap<String, String>,
     pub is_external: bool,
@@ -207,7 +208,7 @@ pub struct ClusterNode {
     pub options: Option<JsonObject>,
     /// The join token of an invited node.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub credentials: Option<String>,
+    pub credentials: Option<Credential>,
     /// Where an invited node presents its token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub required: Option<JoinAddress>,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use conclave_types::Credential;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +62,7 @@ pub struct User {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CreateUser {
     pub username: New<Username>,
-    pub password: String,
+    pub password: Credential,
     /// `default` or `sys_admin`.
     pub role: Option<String>,
 }
@@ -70,7 +71,7 @@ pub struct CreateUser {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UpdateUser {
-    pub password: Option<String>,
+    pub password: Option<Credential>,
     pub role: Option<String>,
     pub show_getting_started: Option<bool>,
 }
@@ -120,14 +121,14 @@ pub struct Tenant {
     /// Always null, like the remaining fields, because tenants have no broker accounts.
     pub rabbitmq_vhost: Option<String>,
     pub rabbitmq_username: Option<String>,
-    pub rabbitmq_password: Option<String>,
+    pub rabbitmq_password: Option<Credential>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CreateTenant {
     /// Must be empty.
-    pub rabbitmq_password: String,
+    pub rabbitmq_password: Credential,
 }
 
 /// The role of either a user or a group in a tenant.
@@ -173,7 +174,7 @@ pub struct Ldap {
     pub ldap_ca_cert: Option<String>,
     pub ldap_username: Option<String>,
     #[serde(skip_serializing)]
-    pub ldap_password: Option<String>,
+    pub ldap_password: Option<Credential>,
     pub ldap_domain: Option<String>,
     pub ldap_base_dn: Option<String>,
     pub ldap_dn_extra: Option<String>,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use conclave_types::Credential;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -73,7 +74,7 @@ pub struct UpdateSecret {
 #[serde(default)]
 pub struct ExportSecrets {
     /// Encrypts the values.
-    pub _passphrase: Option<String>,
+    pub _passphrase: Option<Credential>,
     /// Adds the owner and the times.
     pub _include_metadata: bool,
 }
@@ -106,7 +107,7 @@ pub struct ImportSecrets {
     /// The tenant to use in place of each exported tenant.
     #[serde(default)]
     pub tenant_map: BTreeMap<String, TenantName>,
-    pub passphrase: Option<String>,
+    pub passphrase: Option<Credential>,
     #[serde(default)]
     pub override_collisions: bool,
 }

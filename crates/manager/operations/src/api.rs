@@ -164,7 +164,7 @@ impl ManagerApi {
             .method(method)
             .uri(url)
             .header(header::CONTENT_TYPE, &content.content_type)
-            .header("Execution-Token", &call.token)
+            .header("Execution-Token", call.token.expose())
             .header("Tenant", call.context.tenant.as_deref().unwrap_or("default_tenant"))
             .body(Full::new(content.body.clone()))
     }

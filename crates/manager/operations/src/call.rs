@@ -1,6 +1,7 @@
 //! The description of an operation to run: its context (docs/reference/operation-protocol.md#the-context), its inputs
 //! and its node instances.
 
+use conclave_types::Credential;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -18,7 +19,7 @@ pub struct OperationCall {
     /// The plugin that provides the function.
     pub plugin: PluginSpec,
     /// The execution token, which the plugin uses to call the REST API.
-    pub token: String,
+    pub token: Credential,
 }
 
 /// The object that an operation acts on.
@@ -253,7 +254,7 @@ impl OperationCall {
             inputs: kwargs,
             subject,
             plugin: PluginSpec::default(),
-            token,
+            token: token.into(),
         })
     }
 }

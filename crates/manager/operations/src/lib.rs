@@ -56,6 +56,7 @@ pub use call::{
     ContextError, EndOfRelationship, InstanceView, NodeView, NodeWithInstance, OperationCall, OperationContext, Subject,
 };
 pub use commands::run_as_command;
+pub use ctx::{CtxModel, parse_ctx_request};
 pub use directories::{Area, Directories, DirectoryName, is_node_local};
 pub use dispatcher::{Dispatcher, SCRIPT_TASK};
 pub use download::{DownloadError, DownloadLimits, download, resolve_url};

@@ -55,12 +55,9 @@ impl Session {
 
     /// Handles one request, which is a JSON object with `args`.
     pub(crate) async fn handle_request(&self, body: &[u8]) -> Value {
-        let arguments = match crate::bounded_json::parse::<Value>(body) {
-            Ok(mut request) => match request.get_mut("args").map(Value::take) {
-                Some(Value::Array(arguments)) => arguments,
-                _ => return error("ValueError", "a ctx request must have the form {\"args\": [...]}"),
-            },
-            Err(reason) => return error("ValueError", &format!("a ctx request must be a JSON object: {reason}")),
+        let arguments = match crate::ctx::parse_ctx_request(body) {
+            Ok(arguments) => arguments,
+            Err(reason) => return error("ValueError", &reason),
         };
         let mut model = self.model.lock().await;
         let Some(model) = model.as_mut() else {

@@ -19,8 +19,10 @@ mod package_source;
 mod program;
 mod store;
 mod upload;
+mod upload_job;
 
 pub use environments::{EnvironmentsOptions, PluginEnvironments};
 pub use interpreters::python_check;
 pub use package_source::PackageSource;
-pub use upload::{UploadError, UploadedPlugin, read_directory, read_upload};
+pub use upload::{UploadError, UploadedPlugin};
+pub use upload_job::UploadJob;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use conclave_archive::{ArchiveError, Limits, single_dir, unpack};
 use conclave_types::Package;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::dsl_1_3;
@@ -24,7 +24,7 @@ const MAX_YAML_BYTES: u64 = 8 << 20;
 const MAX_BUNDLED_PLUGINS: usize = 64;
 
 /// A plugin as it was uploaded.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct UploadedPlugin {
     /// Whether the plugin came in a bundle, even a bundle of one.
     pub is_bundled: bool,
@@ -44,7 +44,7 @@ pub struct UploadedPlugin {
 }
 
 /// The reason why an upload is rejected.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum UploadError {
     /// The archive can't be unpacked.
     #[error(transparent)]
@@ -54,7 +54,11 @@ pub enum UploadError {
     Invalid(String),
     /// A file system operation failed.
     #[error("reading the upload at {path}: {source}", path = path.display())]
-    Io { path: PathBuf, source: std::io::Error },
+    Io {
+        path: PathBuf,
+        #[serde(with = "conclave_runtime::isolation::io_error")]
+        source: std::io::Error,
+    },
 }
 
 fn invalid<T>(message: impl Into<String>) -> Result<T, UploadError> {
@@ -82,7 +86,7 @@ fn check_size(files: &[PathBuf], what: &str, limit: u64) -> Result<(), UploadErr
 ///
 /// # Errors
 /// Fails if the archive contains no plugin, or one that cannot be read.
-pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadError> {
+pub(crate) fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadError> {
     let unpacked = work.join("upload");
     unpack(archive, &unpacked, &Limits::default())?;
     if let Some(root) = wagon_root(&unpacked) {
@@ -106,7 +110,7 @@ pub fn read_upload(archive: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, U
 ///
 /// # Errors
 /// Fails if the directory contains no plugin, or one that cannot be read.
-pub fn read_directory(root: &Path, work: &Path) -> Result<UploadedPlugin, UploadError> {
+pub(crate) fn read_directory(root: &Path, work: &Path) -> Result<UploadedPlugin, UploadError> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(root).map_err(io_error(root))? {
         let path = entry.map_err(io_error(root))?.path();

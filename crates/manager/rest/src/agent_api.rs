@@ -13,6 +13,7 @@ use conclave_agent_protocol::{Heartbeat, HeartbeatResponse, PROGRAM, TaskRequest
 use conclave_auth::secret_hash;
 use conclave_services::{Error, Result};
 use conclave_store::{AgentRow, RemoteTask, StoreError};
+use conclave_types::Credential;
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
@@ -128,7 +129,7 @@ async fn heartbeat(
 pub(crate) struct TaskCaller {
     pub(crate) agent: AgentRow,
     pub(crate) task: RemoteTask,
-    token: String,
+    token: Credential,
 }
 
 impl TaskCaller {
@@ -137,11 +138,11 @@ impl TaskCaller {
         let Some(task) = state.store.remote_task_find(&secret_hash(&token)).await? else {
             return Ok(None);
         };
-        Ok(state
-            .store
-            .agent_find(&task.offer.worker)
-            .await?
-            .map(|agent| Self { agent, task, token }))
+        Ok(state.store.agent_find(&task.offer.worker).await?.map(|agent| Self {
+            agent,
+            task,
+            token: token.into(),
+        }))
     }
 }
 
@@ -159,7 +160,7 @@ async fn task(State(state): State<RestState>, caller: TaskCaller, body: Body) ->
     let (request, _charge) = read_task_request(&state, Payer::Tenant(caller.agent.tenant.to_string()), body).await?;
     Ok(state
         .executor
-        .serve_task(Some(&caller.agent), &caller.task, &caller.token, request)
+        .serve_task(Some(&caller.agent), &caller.task, caller.token.expose(), request)
         .await?)
 }
 

@@ -274,7 +274,7 @@ async fn serve(
     } else {
         serve_uncached(&state, &session, request).await?
     };
-    Ok(install_links::redact_tokens(&state, &session.principal, response).await?)
+    Ok(install_links::fill_tokens(&state, &session.principal, response).await?)
 }
 
 async fn serve_uncached(state: &RestState, session: &Session, request: Incoming) -> Result<Response> {

@@ -83,7 +83,7 @@ impl Provider {
             "local" => Self::Local,
             "vault" => Self::Vault(Vault {
                 url: normalize_url(&parameters.required("url")?)?,
-                token: parameters.required("token")?,
+                token: parameters.required("token")?.into(),
                 path: parameters.optional("path")?,
                 namespace: parameters.optional("namespace")?,
                 certificate: parameters.optional("cert")?,

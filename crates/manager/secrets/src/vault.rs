@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use conclave_net::{BufferedResponse, HttpsClient};
+use conclave_types::Credential;
 use http::{Method, Request, header};
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -16,7 +17,7 @@ const LOOKUP_PATH: &str = "v1/auth/token/lookup-self";
 pub struct Vault {
     /// `https://host:port`.
     pub(crate) url: String,
-    pub(crate) token: String,
+    pub(crate) token: Credential,
     /// The secret's path, or a prefix for the paths of the secrets.
     pub(crate) path: Option<String>,
     pub(crate) namespace: Option<String>,
@@ -95,7 +96,7 @@ impl Vault {
             let request = Request::builder()
                 .method(&method)
                 .uri(url)
-                .header("x-vault-token", &self.token);
+                .header("x-vault-token", self.token.expose());
             let namespace = self.namespace.iter();
             namespace.fold(request, |request, name| request.header("x-vault-namespace", name))
         };

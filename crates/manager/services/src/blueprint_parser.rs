@@ -4,20 +4,23 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use conclave_archive::{ArchiveKind, Limits, single_dir, unpack};
-use conclave_blueprint::{Plan, Resolver, parse};
-use conclave_model::{BlueprintId, ErrorCode, TenantName};
+use conclave_blueprint::Plan;
+use conclave_filesync::FileSync;
+use conclave_model::{BlueprintId, TenantName};
 use conclave_runtime::compute;
-use conclave_store::{StoreError, TenantUser};
+use conclave_runtime::isolation::{self, JobFailed, Response};
+use conclave_store::TenantUser;
 use serde_json::Value;
 use unicode_normalization::UnicodeNormalization;
 
-use crate::diagnostics::diagnostics_json;
+use crate::isolated::in_parser_slot;
+use crate::parse_job::{BlueprintSource, ImportQuery, ParseJob, invalid_blueprint};
 use crate::plugin_catalog::MissingPlugins;
-use crate::resolver::{ManagerResolver, ReplicatedTree};
 use crate::url_imports::MissingUrls;
 use crate::{Error, Result, Services, Session};
 
 pub(crate) const INVALID_PREFIX: &str = "Invalid blueprint - ";
+const MAX_IMPORTED_BYTES: u64 = 64 << 20;
 
 /// Whether a missing plugin is uploaded from the operator's catalog.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,10 +36,10 @@ impl Session {
         let mut plugins = MissingPlugins::default();
         let urls = MissingUrls::default();
         loop {
-            let resolver = self.resolver_factory(&reader).await?(root).with_missing(plugins.clone(), urls.clone());
-            let directory = root.to_owned();
-            let main = main.to_owned();
-            let parsed = compute(move || parse_files(&directory, &main, &resolver)).await?;
+            let source = BlueprintSource::Upload { main: main.to_owned() };
+            let parsed = self
+                .run_parser(&reader, root, source, plugins.clone(), urls.clone())
+                .await?;
             let has_more_imports = parsed.is_err()
                 && (self.download_imports(&urls, root).await?
                     || catalog == Catalog::Use && Box::pin(self.consult_catalog(&mut plugins)).await?);
@@ -64,59 +67,82 @@ impl Services {
     ) -> Result<Value> {
         // The upload directory stays empty, because all of the blueprint's files are in the replicated tree.
         let empty_dir = self.create_work_dir()?;
-        let (resolver, blueprint) = (self.resolver_factory(reader).await?, id.to_owned());
-        let parsing = compute(move || {
-            let resolver = resolver(empty_dir.path()).with_constraints(constraints);
-            let main = resolver.blueprint(&blueprint);
-            let main = main.ok_or_else(|| StoreError::NotFound(format!("The main file of blueprint {blueprint}")))?;
-            let plan = parse(&main, &resolver).map_err(|errors| {
-                let message =
-                    format!("blueprint {blueprint} cannot be read with other versions of its plugins: {errors}");
-                Error::new(ErrorCode::PluginsUpdateFailed, message)
-            })?;
-            Ok(plan.to_json())
-        });
+        let source = BlueprintSource::Stored {
+            id: id.to_owned(),
+            constraints,
+        };
+        let parsing = self.run_parser(
+            reader,
+            empty_dir.path(),
+            source,
+            MissingPlugins::default(),
+            MissingUrls::default(),
+        );
         parsing.await?
     }
 
-    /// Returns a function that builds the import resolver for a blueprint directory. The resolver offers the blueprints
-    /// and plugins that `reader` may import.
-    async fn resolver_factory(
+    /// Parses a blueprint with the blueprints and plugins that `reader` may import. The inner error is the parser's.
+    async fn run_parser(
         &self,
         reader: &TenantUser,
-    ) -> Result<impl FnOnce(&Path) -> ManagerResolver<ReplicatedTree> + Send + use<>, StoreError> {
-        let blueprints = self.store.blueprints_importable(reader).await?;
+        root: &Path,
+        source: BlueprintSource,
+        missing_plugins: MissingPlugins,
+        missing_urls: MissingUrls,
+    ) -> Result<Result<Value>> {
         let plugins = self.store.plugins_importable(reader).await?;
-        let tree = ReplicatedTree {
-            files: self.files.clone(),
-            runtime: tokio::runtime::Handle::current(),
+        let job = ParseJob {
+            root: root.to_owned(),
+            source,
+            tenant: reader.tenant.clone(),
+            blueprints: self.store.blueprints_importable(reader).await?,
+            plugins: plugins.into_iter().map(Into::into).collect(),
         };
-        let tenant = reader.tenant.clone();
-        Ok(move |root: &Path| ManagerResolver::new(root, tree, blueprints, &tenant).with_plugins(plugins))
+        let files = self.files.clone();
+        let runtime = tokio::runtime::Handle::current();
+        let respond = move |query| match query {
+            ImportQuery::HasFile(path) => Response::new(&files.content_hash_hex(&path).is_some()),
+            ImportQuery::Read(path) => Response::new(&runtime.block_on(read_stored(&files, &path))),
+            ImportQuery::MissingUrl(url) => Response::new(&missing_urls.add(&url)),
+            ImportQuery::CatalogVersions(package) => Response::new(&missing_plugins.versions(&package)),
+            ImportQuery::MissingPlugin { package, accepted } => {
+                missing_plugins.add(&package, &accepted);
+                Response::new(&())
+            }
+        };
+        let parsed = in_parser_slot(&reader.tenant, move || isolation::run_with_queries(job, &respond)).await?;
+        parsed.map_err(|failure| match failure {
+            JobFailed::Process(_) => Error::internal(format!("failed to parse the blueprint: {failure}")),
+            _ => invalid_blueprint(format!("it cannot be parsed: {failure}"), None),
+        })
     }
 }
 
-/// Unpacks a blueprint's archive, and returns its kind and the blueprint's root. This function blocks.
-pub(crate) fn unpack_blueprint(archive: &Path, dir: &Path) -> Result<(ArchiveKind, PathBuf)> {
-    let kind = unpack(archive, dir, &Limits::default())?;
-    let root = single_dir(dir).unwrap_or_else(|| dir.to_owned());
-    add_composed_names(&root, Path::new(""))?;
-    Ok((kind, root))
+/// Reads a stored file that a blueprint imports. A larger one is rejected before the manager holds it in memory.
+async fn read_stored(files: &FileSync, path: &str) -> Result<String, String> {
+    let size = files
+        .entry(path)
+        .and_then(|listing| listing.entry.file().map(|file| file.size));
+    if size.is_some_and(|size| size > MAX_IMPORTED_BYTES) {
+        return Err(format!("it is larger than {} MiB", MAX_IMPORTED_BYTES >> 20));
+    }
+    let content = files.read(path).await.map_err(|error| error.to_string())?;
+    conclave_yaml::decode(content.into()).map_err(|error| error.to_string())
 }
 
-/// Parses a blueprint and validates its policies. This function blocks.
-fn parse_files(root: &Path, main: &str, resolver: &impl Resolver) -> Result<Value> {
-    if !root.join(main).is_file() {
-        return Err(invalid_blueprint(
-            format!("the archive has no {main}; {}", describe_yaml_files(root)),
-            None,
-        ));
-    }
-    let plan = parse(main, resolver)
-        .map_err(|errors| invalid_blueprint(errors.to_string(), Some(diagnostics_json(&errors.0, resolver))))?;
-    let plan = plan.to_stored();
-    check_policies(root, &plan)?;
-    Ok(plan)
+/// Unpacks a blueprint's archive, and returns its kind and the blueprint's root.
+pub(crate) async fn unpack_blueprint(
+    tenant: &TenantName,
+    archive: PathBuf,
+    dir: PathBuf,
+) -> Result<(ArchiveKind, PathBuf)> {
+    let unpack_all = move || {
+        let kind = unpack(&archive, &dir, &Limits::default())?;
+        let root = single_dir(&dir).unwrap_or(dir);
+        add_composed_names(&root, Path::new(""))?;
+        Ok((kind, root))
+    };
+    in_parser_slot(tenant, unpack_all).await?
 }
 
 /// Makes the files below `root/dir` also available under their composed Unicode names. macOS stores `é` as `e` and a
@@ -138,64 +164,4 @@ fn add_composed_names(root: &Path, dir: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Rejects a blueprint that has an invalid or unsupported policy.
-fn check_policies(root: &Path, plan: &Value) -> Result<()> {
-    let read_source = |source: &str| {
-        let file = root.join(source).canonicalize().ok()?;
-        let is_allowed = file.starts_with(root.canonicalize().ok()?) && file.metadata().ok()?.len() < 1 << 20;
-        conclave_yaml::decode(is_allowed.then(|| std::fs::read(file))?.ok()?).ok()
-    };
-    let files = conclave_policies::sources(plan)
-        .into_iter()
-        .filter_map(|source| Some((source, read_source(source)?)))
-        .collect();
-    let mut policies = conclave_policies::parse_policies(plan, None, &files).into_iter();
-    policies.try_for_each(|policy| {
-        policy
-            .map(drop)
-            .map_err(|error| invalid_blueprint(error.to_string(), None))
-    })
-}
-
-fn invalid_blueprint(reason: String, diagnostics: Option<Value>) -> Error {
-    let error = Error::new(ErrorCode::InvalidBlueprint, format!("{INVALID_PREFIX}{reason}"));
-    diagnostics
-        .into_iter()
-        .fold(error, |error, faults| error.with_field("faults", faults))
-}
-
-/// Lists the YAML files near the root of the archive for an error message, as candidates for the main file.
-fn describe_yaml_files(root: &Path) -> String {
-    const MAX_LISTED: usize = 10;
-    let mut names = Vec::new();
-    let mut dirs = vec![(root.to_owned(), 0)];
-    while let Some((dir, depth)) = dirs.pop() {
-        for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
-            let path = entry.path();
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                if depth < 3 {
-                    dirs.push((path, depth + 1));
-                }
-            } else if path
-                .extension()
-                .is_some_and(|extension| extension == "yaml" || extension == "yml")
-            {
-                let relative = path.strip_prefix(root).unwrap_or(&path);
-                names.push(relative.to_string_lossy().into_owned());
-            }
-        }
-    }
-    names.sort_by_key(|name| (name.matches('/').count(), name.clone()));
-    let more = if names.len() > MAX_LISTED { " and others" } else { "" };
-    names.truncate(MAX_LISTED);
-    if names.is_empty() {
-        "it contains no YAML file".into()
-    } else {
-        format!(
-            "it contains {}{more}: specify which one is the main file",
-            names.join(", ")
-        )
-    }
 }

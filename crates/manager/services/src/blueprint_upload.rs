@@ -134,7 +134,7 @@ impl Session {
         let work_dir = self.create_work_dir()?;
         let archive = archive.to_owned();
         let dir = work_dir.path().join("unpacked");
-        let (kind, root) = compute(move || unpack_blueprint(&archive, &dir)).await??;
+        let (kind, root) = unpack_blueprint(&reader.tenant, archive, dir).await?;
         let parsed = Box::pin(self.parse_directory(&root, &main_file_name, Catalog::Use)).await;
         let (plan, unpacked) = match parsed {
             Ok(plan) => {

@@ -5,6 +5,7 @@ use conclave_model::{
     Manager, ManagerFilters, NodeChecks, RefreshDatabaseNodes, RollingRestart, ServiceNode, Status, StatusOptions,
     Version,
 };
+use conclave_types::Credential;
 
 use crate::{Error, Result, Session};
 
@@ -31,7 +32,7 @@ pub struct NodeView {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invitation {
     /// A one-time token.
-    pub token: String,
+    pub token: Credential,
     /// The `host:port` at which the node presents the token.
     pub peer: String,
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_model::{BlueprintId, ErrorCode};
+use conclave_model::{BlueprintId, ErrorCode, TenantName};
 use conclave_operations::{DownloadLimits, download};
 use conclave_runtime::{TempWorkDir, compute};
 use futures::TryStreamExt;
@@ -148,7 +148,7 @@ impl Session {
                 let downloaded = download(&url, None, DOWNLOAD_LIMITS, self.egress_filter().await, &mut file).await;
                 downloaded
                     .map_err(|error| Error::new(ErrorCode::UrlNotFound, format!("blueprint_archive: {error}")))?;
-                unpack_into(archive, work_dir).await?
+                unpack_into(self.tenant()?, archive, work_dir).await?
             }
             Source::Path(entry) if entry.root.is_dir() => entry,
             Source::Path(entry) if entry.root.extension().is_some_and(|end| end == "yaml" || end == "yml") => {
@@ -162,7 +162,7 @@ impl Session {
                 tokio::fs::copy(&entry.root, root.join(&main)).await?;
                 Directory { root, work_dir }
             }
-            Source::Path(entry) => unpack_into(entry.root.clone(), work_dir).await?,
+            Source::Path(entry) => unpack_into(self.tenant()?, entry.root.clone(), work_dir).await?,
         };
         Ok(ChildBlueprint {
             plan: Box::pin(self.parse_directory(&directory.root, &main, Catalog::Ignore)).await?,
@@ -189,15 +189,15 @@ impl Session {
                 file.write_all(&chunk).await?;
             }
             file.flush().await?;
-            unpack_into(archive, work_dir).await.map(Some)
+            unpack_into(self.tenant()?, archive, work_dir).await.map(Some)
         };
         Ok(files.unpacked.get_or_try_init(unpack).await?.as_ref())
     }
 }
 
-async fn unpack_into(archive: PathBuf, work_dir: Arc<TempWorkDir>) -> Result<Directory> {
+async fn unpack_into(tenant: &TenantName, archive: PathBuf, work_dir: Arc<TempWorkDir>) -> Result<Directory> {
     let into = work_dir.path().join("unpacked");
-    let (_, root) = compute(move || unpack_blueprint(&archive, &into)).await??;
+    let (_, root) = unpack_blueprint(tenant, archive, into).await?;
     Ok(Directory { root, work_dir })
 }
 

@@ -22,7 +22,7 @@ use crate::ClusterError;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The reason why a request failed. Nothing was changed, unless the message says that the outcome is unknown.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[error("{message}")]
 pub struct Error {
     pub code: ErrorCode,

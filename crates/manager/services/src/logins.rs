@@ -75,7 +75,10 @@ impl Session {
             server: text(&request.ldap_server).unwrap_or_default(),
             ca_cert: text(&request.ldap_ca_cert),
             username: text(&request.ldap_username),
-            password: text(&request.ldap_password),
+            password: request
+                .ldap_password
+                .clone()
+                .filter(|password| !password.expose().is_empty()),
             domain: text(&request.ldap_domain),
             base_dn: text(&request.ldap_base_dn),
             dn_extra: text(&request.ldap_dn_extra),

@@ -9,10 +9,11 @@ use conclave_blueprint::compare_versions;
 use conclave_model::{ErrorCode, UploadPlugin};
 use conclave_net::EgressFilter;
 use conclave_operations::{DownloadLimits, download};
-use conclave_runtime::compute;
+use conclave_plugins::UploadJob;
 use conclave_store::request_transaction;
 use serde::Deserialize;
 
+use crate::isolated::in_parser_slot;
 use crate::{Error, Result, Session};
 
 const INDEX_BYTES_MAX: u64 = 16 << 20;
@@ -39,9 +40,21 @@ pub(crate) struct MissingPlugins {
 }
 
 impl MissingPlugins {
-    pub(crate) fn add(&self, package: &str, accepts: &dyn Fn(&str) -> bool) {
+    fn entries_of(&self, package: &str) -> impl Iterator<Item = &CatalogEntry> {
         let entries = self.catalog.as_deref().unwrap_or_default().iter();
-        let suitable = entries.filter(|entry| entry.name == package && accepts(&entry.version));
+        entries.filter(move |entry| entry.name == package)
+    }
+
+    /// Returns the versions of a package that the catalog offers.
+    pub(crate) fn versions(&self, package: &str) -> Vec<String> {
+        self.entries_of(package).map(|entry| entry.version.clone()).collect()
+    }
+
+    /// Notes an import that no uploaded plugin satisfies, with those of the catalog's versions that it accepts.
+    pub(crate) fn add(&self, package: &str, accepted: &[String]) {
+        let suitable = self
+            .entries_of(package)
+            .filter(|entry| accepted.contains(&entry.version));
         let newest = suitable.max_by(|entry, other| compare_versions(&entry.version, &other.version));
         self.matches
             .lock()
@@ -83,10 +96,13 @@ impl Session {
                 .ok_or_else(|| unusable(url, &format!("{yaml:?} names no file")))?;
             fetch(&resolve(url, yaml), &files.join(name), INDEX_BYTES_MAX).await?;
         }
-        let unpacked = work_dir.path().to_owned();
-        let parsed = compute(move || conclave_plugins::read_directory(&files, &unpacked)).await??;
+        let job = UploadJob {
+            source: files,
+            work: work_dir.path().to_owned(),
+        };
+        let parsed = in_parser_slot(self.tenant()?, move || job.read()).await??;
         // The plugin commits immediately, so that no transaction stays open during the next download.
-        let store = Box::pin(self.plugins_store(UploadPlugin::default(), vec![parsed]));
+        let store = Box::pin(self.plugins_store(UploadPlugin::default(), parsed));
         match request_transaction::outside(request_transaction::run(store)).await {
             // Another upload has needed the same plugin.
             Err(error) if error.code != ErrorCode::Conflict => return Err(error),

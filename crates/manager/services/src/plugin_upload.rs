@@ -4,18 +4,22 @@ use std::path::PathBuf;
 
 use conclave_filesync::Expected;
 use conclave_model::{List, PluginId, UploadPlugin, UploadedPlugins};
-use conclave_plugins::{UploadedPlugin, read_upload};
+use conclave_plugins::{UploadJob, UploadedPlugin};
 use conclave_store::{NewPlugin, PluginRow, ResourceWithFiles};
 use uuid::Uuid;
 
+use crate::isolated::in_parser_slot;
 use crate::{Result, Session};
 
 impl Session {
     /// Parses, replicates and stores the plugins of an upload. Either all of them are stored or none.
     pub async fn plugin_upload(&self, upload: UploadPlugin, archive: PathBuf) -> Result<UploadedPlugins> {
         let work_dir = self.create_work_dir()?;
-        let dir = work_dir.path().to_owned();
-        let parsed = tokio::task::spawn_blocking(move || read_upload(&archive, &dir)).await??;
+        let job = UploadJob {
+            source: archive,
+            work: work_dir.path().to_owned(),
+        };
+        let parsed = in_parser_slot(self.tenant()?, move || job.read()).await??;
         self.plugins_store(upload, parsed).await
     }
 

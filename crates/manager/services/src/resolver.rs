@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 use conclave_blueprint::{
     DirectoryResolver, Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin, Value as PlanValue,
 };
-use conclave_filesync::FileSync;
 use conclave_operations::resolve_url;
 use conclave_store::{PluginRow, StoredBlueprint};
-use tokio::runtime::Handle;
+use conclave_types::Package;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
 
 use crate::Result;
-use crate::plugin_catalog::MissingPlugins;
-use crate::url_imports::{MissingUrls, copy_path, is_http_url};
+use crate::url_imports::{copy_path, is_http_url};
 
 /// Prefix that marks a location as a path in the resource tree.
 const STORED_PREFIX: &str = "stored:";
@@ -27,29 +28,42 @@ const ROOT_DEPTH: usize = 3;
 /// Timeout for parsing a blueprint. A blueprint with 50,000 templates takes two seconds.
 const PARSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The read access to the resource tree that imports need.
-pub(crate) trait ResourceTree: Send {
-    /// Returns whether a file exists at `path`.
+/// What imports need from the manager.
+pub(crate) trait ImportSource {
+    /// Returns whether a file exists at `path` in the resource tree.
     fn has_file(&self, path: &str) -> bool;
 
-    /// Returns the content of a file.
-    fn read(&self, path: &str) -> Result<Vec<u8>, String>;
+    /// Returns the content of a file in the resource tree.
+    fn read(&self, path: &str) -> Result<String, String>;
+
+    /// Notes that an imported URL has no copy, and returns the reason.
+    fn url_is_missing(&self, url: &str) -> String;
+
+    /// Notes that no uploaded plugin satisfies an import.
+    fn plugin_is_missing(&self, package: &str, accepts: &dyn Fn(&str) -> bool);
 }
 
-/// This node's resource tree. A read may fetch the file from another node, so use it only on threads that may block.
-pub(crate) struct ReplicatedTree {
-    pub(crate) files: FileSync,
-    pub(crate) runtime: Handle,
+/// What the parser needs to know about an uploaded plugin.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ImportablePlugin {
+    id: Uuid,
+    package: Package,
+    yaml_files: Vec<String>,
+    labels: Option<Value>,
+    blueprint_labels: Option<Value>,
+    resource_tags: Option<Value>,
 }
 
-impl ResourceTree for ReplicatedTree {
-    fn has_file(&self, path: &str) -> bool {
-        self.files.content_hash_hex(path).is_some()
-    }
-
-    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
-        let content = self.runtime.block_on(self.files.read(path));
-        content.map(|bytes| bytes.to_vec()).map_err(|error| error.to_string())
+impl From<PluginRow> for ImportablePlugin {
+    fn from(row: PluginRow) -> Self {
+        Self {
+            id: row.id,
+            package: row.package,
+            yaml_files: row.yaml_files,
+            labels: row.labels,
+            blueprint_labels: row.blueprint_labels,
+            resource_tags: row.resource_tags,
+        }
     }
 }
 
@@ -59,17 +73,15 @@ pub(crate) struct ManagerResolver<T> {
     tree: T,
     blueprints: HashMap<String, StoredBlueprint>,
     /// The available plugins, with the tenant's own before global ones.
-    plugins: Vec<PluginRow>,
+    plugins: Vec<ImportablePlugin>,
     /// Version constraints by package name, in addition to those in the blueprint.
     constraints: HashMap<String, String>,
-    missing: MissingPlugins,
-    missing_urls: MissingUrls,
     /// The roots of the stored blueprints that have been opened. They hold the copies of their own imports by URL.
     opened_roots: RefCell<Vec<String>>,
     started_at: Instant,
 }
 
-impl<T: ResourceTree> ManagerResolver<T> {
+impl<T: ImportSource> ManagerResolver<T> {
     /// Creates a resolver for an upload that was unpacked to `root`. The tenant's own blueprint takes precedence over a
     /// global one with the same ID.
     pub(crate) fn new(root: &Path, tree: T, blueprints: Vec<StoredBlueprint>, tenant: &str) -> Self {
@@ -85,8 +97,6 @@ impl<T: ResourceTree> ManagerResolver<T> {
             blueprints: by_id,
             plugins: Vec::new(),
             constraints: HashMap::new(),
-            missing: MissingPlugins::default(),
-            missing_urls: MissingUrls::default(),
             opened_roots: RefCell::default(),
             started_at: Instant::now(),
         }
@@ -94,18 +104,8 @@ impl<T: ResourceTree> ManagerResolver<T> {
 
     /// Sets the uploaded plugins that the tenant may use.
     #[must_use]
-    pub(crate) fn with_plugins(self, plugins: Vec<PluginRow>) -> Self {
+    pub(crate) fn with_plugins(self, plugins: Vec<ImportablePlugin>) -> Self {
         Self { plugins, ..self }
-    }
-
-    /// Sets where imports of missing plugins and URLs are noted.
-    #[must_use]
-    pub(crate) fn with_missing(self, missing: MissingPlugins, missing_urls: MissingUrls) -> Self {
-        Self {
-            missing,
-            missing_urls,
-            ..self
-        }
     }
 
     /// Returns the location of the copy of a URL, in the upload or in a stored blueprint.
@@ -144,7 +144,7 @@ impl<T: ResourceTree> ManagerResolver<T> {
     }
 }
 
-impl<T: ResourceTree> Resolver for ManagerResolver<T> {
+impl<T: ImportSource> Resolver for ManagerResolver<T> {
     fn locate(&self, import: Import<'_>) -> Option<String> {
         match import {
             Import::Relative { from, path } if from.starts_with(STORED_PREFIX) => {
@@ -162,11 +162,13 @@ impl<T: ResourceTree> Resolver for ManagerResolver<T> {
 
     fn read(&self, location: &str) -> Result<String, String> {
         if is_http_url(location) {
-            let copy = self.copy_of(location).ok_or_else(|| self.missing_urls.add(location))?;
+            let copy = self
+                .copy_of(location)
+                .ok_or_else(|| self.tree.url_is_missing(location))?;
             return self.read(&copy);
         }
         match location.strip_prefix(STORED_PREFIX) {
-            Some(path) => conclave_yaml::decode(self.tree.read(path)?).map_err(|error| error.to_string()),
+            Some(path) => self.tree.read(path),
             None => self.upload.read(location),
         }
     }
@@ -182,8 +184,7 @@ impl<T: ResourceTree> Resolver for ManagerResolver<T> {
 
     fn plugins(&self, package: &str) -> Vec<StoredPlugin> {
         let matching = self.plugins.iter().filter(|plugin| plugin.package.name == package);
-        let values =
-            |values: &Option<serde_json::Value>| values.as_ref().map(PlanValue::from).unwrap_or(PlanValue::Null);
+        let values = |values: &Option<Value>| values.as_ref().map(PlanValue::from).unwrap_or(PlanValue::Null);
         matching
             .map(|plugin| StoredPlugin {
                 version: plugin.package.version.clone(),
@@ -203,7 +204,7 @@ impl<T: ResourceTree> Resolver for ManagerResolver<T> {
     }
 
     fn plugin_is_missing(&self, package: &str, accepts: &dyn Fn(&str) -> bool) {
-        self.missing.add(package, accepts);
+        self.tree.plugin_is_missing(package, accepts);
     }
 
     fn plugin_rule(&self, package: &str) -> PluginVersionRule {
@@ -238,15 +239,21 @@ mod tests {
 
     use super::*;
 
-    impl ResourceTree for HashMap<&'static str, &'static str> {
+    impl ImportSource for HashMap<&'static str, &'static str> {
         fn has_file(&self, path: &str) -> bool {
             self.contains_key(path)
         }
 
-        fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        fn read(&self, path: &str) -> Result<String, String> {
             let content = self.get(path).ok_or_else(|| format!("{path} is not there"))?;
-            Ok(content.as_bytes().to_vec())
+            Ok((*content).to_owned())
         }
+
+        fn url_is_missing(&self, _: &str) -> String {
+            "it has no copy".into()
+        }
+
+        fn plugin_is_missing(&self, _: &str, _: &dyn Fn(&str) -> bool) {}
     }
 
     fn stored(tenant: &str, id: &str, main: &str) -> StoredBlueprint {
@@ -332,7 +339,7 @@ mod tests {
             resource_tags: None,
         };
         let tree = HashMap::from([(path, declared)]);
-        let resolver = ManagerResolver::new(dir.path(), tree, Vec::new(), "ours").with_plugins(vec![plugin]);
+        let resolver = ManagerResolver::new(dir.path(), tree, Vec::new(), "ours").with_plugins(vec![plugin.into()]);
         let import = |version: &str| {
             let main = format!(
                 "{HEAD}, 'plugin:tools?version={version}']\nnode_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{x: {{y: tool.run}}}}}}}}"

@@ -9,6 +9,7 @@ use conclave_model::{
 };
 use conclave_secrets::Passphrase;
 use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, SecretChange, StoreError};
+use conclave_types::Credential;
 use serde_json::{Value, json};
 
 use crate::secrets::{location, validate_and_serialize};
@@ -103,7 +104,8 @@ impl Session {
     }
 }
 
-async fn derive_key(passphrase: Option<String>) -> Result<Option<Passphrase>> {
+async fn derive_key(passphrase: Option<Credential>) -> Result<Option<Passphrase>> {
+    let passphrase = passphrase.map(|text| text.expose().to_owned());
     let Some(passphrase) = non_empty(passphrase) else {
         return Ok(None);
     };

@@ -1,10 +1,16 @@
 //! The optional limit on the bytes of blueprints and plugins that a tenant stores.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
+use conclave_auth::TenantPool;
 use conclave_runtime::compute;
+use conclave_store::request_transaction;
+use tokio::sync::Semaphore;
 
 use crate::{Error, Result, Session};
+
+static TURNS: LazyLock<TenantPool> = LazyLock::new(|| TenantPool::new(Semaphore::MAX_PERMITS, 1));
 
 impl Session {
     /// Rejects an upload whose files, in these local directories, exceed what is left of the tenant's quota.
@@ -13,6 +19,7 @@ impl Session {
             return Ok(());
         };
         let tenant = self.tenant()?;
+        self.lock_storage().await?;
         let mut plugins = self.store.plugins_usable(tenant, None).await?;
         plugins.retain(|plugin| plugin.tenant == *tenant);
         let mut pending = vec![format!("blueprints/{tenant}"), format!("uploaded-blueprints/{tenant}")];
@@ -37,6 +44,16 @@ impl Session {
             )));
         }
         Ok(())
+    }
+
+    /// Makes the tenant's other uploads wait until this request has ended, so that they count its files.
+    async fn lock_storage(&self) -> Result<()> {
+        let tenant = self.writable_tenant()?;
+        // Uploads wait here first, so that a tenant's waiting uploads hold at most one database connection.
+        let turn = TURNS.acquire(tenant.name()).await;
+        let turn = turn.map_err(|error| Error::internal(format!("failed to wait for another upload: {error}")))?;
+        request_transaction::after_end(move |_| async move { drop(turn) }).await;
+        Ok(self.store.tenant_storage_lock(&tenant).await?)
     }
 }
 

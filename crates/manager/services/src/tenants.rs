@@ -15,7 +15,7 @@ impl Session {
     }
 
     pub async fn tenant_create(&self, name: New<TenantName>, request: CreateTenant) -> Result<Tenant> {
-        if !request.rabbitmq_password.is_empty() {
+        if !request.rabbitmq_password.expose().is_empty() {
             return Err(Error::bad_request(
                 "rabbitmq_password is not supported: tenants have no broker account; each agent has its own",
             ));

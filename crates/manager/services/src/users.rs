@@ -45,7 +45,7 @@ impl Session {
             .user_create(
                 &self.writable_cluster()?,
                 &request.username,
-                &validate_and_hash(&request.password).await?,
+                &validate_and_hash(request.password.expose()).await?,
                 role,
             )
             .await?;
@@ -67,7 +67,7 @@ impl Session {
                 )));
             }
             (Some(password), None, None) => {
-                let change = UserChange::Password(validate_and_hash(&password).await?);
+                let change = UserChange::Password(validate_and_hash(password.expose()).await?);
                 self.store.user_update(&account, &change).await?;
             }
             (None, Some(role), None) => {

@@ -334,14 +334,7 @@ pub(crate) async fn reserve_id(
     visibility: Visibility,
 ) -> Result<(), StoreError> {
     let (table, key, is_global) = (resource.table(), resource.key(), visibility.is_global());
-    // Another insert of this key waits for this transaction, even though the row is deleted again. Advisory locks
-    // would fill the server's lock table when one request creates thousands of resources.
-    let insert = "INSERT INTO requests.id_locks VALUES (hashtextextended($1 || '/' || $2, 0))";
-    let delete = "DELETE FROM requests.id_locks WHERE key = hashtextextended($1 || '/' || $2, 0)";
-    for sql in [insert, delete] {
-        let locked = transaction.execute(sql, &[&table, &id]).await;
-        locked.map_err(StoreError::from_read)?;
-    }
+    lock_id(transaction, table, id).await?;
     // The query joins through the small `tenants` table, because IDs are indexed per tenant.
     let others = format!(
         "SELECT FROM tenants t JOIN {table} x ON x.tenant_name = t.name
@@ -358,6 +351,19 @@ pub(crate) async fn reserve_id(
             "`{name}` with ID `{id}` already exists as a global resource of another tenant"
         ))),
     }
+}
+
+/// Locks an ID of this kind until the transaction ends.
+pub(crate) async fn lock_id(transaction: &Transaction<'_>, kind: &str, id: &str) -> Result<(), StoreError> {
+    // Another insert of this key waits for this transaction, even though the row is deleted again. Advisory locks
+    // would fill the server's lock table when one request creates thousands of resources.
+    let insert = "INSERT INTO requests.id_locks VALUES (hashtextextended($1 || '/' || $2, 0))";
+    let delete = "DELETE FROM requests.id_locks WHERE key = hashtextextended($1 || '/' || $2, 0)";
+    for sql in [insert, delete] {
+        let locked = transaction.execute(sql, &[&kind, &id]).await;
+        locked.map_err(StoreError::from_read)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub struct NewBlueprint {
 }
 
 /// A blueprint that other blueprints may import.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct StoredBlueprint {
     pub tenant: TenantName,
     pub id: BlueprintId,

@@ -234,7 +234,8 @@ async fn update_consumer_label(
 ) -> Result<(), StoreError> {
     let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
                 '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
-            || CASE WHEN s.visibility = 'private' AND (t.visibility, t.created_by) <> ('private', s.created_by) THEN '[]'
+            || CASE WHEN s.visibility = 'private' AND (t.visibility, t.created_by) <> ('private', s.created_by)
+                THEN '[]'
                 WHEN $4 OR EXISTS (SELECT FROM inter_deployment_dependencies
                     WHERE source_row_id = s.row_id AND target_id = t.id AND dependency_creator LIKE 'sharedresource.%')
                 THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id, 'created_at', api_time(now())))

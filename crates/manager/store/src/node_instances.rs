@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
+use conclave_types::InstallToken;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -99,6 +100,8 @@ impl Store {
         unknown_outcomes: i32,
     ) -> Result<i32, StoreError> {
         let tenant = by.tenant_of(id)?;
+        let mut runtime_properties = patch.runtime_properties.clone();
+        runtime_properties.iter_mut().for_each(InstallToken::conceal_all);
         let client = self.writer(by).await?;
         let sql = "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
                 runtime_properties = coalesce($5, runtime_properties), system_properties = coalesce($6, system_properties)
@@ -112,7 +115,7 @@ impl Store {
                     &id,
                     &patch.version,
                     &patch.state,
-                    &patch.runtime_properties,
+                    &runtime_properties,
                     &patch.system_properties,
                     &patch.force,
                     &unknown_outcomes,

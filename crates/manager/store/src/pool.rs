@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::Backoff;
+use conclave_types::Credential;
 use deadpool::managed::QueueMode;
 use deadpool_postgres::{Manager, Object, Pool, Runtime};
 use futures::FutureExt;
@@ -40,7 +41,7 @@ pub struct StoreOptions {
     pub port: u16,
     /// PostgreSQL role.
     pub user: String,
-    pub password: String,
+    pub password: Credential,
     pub database: String,
     /// Maximum number of connections in both pools together.
     pub connections: usize,
@@ -101,7 +102,7 @@ impl Store {
             .host(&options.host)
             .port(options.port)
             .user(&options.user)
-            .password(&options.password)
+            .password(options.password.expose())
             .dbname(&options.database)
             .application_name(application_name)
             .connect_timeout(CONNECT_TIMEOUT)

@@ -93,6 +93,17 @@ impl Store {
         transaction.commit().await
     }
 
+    /// Waits until no other request uploads to the tenant. The lock lasts until the request's transaction ends.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable, or if the wait times out.
+    pub async fn tenant_storage_lock(&self, tenant: &WritableTenant) -> Result<(), StoreError> {
+        let mut client = self.writer(tenant).await?;
+        let transaction = client.transaction().await?;
+        crate::access::lock_id(&transaction, "storage", tenant.name()).await?;
+        transaction.commit().await
+    }
+
     /// Assigns a role in a tenant to a user or group.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use conclave_agent_protocol::{TaskRequest, WORKER_HEADER};
 use conclave_net::{HttpsClient, NetError};
 use conclave_operations::{ApiAccess, OperationError, Outcome};
 use conclave_runtime::Backoff;
+use conclave_types::Credential;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http_body_util::{BodyExt, Full};
@@ -100,7 +101,7 @@ pub struct ManagerClient {
     pub access: ApiAccess,
     client: HttpsClient,
     /// The management worker's secret. It is absent for host agents, whose tasks use different routes.
-    worker_secret: Option<String>,
+    worker_secret: Option<Credential>,
 }
 
 impl ManagerClient {
@@ -118,7 +119,7 @@ impl ManagerClient {
 
     pub(crate) fn for_management_worker(access: ApiAccess, secret: String) -> Result<Self, NetError> {
         Ok(Self {
-            worker_secret: Some(secret),
+            worker_secret: Some(secret.into()),
             ..Self::new(access)?
         })
     }
@@ -225,7 +226,7 @@ impl ManagerClient {
             builder = builder.header(*name, value);
         }
         if let Some(secret) = &self.worker_secret {
-            builder = builder.header(WORKER_HEADER, secret);
+            builder = builder.header(WORKER_HEADER, secret.expose());
         }
         let built = builder.body(Full::new(request.body.clone()));
         let built = built.map_err(|error| ManagerError::Invalid(error.to_string()))?;

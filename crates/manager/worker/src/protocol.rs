@@ -8,6 +8,7 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_agent_protocol::{ClusterEndpoints, TaskLogLine, TaskRequest};
 use conclave_operations::{OperationCall, OperationContext, Outcome, PluginSpec, SubmittedOperation, WorkflowMessage};
+use conclave_types::Credential;
 use futures::{SinkExt, StreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,7 @@ const MAX_FRAME_BYTES: usize = 320 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskInfo {
     /// The secret that identifies this attempt to all managers.
-    pub token: String,
+    pub token: Credential,
     /// The deployment's tenant.
     pub tenant: String,
     /// The deployment's ID.

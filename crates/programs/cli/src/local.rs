@@ -159,7 +159,11 @@ fn login_line(cluster: &LocalCluster) -> String {
     let url = cluster.node(1).rest;
     let console = url.trim_end_matches(":443");
     let admin = cluster.admin();
-    format!("you can log in at {console} as {} / {}", admin.username, admin.password)
+    format!(
+        "you can log in at {console} as {} / {}",
+        admin.username,
+        admin.password.expose()
+    )
 }
 
 /// Describes how to reach the cluster and which commands to try next.
@@ -183,7 +187,7 @@ fn summary(cluster: &LocalCluster, spec: &ClusterSpec, example_outputs: Option<&
         addresses = addresses.join(", "),
         console = first.rest.trim_end_matches(":443"),
         username = admin.username,
-        password = admin.password,
+        password = admin.password.expose(),
         ca = cluster.ca_file().display(),
         status = first.status,
         example = example.unwrap_or_default(),

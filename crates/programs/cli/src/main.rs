@@ -1,6 +1,7 @@
 //! The `conclave` program, which runs a node and is also the operator's command line.
 //!
-//! When started under other names, the same program acts as the `ctx` command for scripts and as the script supervisor.
+//! When started under other names, the same program acts as the `ctx` command for scripts, as the script supervisor,
+//! and as the parser of uploads.
 
 mod admin;
 mod backup;
@@ -129,6 +130,9 @@ fn main() -> ExitCode {
     }
     if let Some(code) = conclave_operations::run_as_command() {
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
+    }
+    if let Some(code) = conclave_runtime::isolation::serve(&conclave_node::isolated_jobs()) {
+        return code;
     }
     match run(Arguments::parse().command) {
         Ok(code) => code,

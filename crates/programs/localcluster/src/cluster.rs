@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use conclave_runtime::process::{KillTimeoutError, Process, Signal, detached_command};
+use conclave_types::Credential;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::process::Command;
@@ -39,7 +40,7 @@ pub struct Admin {
     /// Always `admin`.
     pub username: String,
     /// Generated randomly when the cluster is bootstrapped.
-    pub password: String,
+    pub password: Credential,
 }
 
 /// A node's name, endpoints, data directory and PID.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use bytes::Bytes;
 use conclave_net::{BufferedResponse, HttpsClient, NetError};
+use conclave_types::Credential;
 use http_body_util::Full;
 use serde_json::Value;
 
@@ -62,7 +63,8 @@ pub struct RestClient {
     client: HttpsClient,
     rest: String,
     status: String,
-    authorization: Option<String>,
+    /// The header that authenticates, and its value.
+    authorization: Option<(&'static str, Credential)>,
     tenant: String,
     idempotency_key: Option<String>,
 }
@@ -73,13 +75,13 @@ impl RestClient {
     /// # Errors
     /// If the CA certificate cannot be read.
     pub fn new(rest: &str, status: &str, ca_file: &Path, admin: &Admin) -> Result<Self, RestError> {
-        let pair = format!("{}:{}", admin.username, admin.password);
+        let pair = format!("{}:{}", admin.username, admin.password.expose());
         let encoded = base64::engine::general_purpose::STANDARD.encode(pair);
         Ok(Self {
             client: HttpsClient::trusting_file(ca_file)?,
             rest: rest.to_owned(),
             status: status.to_owned(),
-            authorization: Some(format!("Basic {encoded}")),
+            authorization: Some(("authorization", format!("Basic {encoded}").into())),
             tenant: "default_tenant".to_owned(),
             idempotency_key: None,
         })
@@ -89,7 +91,14 @@ impl RestClient {
     #[must_use]
     pub fn as_user(self, username: &str, password: &str) -> Self {
         let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{username}:{password}"));
-        let authorization = Some(format!("Basic {encoded}"));
+        let authorization = Some(("authorization", format!("Basic {encoded}").into()));
+        Self { authorization, ..self }
+    }
+
+    /// Returns the same client with an API token or an execution's token.
+    #[must_use]
+    pub fn with_token(self, token: &str) -> Self {
+        let authorization = Some(("authentication-token", token.into()));
         Self { authorization, ..self }
     }
 
@@ -150,8 +159,8 @@ impl RestClient {
         timeout: Duration,
     ) -> Result<BufferedResponse, RestError> {
         let mut request = http::Request::builder().method(method).uri(url);
-        if let Some(authorization) = &self.authorization {
-            request = request.header("authorization", authorization);
+        if let Some((header, credential)) = &self.authorization {
+            request = request.header(*header, credential.expose());
         }
         if let Some(key) = &self.idempotency_key {
             request = request.header("idempotency-key", key);

@@ -20,6 +20,8 @@ const LOCK_FILE: &str = "manager.lock";
 /// change a format, increase [`FORMAT_VERSION`] and migrate the data in [`check_format`] before updating this file.
 const FORMAT_FILE: &str = "format";
 const FORMAT_VERSION: u32 = 1;
+/// The directories that operations or clients must enter. Each one restricts its own contents.
+const SHARED_DIRECTORIES: [&str; 4] = ["environments", "identity", "operations", "python"];
 
 /// Exclusive lock on a data directory, held until it is dropped. Two managers in one directory would corrupt the Raft
 /// log.
@@ -75,6 +77,7 @@ impl DataDirectoryLock {
             tracing::warn!(file = %path.display(), %error, "failed to write the process ID to the lock file");
         }
         check_format(data_dir)?;
+        close_directories(data_dir).with_context(|| format!("restrict the directories in {}", data_dir.display()))?;
         Ok(Self { lock: file })
     }
 }
@@ -97,6 +100,22 @@ pub fn running_manager(data_dir: &Path) -> Result<Option<(i32, std::time::System
     let mut open_files = open_files.into_iter().flatten().flatten();
     let is_holder = open_files.any(|file| file.path().read_link().is_ok_and(|target| target == lock));
     Ok(is_holder.then_some((pid, path.metadata()?.modified()?)))
+}
+
+/// Closes every directory in the data directory to other accounts, except for the shared ones. An earlier release, a
+/// restore or a component may have created it with the default mode.
+fn close_directories(data_dir: &Path) -> std::io::Result<()> {
+    for entry in data_dir.read_dir()? {
+        let entry = entry?;
+        if !entry.file_type()?.is_dir() || SHARED_DIRECTORIES.iter().any(|name| entry.file_name() == *name) {
+            continue;
+        }
+        let mode = entry.metadata()?.permissions().mode();
+        if mode & 0o007 != 0 {
+            std::fs::set_permissions(entry.path(), Permissions::from_mode(mode & !0o077))?;
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a directory that a newer version wrote. Its data would otherwise be treated as corrupt and repaired.
@@ -290,5 +309,22 @@ mod tests {
         }
         set_mode(&inaccessible, 0o711);
         check_data_dir_access(&config).unwrap();
+    }
+
+    #[test]
+    fn only_the_shared_directories_stay_open_to_other_accounts() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let expected = [("added-later", 0o700), ("python", 0o755)];
+        for (name, _) in expected {
+            std::fs::create_dir(data_dir.path().join(name)).unwrap();
+            std::fs::set_permissions(data_dir.path().join(name), Permissions::from_mode(0o755)).unwrap();
+        }
+        let _lock = DataDirectoryLock::acquire(data_dir.path()).unwrap();
+        for (name, mode) in expected {
+            assert_eq!(
+                data_dir.path().join(name).metadata().unwrap().permissions().mode() & 0o777,
+                mode
+            );
+        }
     }
 }

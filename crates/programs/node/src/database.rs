@@ -11,6 +11,7 @@ use conclave_runtime::account::Account;
 use conclave_runtime::{Tasks, WaitTimer};
 use conclave_status::details::PostgresDetails;
 use conclave_status::{CauseCode, Problem};
+use conclave_types::Credential;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -26,7 +27,7 @@ pub(crate) enum DatabaseBackend {
 /// The credentials with which the store connects to the database.
 pub(crate) struct DatabaseLogin {
     pub(crate) user: String,
-    pub(crate) password: String,
+    pub(crate) password: Credential,
     pub(crate) database: String,
 }
 
@@ -35,7 +36,7 @@ impl DatabaseLogin {
         let Some(external) = &config.external_database else {
             return Ok(Self {
                 user: conclave_postgres::USER.into(),
-                password: conclave_postgres::password(identity),
+                password: conclave_postgres::password(identity).into(),
                 database: conclave_postgres::DATABASE.into(),
             });
         };
@@ -44,7 +45,7 @@ impl DatabaseLogin {
             .with_context(|| format!("external_database.password_file: read {}", file.display()))?;
         Ok(Self {
             user: external.user.clone(),
-            password: password.trim().to_owned(),
+            password: password.trim().into(),
             database: external.name.clone(),
         })
     }

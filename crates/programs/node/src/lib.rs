@@ -49,6 +49,7 @@ use conclave_config::NodeConfig;
 pub use backup::{
     Trial, TrialOptions, backup_options, describe_missing_files, describe_undecryptable, programs_for, trial_restore,
 };
+pub use conclave_services::isolated_jobs;
 pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_known_address, check_name, running_manager};
 pub use lifecycle::{ExitReason, run, run_embedded};
 pub use log_bundles::support_bundle;

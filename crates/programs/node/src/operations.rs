@@ -125,7 +125,7 @@ pub(crate) fn worker_options(
         program: program.to_owned(),
         config: serde_json::to_value(&config)?,
         data_dir: config.data_dir,
-        secret: identity.cluster_key.derive("management worker"),
+        secret: identity.cluster_key.derive("management worker").into(),
         cluster: Box::new(cluster),
         environments: Arc::new(environments),
     })

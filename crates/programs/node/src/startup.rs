@@ -446,7 +446,7 @@ pub(crate) async fn start_node(
         rest: rest.clone(),
         status: status_api.router(&[]),
         store: store.clone(),
-        secret: identity.cluster_key.derive("console"),
+        secret: identity.cluster_key.derive("console").into(),
     };
     let pages = conclave_console::start(console, services)?;
     let drills = conclave_drill::DrillTarget {

@@ -232,7 +232,10 @@ impl ClusterView for RaftView {
             .map_err(to_cluster_error)?;
         let not_a_member = || ClusterError::Unavailable("this node is no longer in the cluster".to_owned());
         let peer = self.peer_address(self.consensus.me()).ok_or_else(not_a_member)?;
-        Ok(Invitation { token, peer })
+        Ok(Invitation {
+            token: token.into(),
+            peer,
+        })
     }
 }
 

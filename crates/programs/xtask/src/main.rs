@@ -1,6 +1,7 @@
 //! Development tasks, run with `cargo xtask …`.
 
 mod corpus;
+mod credentials;
 mod links;
 mod shared_build;
 mod tidy;

@@ -169,6 +169,14 @@ fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
                 path.display()
             ));
         }
+        if path.components().any(|part| part.as_os_str() == "src") {
+            for line in crate::credentials::printable_fields(&text) {
+                violations.push(format!(
+                    "{}:{line}: hold a credential in `conclave_types::Credential`",
+                    path.display()
+                ));
+            }
+        }
         if !text.starts_with("//!") {
             violations.push(format!(
                 "{} has no module comment (`//!` on its first line)",

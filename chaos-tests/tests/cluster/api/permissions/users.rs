@@ -47,7 +47,7 @@ impl TestUser {
         for (name, role) in USERS {
             let login = Admin {
                 username: name.into(),
-                password: format!("{name}-password"),
+                password: format!("{name}-password").into(),
             };
             let is_admin = role.is_some_and(|(_, role)| role == "sys_admin");
             if !name.is_empty() {

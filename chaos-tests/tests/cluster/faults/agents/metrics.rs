@@ -55,7 +55,7 @@ fn dashboard_queries(dashboard: &str, key: &str) -> Vec<String> {
 }
 
 pub(super) async fn check_available_on_every_node(testbed: &Testbed) {
-    let password = &testbed.test.cluster.admin().password;
+    let password = testbed.test.cluster.admin().password.expose();
     let run_query = |node, login: &str, db: &str, q: &str| {
         curl(
             testbed,
@@ -153,7 +153,7 @@ pub(super) async fn check_available_on_every_node(testbed: &Testbed) {
 pub(super) async fn check_rollups_match_influxdb(testbed: &Testbed) {
     let url = format!(
         "http://127.0.0.1:8086/query?u=admin&p={}",
-        testbed.test.cluster.admin().password
+        testbed.test.cluster.admin().password.expose()
     );
     let minute = conclave_runtime::clock::now().as_second() / 60;
     let (day, noon) = (minute - 1440, minute - 700);
@@ -214,7 +214,7 @@ pub(super) async fn check_influxdb_hang_leaves_no_gap(
         .await;
     let url = format!(
         "http://127.0.0.1:8086/query?u=admin&p={}",
-        testbed.test.cluster.admin().password
+        testbed.test.cluster.admin().password.expose()
     );
     let query = format!("SELECT value FROM /example_metric$/ WHERE time >= {since}s AND time < {since}s + 20s");
     let run_query = |node| curl(testbed, node, &url, &[("q", &query)]).1;
@@ -235,12 +235,10 @@ pub(super) async fn check_manager_metrics(testbed: &Testbed) {
     testbed
         .wait_for("the broker's backlog in the metrics", has_backlog)
         .await;
-    let rest = testbed
-        .test
-        .cluster
-        .node(1)
-        .rest
-        .replace("://", &format!("://admin:{}@", testbed.test.cluster.admin().password));
+    let rest = testbed.test.cluster.node(1).rest.replace(
+        "://",
+        &format!("://admin:{}@", testbed.test.cluster.admin().password.expose()),
+    );
     let now = conclave_runtime::clock::now().as_second();
     let (start, end) = ((now - 900).to_string(), (now + 900).to_string());
     for query in dashboard_queries("managers", "expr") {

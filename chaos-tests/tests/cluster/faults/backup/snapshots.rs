@@ -256,7 +256,12 @@ async fn restore_on_another_cluster(archive: &Path, secrets: &Path, login: &Admi
     let node = test.cluster.node(1);
     let client = RestClient::new(&node.rest, &node.status, &test.cluster.ca_file(), login).unwrap();
     assert_same(&listings(&client).await, expected);
-    let cfy = Cfy::connect(&test, "mover", 1, &["-u", &login.username, "-p", &login.password]);
+    let cfy = Cfy::connect(
+        &test,
+        "mover",
+        1,
+        &["-u", &login.username, "-p", login.password.expose()],
+    );
     cfy.assert_fails(&["secrets", "get", "phrase"], "encrypted by another cluster");
     let import = [
         "secrets",

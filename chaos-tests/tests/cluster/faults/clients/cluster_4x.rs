@@ -401,7 +401,7 @@ async fn cfy_4_6_reads_and_changes_the_cluster() {
         "-u",
         "admin",
         "-p",
-        password,
+        password.expose(),
         "-t",
         "default_tenant",
         "--ssl",

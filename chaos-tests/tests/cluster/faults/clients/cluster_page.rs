@@ -12,7 +12,7 @@ async fn node_is_drained_and_cluster_is_restarted() {
     let (test, browser) = (TestCluster::minimal(3).await, Browser::start());
     let (admin, active) = (test.cluster.admin(), test.wait_for_recovery(1).await);
     let url = format!("{}/console/tenants/default_tenant/cluster", test.cluster.node(1).rest);
-    browser.log_in(&url, &admin.username, &admin.password);
+    browser.log_in(&url, &admin.username, admin.password.expose());
     let settings = test.conclave(1, &["cluster", "settings", "list"]).unwrap();
     assert!(
         !settings.to_string().contains("running"),
@@ -70,7 +70,7 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
             test.cluster.node(node).rest
         )
     };
-    browser.log_in(&page(1), &admin.username, &admin.password);
+    browser.log_in(&page(1), &admin.username, admin.password.expose());
     browser.wait_for_text(".head", "Healthy");
     let watch = "window.steps = []; new MutationObserver(() => steps.push(root.dataset.step)).observe(root, {attributeFilter: ['data-step']});";
     browser.evaluate(watch, "");
@@ -91,7 +91,7 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
     browser.wait_for_text(".head", "Healthy");
 
     // The node is partitioned from its peers, but the browser can still reach it.
-    browser.log_in(&page(next), &admin.username, &admin.password);
+    browser.log_in(&page(next), &admin.username, admin.password.expose());
     browser.wait_for_text(".head", "Healthy");
     hosts.isolate(next);
     browser.wait_for_text(".notice", "Connected to node");
@@ -116,7 +116,7 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
         .wait_healthy(active, std::time::Duration::from_secs(90))
         .await
         .unwrap();
-    browser.log_in(&page(active), &admin.username, &admin.password);
+    browser.log_in(&page(active), &admin.username, admin.password.expose());
     browser.press(".danger[popovertarget=sure-Remove-node3]");
     browser.fill_and_submit(":popover-open input[pattern]", "node3");
     browser.wait_for_text(".head", "Another node failure will stop writes");

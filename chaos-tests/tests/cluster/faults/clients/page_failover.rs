@@ -29,7 +29,7 @@ async fn open_page_survives_the_loss_of_its_node() {
     let deployments = format!("{}/console/tenants/default_tenant/deployments", node.rest);
     browser.log_in(&deployments, &admin.username, "wrong");
     browser.wait_for_text("#fault", "wrong");
-    browser.log_in(&deployments, &admin.username, &admin.password);
+    browser.log_in(&deployments, &admin.username, admin.password.expose());
     browser.wait_for_text(".head", "1 deployment");
     assert!(deployments.ends_with(browser.evaluate("return location.pathname;", "").as_str().unwrap()));
 
@@ -84,7 +84,7 @@ async fn open_page_survives_the_loss_of_its_node() {
     test.assert_status_matches_loss_of(1).await;
 
     // A new page lists the nodes that it cannot fail over to, and shows the age of its data when no node responds.
-    browser.log_in(&test.cluster.node(2).rest, &admin.username, &admin.password);
+    browser.log_in(&test.cluster.node(2).rest, &admin.username, admin.password.expose());
     browser.wait_for_text("#ways", &format!("Cannot fail over to {}:", node.address));
     browser.wait_for_text(".head", "Degraded: node1 is down");
     test.cluster.kill(2);

@@ -313,7 +313,7 @@ fn get_range(test: &TestCluster, from: u64, to: u64) -> Vec<u8> {
     let admin = test.cluster.admin();
     let output = Command::new("curl")
         .args(["--silent", "--show-error", "--fail", "--user"])
-        .arg(format!("{}:{}", admin.username, admin.password))
+        .arg(format!("{}:{}", admin.username, admin.password.expose()))
         .arg("--cacert")
         .arg(test.cluster.ca_file())
         .args(["--range", &format!("{from}-{to}")])

@@ -63,7 +63,7 @@ fn curl(test: &TestCluster, node: u8, path: &str, options: &[&str]) -> std::proc
     let (admin, node_info) = (test.cluster.admin(), test.cluster.node(node));
     Command::new("curl")
         .args(["--silent", "--show-error", "--user"])
-        .arg(format!("{}:{}", admin.username, admin.password))
+        .arg(format!("{}:{}", admin.username, admin.password.expose()))
         .arg("--cacert")
         .arg(test.cluster.ca_file())
         .args(options)

@@ -79,7 +79,7 @@ async fn tenant_is_usable(client: &RestClient, tenant: &str, failed_install: &st
 fn log_in(test: &TestCluster, base_url: &str, username: &str) -> RestClient {
     let login = Admin {
         username: username.into(),
-        password: format!("{username}-password-1"),
+        password: format!("{username}-password-1").into(),
     };
     let client = RestClient::new(base_url, base_url, &test.cluster.ca_file(), &login);
     client.unwrap().in_tenant("blue")

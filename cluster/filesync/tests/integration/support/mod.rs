@@ -279,7 +279,7 @@ impl Cluster {
                 node_name: name,
                 address: "127.0.0.1".into(),
                 ports: ports(peer, files),
-                token: admin.create_join_token(Duration::from_secs(600)).await.unwrap(),
+                token: admin.create_join_token(Duration::from_secs(600)).await.unwrap().into(),
                 peer: format!("127.0.0.1:{}", first.peer),
             };
             join(&options).await.unwrap();

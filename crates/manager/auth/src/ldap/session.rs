@@ -167,7 +167,7 @@ impl<'s> Session<'s> {
             return Ok(false);
         };
         let name = self.settings.bind_name(name);
-        if self.bind(&name, password).await? {
+        if self.bind(&name, password.expose()).await? {
             return Ok(true);
         }
         Err(LdapError::Settings(format!(

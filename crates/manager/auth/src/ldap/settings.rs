@@ -1,5 +1,6 @@
 //! The settings from `cfy ldap set`, and the distinguished names and filters derived from them.
 
+use conclave_types::Credential;
 use http::Uri;
 use ldap3::{ldap_escape, parse_filter};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,7 @@ pub struct LdapSettings {
     /// The account used for searches.
     pub username: Option<String>,
     /// The search account's password.
-    pub password: Option<String>,
+    pub password: Option<Credential>,
     /// Such as `example.org`.
     pub domain: Option<String>,
     /// Selects the defaults for Active Directory.

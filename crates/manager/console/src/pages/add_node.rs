@@ -66,7 +66,10 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
     let content = html! {
         section.area.told role="status" {
             h2 { "Run this command on " (name) ", then start its manager" }
-            div.cmd { code.revealed { "CONCLAVE_JOIN_TOKEN=" (token) " conclave cluster join --peer " (peer) } (copy_button()) }
+            div.cmd {
+                code.revealed { "CONCLAVE_JOIN_TOKEN=" (token.expose()) " conclave cluster join --peer " (peer) }
+                (copy_button())
+            }
             p.dim.small { "The token can be used only once. It will be hidden after 30 seconds." }
         }
     };

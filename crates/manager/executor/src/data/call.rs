@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::cache::{EvaluationCache, Node};
 
+const COMPOSITION_OPERATIONS: &str = "cloudify_types.";
 const COMPONENT_OPERATIONS: &str = "cloudify_types.component";
 
 /// Returns the IDs of the instances that an operation works on.
@@ -83,7 +84,10 @@ pub(super) fn call(
         "runtime_only_evaluation": facts.runtime_only_evaluation,
     });
     if task.function.starts_with(COMPONENT_OPERATIONS) {
-        fields["resource_config_for_child"] = config_for_child(task, &context, cache)?;
+        fields["resource_config_for_child"] = with_references("resource_config", task, &context, cache)?;
+    }
+    if task.function.starts_with(COMPOSITION_OPERATIONS) {
+        fields["secret_references"] = with_references("secrets", task, &context, cache)?;
     }
     Ok(OperationCall {
         context: OperationContext {
@@ -105,18 +109,19 @@ pub(super) fn call(
         inputs: object(inputs),
         subject,
         plugin,
-        token: token.to_owned(),
+        token: token.into(),
     })
 }
 
-/// Returns a component's `resource_config` with references in place of private and hidden secrets.
-fn config_for_child(
+/// Returns an input and a property of this name, with references in place of private and hidden secrets.
+fn with_references(
+    name: &str,
     task: &OperationTask,
     context: &EvaluationContext,
     cache: &EvaluationCache<'_>,
 ) -> Result<Value, BlueprintError> {
     let properties = &cache.node_row(&task.node)?.row.properties;
-    let evaluate = |values: &Value| cache.keeping_references(|| evaluated(&values["resource_config"], context, cache));
+    let evaluate = |values: &Value| cache.keeping_references(|| evaluated(&values[name], context, cache));
     Ok(json!({"inputs": evaluate(&task.inputs)?, "properties": evaluate(properties)?}))
 }
 

@@ -13,16 +13,18 @@ mod runtime_properties;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use conclave_agent_manager::{AgentManagerError, fill_install_tokens};
 use conclave_auth::Principal;
 use conclave_blueprint::functions::{
     EvaluationContext, MASK, evaluate, evaluate_capabilities, evaluate_outputs, not_found,
 };
 use conclave_blueprint::{BlueprintError, ErrorClass, Map as PlanMap, Text, Value as PlanValue};
-use conclave_model::DeploymentId;
+use conclave_model::{DeploymentId, TenantName};
 use conclave_operations::{NodeWithInstance, OperationCall};
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::InstanceRow;
 use conclave_store::{ClaimedExecution, DeploymentInfo, SecretRow, Store, StoreError, StoredBlueprint, TenantUser};
+use conclave_types::InstallToken;
 use conclave_types::{ExecutionId, OperationId};
 use conclave_workflow::OperationTask;
 use futures::future::BoxFuture;
@@ -241,6 +243,27 @@ impl DeploymentData {
         }
     }
 
+    /// Fills in the secrets of the install links of this tenant's agents, if the audience is one of its operations.
+    /// Responses to requests are completed after their evaluation.
+    fn with_install_tokens(&self, mut rows: Vec<InstanceRow>) -> BoxFuture<'_, Result<Vec<InstanceRow>, StoreError>> {
+        Box::pin(async move {
+            if !matches!(self.audience, Audience::Execution(_)) || self.reader.tenant != self.facts.tenant {
+                return Ok(rows);
+            }
+            let is_own = |tenant: &TenantName| *tenant == self.facts.tenant;
+            for row in &mut rows {
+                for text in InstallToken::strings_in(&mut row.runtime_properties) {
+                    let filled = fill_install_tokens(&self.store, &self.secrets, text, is_own).await;
+                    filled.map_err(|error| match error {
+                        AgentManagerError::Store(error) => error,
+                        other => StoreError::Internal(other.to_string()),
+                    })?;
+                }
+            }
+            Ok(rows)
+        })
+    }
+
     /// Masks what the audience may not read in runtime properties. Another deployment's are read only through its
     /// capabilities, which it publishes.
     fn for_audience(&self, mut rows: Vec<InstanceRow>) -> BoxFuture<'_, Result<Vec<InstanceRow>, StoreError>> {
@@ -248,7 +271,7 @@ impl DeploymentData {
             let principal = match &self.audience {
                 Audience::Caller(principal) if self.depth == 0 => Some(&**principal),
                 Audience::AnyReader if self.depth == 0 => None,
-                _ => return Ok(rows),
+                _ => return self.with_install_tokens(rows).await,
             };
             let load = || PropertyMask::load(&self.store, &self.secrets, principal, &self.facts.tenant);
             let mask = self.property_mask.get_or_try_init(load).await?;
@@ -370,7 +393,7 @@ impl DeploymentData {
         cache.set_nodes(self.nodes().await?);
         let instances = call::instances(task);
         let found = self.store.instances_with_hosts(&self.facts, &instances).await?;
-        cache.add_instances(&instances, found);
+        cache.add_instances(&instances, self.with_install_tokens(found).await?);
         let mut call = self
             .evaluate_in_rounds(&mut cache, |cache| call::call(cache, id, task, claim, token))
             .await?;
@@ -390,7 +413,7 @@ impl DeploymentData {
         let found = self.store.instances_with_hosts(&self.facts, ids).await?;
         let exists = |id: &&String| found.iter().any(|row| row.id == **id);
         let existing: Vec<String> = ids.iter().filter(exists).cloned().collect();
-        cache.add_instances(ids, found);
+        cache.add_instances(ids, self.with_install_tokens(found).await?);
         let instances_with_nodes =
             |cache: &EvaluationCache<'_>| existing.iter().map(|id| call::instance_with_node(cache, id)).collect();
         self.evaluate_in_rounds(&mut cache, instances_with_nodes).await

@@ -7,7 +7,7 @@ use std::time::Duration;
 use conclave_operations::{ErrorKind, OperationError, Outcome, SubmittedOperation, WorkflowMessage};
 use conclave_runtime::{Shutdown, Tasks};
 use conclave_store::{ClaimedExecution, Progress, RecordedOperation, Transition, UnstoredOperationCounts};
-use conclave_types::{OperationId, OperationState};
+use conclave_types::{Credential, OperationId, OperationState};
 use conclave_workflow::{OperationTask, Settings, report};
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, mpsc};
@@ -27,7 +27,7 @@ const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct OperationDispatcher {
     executor: Executor,
     claim: ClaimedExecution,
-    token: String,
+    token: Credential,
     data: Arc<OnceCell<DeploymentData>>,
     settings: Settings,
     tasks: Tasks,

@@ -58,7 +58,7 @@ impl Executor {
         Ok(Attempt {
             executor: self.clone(),
             claim: self.store().execution_as_claimed(task.execution).await?,
-            token: token.to_owned(),
+            token: token.into(),
             data: Default::default(),
             id: task.offer.id,
             task: serde_json::from_value(task.offer.task.clone())

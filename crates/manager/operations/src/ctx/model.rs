@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::arguments::{Arguments, CtxError};
 use super::attributes::{CtxAttribute, Function};
+use super::budget::Budget;
 use super::path;
 use super::query::ManagerQuery;
 use crate::call::{EndOfRelationship, NodeWithInstance, OperationCall};
@@ -19,6 +20,7 @@ pub struct CtxModel {
     declared: DeclaredOutcome,
     /// Set by `ctx operation retry`, which does not stop the script or change `declared`.
     retry: Option<(String, Option<f64>)>,
+    budget: Budget,
 }
 
 /// The outcome that the script declared through `ctx`.
@@ -153,6 +155,7 @@ impl CtxModel {
             stored,
             declared: DeclaredOutcome::Undeclared,
             retry: None,
+            budget: Budget::default(),
         }
     }
 
@@ -262,6 +265,10 @@ impl CtxModel {
     }
 
     fn runtime_properties(&mut self, which: EndOfRelationship, rest: &[Value]) -> Result<Step, CtxError> {
+        if let [key, value] = rest {
+            let key = python_text::display(key);
+            self.admit(&key, key.split('.').count(), value)?;
+        }
         let properties = self.properties_mut(which)?;
         match rest {
             [] => Ok(result(Value::Object(properties.clone()))),
@@ -277,6 +284,15 @@ impl CtxModel {
                 .map_err(|error| CtxError::runtime(error.to_string())),
             _ => Err(CtxError::runtime("Illegal argument while accessing dict")),
         }
+    }
+
+    fn admit(&mut self, key: &str, depth: usize, value: &Value) -> Result<(), CtxError> {
+        let ends = self
+            .stored
+            .iter()
+            .filter_map(|(which, _)| self.call.subject.end(*which));
+        self.budget
+            .admit(key, depth, value, ends.map(|end| &end.instance.runtime_properties))
     }
 
     fn properties_mut(&mut self, which: EndOfRelationship) -> Result<&mut Map<String, Value>, CtxError> {
@@ -367,6 +383,7 @@ impl CtxModel {
                 removed.or_else(|| arguments.optional("default")).ok_or_else(missing)?
             }
             Function::PropertiesUpdate(which) => {
+                self.admit("", 0, &Value::Object(arguments.named.clone()))?;
                 self.properties_mut(which)?.extend(arguments.named.clone());
                 Value::Null
             }

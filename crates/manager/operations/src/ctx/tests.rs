@@ -1,5 +1,6 @@
 //! Tests of how the `ctx` model handles requests.
 
+use conclave_types::Credential;
 use serde_json::{Map, Value, json};
 
 use super::model::{MULTIPLE_OUTCOMES_MESSAGE, READ_ONLY_MESSAGE};
@@ -44,7 +45,7 @@ pub(super) fn call(subject: Subject) -> OperationCall {
             name: "script".into(),
             ..crate::PluginSpec::default()
         },
-        token: String::new(),
+        token: Credential::default(),
     }
 }
 
@@ -339,4 +340,20 @@ fn refresh_replaces_instance_with_stored_state() {
     assert!(ctx.dirty().is_empty());
     request(&mut ctx, json!(["instance", "runtime-properties", "new", 2]));
     assert_eq!(ctx.dirty()[0].version, 9);
+}
+
+#[test]
+fn runtime_properties_cannot_grow_without_a_limit() {
+    let mut model = on_node();
+    let large = "x".repeat(30 << 20);
+    let mut set = |key: &str, value: &str| request(&mut model, json!(["instance", "runtime_properties", key, value]));
+    for key in ["k1", "k1", "k1", "k1", "k1", "k2", "k3", "k4"] {
+        assert_eq!(set(key, &large), result(Value::Null), "{key}");
+    }
+    assert!(message(set("k5", &large)).contains("more than 128 MiB"));
+    assert!(message(set(&"n.".repeat(100_000), "deep")).contains("100 levels"));
+    assert_eq!(set("k4", "small"), result(Value::Null));
+    assert_eq!(set("k5", &large), result(Value::Null));
+    let update = json!(["instance", "runtime_properties", "update", {"k6": large}]);
+    assert!(message(request(&mut model, update)).contains("more than 128 MiB"));
 }

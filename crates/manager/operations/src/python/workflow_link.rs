@@ -5,6 +5,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use conclave_types::Credential;
 use futures::{SinkExt, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -57,7 +58,7 @@ pub struct WorkflowChannels {
 
 #[derive(Deserialize)]
 struct Handshake {
-    secret: String,
+    secret: Credential,
 }
 
 type Lines = Framed<TcpStream, LinesCodec>;
@@ -65,20 +66,20 @@ type Lines = Framed<TcpStream, LinesCodec>;
 /// A listener that accepts the connection of one workflow process.
 pub(super) struct Link {
     listener: TcpListener,
-    secret: String,
+    secret: Credential,
 }
 
 impl Link {
     pub(super) async fn open() -> std::io::Result<Self> {
         Ok(Self {
             listener: TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?,
-            secret: uuid::Uuid::new_v4().simple().to_string(),
+            secret: uuid::Uuid::new_v4().simple().to_string().into(),
         })
     }
 
     /// Returns the address and secret to pass to the process.
     pub(super) fn address(&self) -> std::io::Result<String> {
-        Ok(format!("{}:{}", self.listener.local_addr()?, self.secret))
+        Ok(format!("{}:{}", self.listener.local_addr()?, self.secret.expose()))
     }
 
     /// Relays messages in both directions until the process disconnects or the manager stops receiving operations.

@@ -17,6 +17,7 @@ use conclave_operations::{
 use conclave_runtime::account::Account;
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use conclave_testkit::{Capability, require};
+use conclave_types::Credential;
 use serde_json::{Map, Value, json};
 
 use crate::support::{
@@ -161,7 +162,7 @@ pub fn call(inputs: Value) -> OperationCall {
         inputs: inputs.as_object().unwrap().clone(),
         subject: Subject::NodeInstance(Box::new(end)),
         plugin: PluginSpec::default(),
-        token: String::new(),
+        token: Credential::default(),
     }
 }
 

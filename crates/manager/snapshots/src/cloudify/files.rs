@@ -64,7 +64,12 @@ pub(crate) fn arrange(unpacked: &Path, files: &Path) -> Result<HashMap<String, V
                 let to = |root: &str| files.join(root).join(file_name(&tenant)).join(id);
                 let work_dir = tempfile::tempdir_in(unpacked).map_err(SnapshotError::system("use", unpacked))?;
                 if kind == "plugins" {
-                    let plugin = conclave_plugins::read_upload(&archive, work_dir.path())
+                    let job = conclave_plugins::UploadJob {
+                        source: archive.clone(),
+                        work: work_dir.path().to_owned(),
+                    };
+                    let plugin = job
+                        .read()
                         .map_err(|reason| invalid(&reason))?
                         .pop()
                         .ok_or_else(|| invalid(&"it is empty"))?;

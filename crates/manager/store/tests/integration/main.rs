@@ -6,6 +6,7 @@
     reason = "the store is tested without the crate that authorizes"
 )]
 
+mod authority;
 mod changes;
 mod database;
 mod filters;

@@ -1,10 +1,14 @@
 //! The rules for what clients write to a deployment's directories. An operation's files follow the same ones.
 
-use conclave_filesync::{Entry, FileSyncError};
+use conclave_filesync::{Entry, FilePath, FileSyncError};
 use conclave_trees::{Change, Entries, Quota, Tree};
 
+use super::ResourceTree;
 use crate::Result;
 use crate::storage::Storage;
+
+const EXCEEDS_QUOTA: &str =
+    "the deployment's files would exceed `operations.workdir_size` or `operations.workdir_files`";
 
 /// Rejects the names and link targets that a snapshot cannot store.
 pub(super) fn check_names(changes: &[Change]) -> Result<()> {
@@ -39,6 +43,38 @@ pub(super) fn check_quota(storage: &Storage, quota: Quota, changes: &[Change], [
     if bytes(&new) <= quota.bytes.max(bytes(&old)) && new.len() <= quota.entries.max(old.len()) {
         return Ok(());
     }
-    let reason = "the deployment's files would exceed `operations.workdir_size` or `operations.workdir_files`";
-    Err(FileSyncError::Rejected(written.path.to_string(), reason))
+    Err(FileSyncError::Rejected(written.path.to_string(), EXCEEDS_QUOTA))
+}
+
+impl ResourceTree {
+    /// Applies the quota to an upload for a deployment that does not exist yet, whose files have no tree to commit to.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Rejected`] if the files that are already there, and these new ones, exceed the quota.
+    pub async fn check_early_upload(&self, path: &FilePath, new_bytes: u64, new_files: usize) -> Result<()> {
+        if self.locate(path).await?.is_some() {
+            return Ok(());
+        }
+        let components = path.as_bytes().split(|byte| *byte == b'/');
+        let root = super::parse_path(components.take(3).collect::<Vec<_>>().join(&b'/'))?;
+        let mut stored = Vec::new();
+        if self
+            .storage
+            .files
+            .entry(&root)
+            .is_some_and(|listing| listing.entry.is_directory())
+        {
+            stored = self.descendants(&root, |_| true).await?;
+        }
+        stored.retain(|listing| listing.path != *path);
+        let stored_bytes: u64 = stored
+            .iter()
+            .filter_map(|listing| listing.entry.file())
+            .map(|file| file.size)
+            .sum();
+        if stored_bytes + new_bytes > self.quota.bytes || stored.len() + new_files > self.quota.entries {
+            return Err(FileSyncError::Rejected(path.to_string(), EXCEEDS_QUOTA));
+        }
+        Ok(())
+    }
 }

@@ -66,7 +66,7 @@ impl FileDelivery for WorkerFiles {
             return;
         }
         flush_log().await;
-        managers.reply(&task.token, conclusion.outcome).await;
+        managers.reply(task.token.expose(), conclusion.outcome).await;
         // A reply ends the lease too, but the task of a resumed execution no longer exists.
         if let Err(error) = run_blocking(move || repository.call::<()>(Action::ReleaseLease)).await {
             tracing::info!(%error, "failed to release a deployment's directories; the lease will expire");
@@ -113,7 +113,7 @@ impl RemoteRepository {
             action,
         };
         let request = ManagerRequest::post_bytes("/worker/directories", encode(&header, objects)?);
-        let request = request.with_header("execution-token", &self.task.token);
+        let request = request.with_header("execution-token", self.task.token.expose());
         let response = match is_idempotent {
             true => Handle::current().block_on(self.managers.send(&request, Duration::ZERO)),
             false => Handle::current().block_on(self.managers.send_once(&request)),

@@ -14,6 +14,7 @@ use conclave_agent_protocol::ClusterEndpoints;
 use conclave_operations::{Environments, OperationCall, OperationContext, OperationError, Outcome, WorkflowChannels};
 use conclave_runtime::process::{Process, StartMonitor};
 use conclave_runtime::{Shutdown, Tasks};
+use conclave_types::Credential;
 use futures::FutureExt;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -37,7 +38,7 @@ pub struct WorkerOptions {
     /// The value that the worker's `setup` function receives.
     pub config: serde_json::Value,
     /// Authenticates the worker to all managers.
-    pub secret: String,
+    pub secret: Credential,
     /// Returns the managers' addresses, with this node's first.
     pub cluster: Box<dyn Fn() -> ClusterEndpoints + Send + Sync>,
     /// Builds the Python environments of plugins.
@@ -102,7 +103,7 @@ impl ManagementWorker {
 
     /// Returns the secret with which workers authenticate.
     pub fn secret(&self) -> &str {
-        &self.options.secret
+        self.options.secret.expose()
     }
 
     /// Returns the addresses and CA certificates that workers use.

@@ -114,7 +114,12 @@ impl WorkerTask {
     /// Notifies the worker that the result is stored.
     pub async fn release(self) {
         // A worker that misses this delivers the result again, which is harmless.
-        if let Ok(mut connection) = open(&self.directory, &OpenRequest::Release(self.info.token.clone())).await {
+        if let Ok(mut connection) = open(
+            &self.directory,
+            &OpenRequest::Release(self.info.token.expose().to_owned()),
+        )
+        .await
+        {
             let _closed = connection.reader.receive::<()>().await;
         }
     }
@@ -128,7 +133,12 @@ impl WorkerTask {
     ) -> Result<Outcome, Option<TaskLost>> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => match open(&self.directory, &OpenRequest::Attach(self.info.token.clone())).await {
+            None => match open(
+                &self.directory,
+                &OpenRequest::Attach(self.info.token.expose().to_owned()),
+            )
+            .await
+            {
                 Ok(connection) => connection,
                 Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => {
                     return Err(Some(TaskLost::WorkerExited));

@@ -163,7 +163,8 @@ impl Worker {
                 () = delivering => break,
             }
         }
-        self.operations.send_modify(|all| drop(all.remove(&task.info.token)));
+        self.operations
+            .send_modify(|all| drop(all.remove(task.info.token.expose())));
         let file = spool::path(&self.directory, &task.info);
         match std::fs::remove_file(&file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -178,7 +179,11 @@ impl Worker {
         let forwarding = async {
             loop {
                 let (lines, end) = task.output.next_batch(0).await;
-                if let Err(error) = self.managers.send_for_task(token, &TaskRequest::Lines(lines)).await {
+                if let Err(error) = self
+                    .managers
+                    .send_for_task(token.expose(), &TaskRequest::Lines(lines))
+                    .await
+                {
                     tracing::info!(%error, "failed to deliver some log lines to the managers");
                 }
                 task.output.confirm(end);

@@ -88,7 +88,7 @@ impl Worker {
     }
 
     async fn renew(&self, tasks: &[Arc<Task>]) -> Result<(), ManagerError> {
-        let tokens = tasks.iter().map(|task| task.info.token.clone()).collect();
+        let tokens = tasks.iter().map(|task| task.info.token.expose().to_owned()).collect();
         let request = ManagerRequest::post("/worker/leases", &LeaseRequest { tokens })?;
         // The lease counts from the request, because the response may have been delayed.
         let sent = Instant::now();
@@ -97,7 +97,7 @@ impl Worker {
         let response: LeaseResponse =
             serde_json::from_slice(&body).map_err(|error| ManagerError::Invalid(error.to_string()))?;
         for task in tasks {
-            if response.renewed.contains(&task.info.token) {
+            if response.renewed.iter().any(|token| token == task.info.token.expose()) {
                 lease(task).renewed = sent;
             } else {
                 task.cancel.fire();

@@ -26,6 +26,7 @@ use conclave_operations::{
     OperationServices, Outcome, PluginSpec, PythonOptions,
 };
 use conclave_runtime::Tasks;
+use conclave_types::Credential;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -75,7 +76,7 @@ pub struct FinishedOperation<'a> {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Bootstrap<C> {
     pub(crate) config: C,
-    pub(crate) secret: String,
+    pub(crate) secret: Credential,
     pub(crate) cluster: ClusterEndpoints,
 }
 
@@ -139,7 +140,8 @@ pub async fn run<C: DeserializeOwned>(setup: impl FnOnce(C) -> Result<Setup, Str
     let Connection { mut reader, mut writer } = Connection::new(UnixStream::from_std(socket)?);
     let (bootstrap, _) = reader.receive::<Bootstrap<C>>().await?;
     let started = setup(bootstrap.config).and_then(|setup| {
-        Worker::start(setup, bootstrap.secret, &bootstrap.cluster).map_err(|error| error.to_string())
+        Worker::start(setup, bootstrap.secret.expose().to_owned(), &bootstrap.cluster)
+            .map_err(|error| error.to_string())
     });
     let worker = match started {
         Ok(worker) => worker,

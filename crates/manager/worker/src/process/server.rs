@@ -106,7 +106,7 @@ impl Worker {
 
     fn register(&self, task: &Arc<Task>) {
         self.operations
-            .send_modify(|all| drop(all.insert(task.info.token.clone(), Arc::clone(task))));
+            .send_modify(|all| drop(all.insert(task.info.token.expose().to_owned(), Arc::clone(task))));
     }
 
     fn prepare_call(&self, cluster: ClusterEndpoints) {

@@ -27,7 +27,7 @@ pub(super) struct Inherited {
 }
 
 pub(super) fn path(directory: &WorkerDirectory, task: &TaskInfo) -> PathBuf {
-    let name = conclave_net::sha256_hex(task.token.as_bytes());
+    let name = conclave_net::sha256_hex(task.token.expose().as_bytes());
     directory.path().join(name).with_extension(EXTENSION)
 }
 

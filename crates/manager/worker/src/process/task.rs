@@ -100,7 +100,7 @@ impl TaskChannel for Arc<Task> {
             }
             self.has_retried.store(true, Ordering::Relaxed);
             tokio::select! {
-                response = self.managers.send_for_task(&self.info.token, request) => return response,
+                response = self.managers.send_for_task(self.info.token.expose(), request) => return response,
                 _ = local.changed() => {}
             }
         }

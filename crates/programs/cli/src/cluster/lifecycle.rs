@@ -80,7 +80,7 @@ pub(super) async fn join_cluster(node: &NodeArgs, token: String, peer: String) -
         node_name: config.node.name.clone(),
         address: config.node.address.to_string(),
         ports: conclave_node::advertised_ports(&config),
-        token,
+        token: token.into(),
         peer: with_default_port(&peer),
     })
     .await?;

@@ -22,6 +22,7 @@ use clap::Subcommand;
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, identity_dir};
 use conclave_net::NodeIdentity;
+use conclave_types::Credential;
 use serde_json::Value;
 
 use crate::out::print_line;
@@ -44,7 +45,7 @@ pub(crate) enum ClusterCommand {
         /// A token from `conclave cluster join-token create`. Prefer the environment variable, which other accounts
         /// cannot see.
         #[arg(long, env = "CONCLAVE_JOIN_TOKEN", hide_env_values = true)]
-        token: String,
+        token: Credential,
         /// Address of any member, with its port if `ports.peer` is not 8300.
         #[arg(long)]
         peer: String,
@@ -268,7 +269,9 @@ impl NodeArgs {
 pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
     match command {
         ClusterCommand::Init(node) => lifecycle::init(&node)?,
-        ClusterCommand::Join { node, token, peer } => lifecycle::join_cluster(&node, token, peer).await?,
+        ClusterCommand::Join { node, token, peer } => {
+            lifecycle::join_cluster(&node, token.expose().to_owned(), peer).await?
+        }
         ClusterCommand::Leave(node) => lifecycle::leave(&node).await?,
         ClusterCommand::Remove { node, name } => lifecycle::remove(&node, &name).await?,
         ClusterCommand::SetActive { node, name } => switchover::set_active(&node, &name).await?,

@@ -53,7 +53,7 @@ pub fn backup_options(
         host: config.proxy_address().to_string(),
         port: config.ports.database_proxy,
         user: REPLICATION_USER.into(),
-        password: conclave_postgres::replication_password(identity),
+        password: conclave_postgres::replication_password(identity).into(),
         spool: config.data_dir.join("postgres/backup"),
         cluster_id: identity.cluster_id.clone(),
         owner,

@@ -30,3 +30,36 @@ fn check(admin: &Principal) -> Result<String> {
     }
     Ok("only roles that can run code download the files of deployments".into())
 }
+
+#[cfg(test)]
+mod tests {
+    use conclave_store::UserRow;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn check_with(permission_changes: Value) -> Result<String> {
+        let user = UserRow {
+            id: 0,
+            username: "admin".into(),
+            password_hash: String::new(),
+            roles: Vec::new(),
+            active: true,
+            failed_login_addresses: Vec::new(),
+            tenants: Default::default(),
+            permission_changes,
+        };
+        check(&Principal { user, execution: None })
+    }
+
+    #[test]
+    fn an_upgraded_cluster_whose_viewers_can_download_files_gets_a_warning() {
+        check_with(json!({})).unwrap();
+        let warning = check_with(json!({"deployment_files_get": {"viewer": true}})).unwrap_err();
+        assert!(
+            warning
+                .to_string()
+                .contains("disallow --role viewer --permission deployment_files_get")
+        );
+    }
+}

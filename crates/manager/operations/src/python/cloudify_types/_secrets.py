@@ -15,6 +15,16 @@ def _owned() -> List[str]:
     return list(ctx.instance.runtime_properties.get(OWNED, []))
 
 
+def _is_protected(name: str, value: object) -> bool:
+    """Returns whether a declared value is, or was computed from, a private or hidden secret."""
+    references = ctx._context.get("secret_references") or {}
+    declared = references.get("inputs") or references.get("properties") or {}
+    if not isinstance(declared, dict):
+        return False
+    is_one_reference = list(declared) == ["get_secret"]
+    return is_one_reference or bool(declared.get(name, value) != value)
+
+
 def adopt_migrated(manager: Manager, declared: Json, child_created_at: str = "") -> None:
     """Finds the secrets of an instance that Cloudify has installed, which keeps no list of them.
 
@@ -30,9 +40,10 @@ def adopt_migrated(manager: Manager, declared: Json, child_created_at: str = "")
 
 
 def outdated(manager: Manager, declared: Json) -> List[str]:
-    """Returns the declared secrets that are missing or have another value."""
+    """Returns the declared secrets that are missing or have another value. Another user's hidden one is neither."""
     stored = {name: if_exists(manager.client.secrets.get, name) or {} for name in declared}
-    return [name for name, value in declared.items() if stored[name].get("value") != str(value)]
+    readable = [name for name, secret in stored.items() if secret.get("value") or not secret.get("is_hidden_value")]
+    return [name for name in readable if stored[name].get("value") != str(declared[name])]
 
 
 def create_missing(manager: Manager, declared: Json) -> None:
@@ -45,14 +56,16 @@ def create_missing(manager: Manager, declared: Json) -> None:
     if taken:
         raise NonRecoverableError(f"these secrets already exist: {', '.join(taken)}")
     for name in sorted(set(declared) - existing):
-        manager.client.secrets.create(name, str(declared[name]), update_if_exists=True)
+        is_hidden = _is_protected(name, declared[name])
+        manager.client.secrets.create(name, str(declared[name]), update_if_exists=True, is_hidden_value=is_hidden)
 
 
 def store(manager: Manager, declared: Json) -> None:
     """Gives all declared secrets their values."""
     create_missing(manager, declared)
     for name in outdated(manager, declared):
-        manager.client.secrets.update(name, str(declared[name]))
+        is_hidden = _is_protected(name, declared[name]) or None
+        manager.client.secrets.update(name, str(declared[name]), is_hidden_value=is_hidden)
 
 
 def changed_since(manager: Manager, declared: Json, time: str) -> bool:
