@@ -83,6 +83,26 @@ async fn no_request_changes_or_names_a_private_deployment_indirectly() {
         .await;
     assert_eq!(operator.get("/deployments/shared").await["labels"], json!([]));
 
+    owner
+        .send(
+            "PUT /deployment-groups/all",
+            json!({"deployment_ids": ["parent", "unlisted"]}),
+        )
+        .await;
+    check(
+        "PUT /deployment-groups/all",
+        json!({"labels": [{"env": "x"}]}),
+        "private deployment",
+    )
+    .await;
+    let copy = json!({"deployments_from_group": "all", "labels": [{"env": "x"}]});
+    operator.send("PUT /deployment-groups/copy", copy).await;
+    assert!(
+        !owner.get("/deployments/unlisted").await["labels"]
+            .to_string()
+            .contains("env")
+    );
+
     // A group starts the uninstall without the check of a single request.
     let start = json!({"deployment_ids": ["parent"], "workflow_id": "uninstall", "default_parameters": recursive});
     let group = operator.send("POST /execution-groups", start).await;
@@ -145,7 +165,9 @@ async fn a_component_passes_references_to_secrets_and_its_visibility_to_its_chil
         .await;
     assert_eq!(owner.get("/deployments/child").await["visibility"], "tenant");
     let request = json!({"blueprint_id": "parent", "inputs": {"user": "a"}});
-    test.api(1).run("parent", "uninstall", json!({})).await;
+    // The administrator has created the hidden copy, and another user's uninstall deletes it.
+    owner.run("parent", "uninstall", json!({})).await;
+    assert_eq!(owner.column("/secrets", "key").await, ["key"]);
     owner.send("PUT /deployments/short", request).await;
     owner
         .run_failing("short", "install", json!({}), "does not meet its constraints")
@@ -174,7 +196,7 @@ async fn files_follow_the_rules_for_roles_names_and_quotas() {
         ("app/caf%E9", 1, 400),
         ("future/state", 600_000, 200),
         ("future/state", 600_000, 200),
-        ("future/more", 600_000, 400),
+        ("another/state", 600_000, 400),
     ] {
         assert_eq!(file_status(&user, "PUT", name, bytes).await, status, "{name}");
     }
@@ -309,4 +331,45 @@ async fn an_upload_that_exceeds_its_limits_fails_outside_the_manager() {
         .to_string();
     assert!(error.contains("its result is larger than 16 MiB"), "{error}");
     assert!(api.list("/plugins?package_name=tools").await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_user_neither_adds_nor_removes_what_protects_a_private_deployment() {
+    const DEPENDENCIES: &str = "/deployments/inter-deployment-dependencies";
+    let test = TestCluster::standalone().await;
+    let owner = member(&test, TENANT, "user").await;
+    let operator = member(&test, TENANT, "operations").await;
+    let capability = json!({"get_capability": ["unlisted", "address"]});
+    owner
+        .upload(
+            "user",
+            &format!("outputs: {{address: {{value: {capability}}}}}\n{EMPTY}"),
+            &[],
+        )
+        .await;
+    owner.upload("empty", EMPTY, &[]).await;
+    owner
+        .send(
+            "PUT /deployments/unlisted",
+            json!({"blueprint_id": "empty", "visibility": "private"}),
+        )
+        .await;
+    operator
+        .send("PUT /deployments/user", json!({"blueprint_id": "user"}))
+        .await;
+    let external = json!({
+        "dependency_creator": "sharedresource.x", "external_source": {"deployment": "far"},
+        "source_deployment": "far", "target_deployment": "unlisted",
+    });
+    owner.send(&format!("PUT {DEPENDENCIES}"), external.clone()).await;
+
+    let delete = format!("DELETE {DEPENDENCIES}");
+    operator
+        .assert_rejected(&delete, external.clone(), &["not found"])
+        .await;
+    owner
+        .assert_rejected("DELETE /deployments/unlisted", Value::Null, &["EXTERNAL"])
+        .await;
+    owner.send(&delete, external).await;
+    owner.send("DELETE /deployments/unlisted", Value::Null).await;
 }

@@ -54,7 +54,7 @@ pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKin
         into: into.to_owned(),
         limits: limits.clone(),
     };
-    let outcome = isolation::run(job).unwrap_or_else(|failure| Err(ArchiveError::from_job(failure, archive)));
+    let outcome = isolation::run(job).unwrap_or_else(|failure| Err(ArchiveError::Job(failure)));
     if outcome.is_err() {
         // A cleanup failure is ignored: the original error matters more, and any leftovers are in a temporary
         // directory.

@@ -56,22 +56,16 @@ pub enum ArchiveError {
         #[serde(with = "io_error")]
         source: std::io::Error,
     },
-    /// Unpacking has exceeded its limit on memory or time.
+    /// The process that unpacks has exceeded a limit, or has failed.
     #[error("the archive cannot be unpacked: {0}")]
-    Exhausting(JobFailed),
+    Job(JobFailed),
 }
 
 impl ArchiveError {
-    /// Converts the failure of a job that has read `archive`.
+    /// Returns whether the archive is not to blame, so that a retry may succeed.
     #[must_use]
-    pub fn from_job(failure: JobFailed, archive: &Path) -> Self {
-        match failure {
-            JobFailed::Process(_) => Self::System {
-                path: archive.to_owned(),
-                source: std::io::Error::other(failure),
-            },
-            _ => Self::Exhausting(failure),
-        }
+    pub fn is_process_failure(&self) -> bool {
+        matches!(self, Self::Job(JobFailed::Process(_)))
     }
 }
 

@@ -17,4 +17,4 @@ pub use config::AgentConfig;
 pub use error::AgentManagerError;
 pub use lifecycle::AgentLifecycleStep;
 pub use manager::{AgentManager, AgentManagerOptions};
-pub use registration::fill_install_tokens;
+pub use registration::{TokenAccess, fill_install_tokens};

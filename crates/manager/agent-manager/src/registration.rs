@@ -1,12 +1,12 @@
 //! Agent registration, setup tokens, authentication and heartbeats.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use conclave_agent_protocol::{AgentSettings, Heartbeat, HeartbeatResponse, SETUP_TOKEN_PREFIX, SetupResponse};
 use conclave_auth::{new_secret, secret_hash};
 use conclave_messaging::{AgentAccount, topology};
 use conclave_model::{DeploymentId, TenantName};
-use conclave_secrets::Secrets;
+use conclave_secrets::{SecretError, Secrets};
 use conclave_store::Store;
 use conclave_store::{
     AgentChange, AgentRow, EncryptedValueKind, EncryptedValueLocation, ObjectAuthority, retry_on_unavailable,
@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::{AgentConfig, AgentManager, AgentManagerError};
 
-/// The number of agents that are looked up for one text. The tokens of further agents keep their placeholder.
+/// The number of agents that are looked up for one text. The tokens of further agents get the placeholder.
 const MAX_TOKEN_LOOKUPS: usize = 1000;
 
 fn associated_data(tenant: &str, name: &str) -> EncryptedValueLocation {
@@ -51,8 +51,17 @@ async fn stored_settings(secrets: &Secrets, agent: &AgentRow) -> Result<AgentSet
     })
 }
 
-/// Fills in the secrets of the install tokens in a text, for the agents of the tenants that `may_read` accepts. It
-/// removes the secrets of other agents, which an earlier release may have stored.
+/// What a reader gets of the install tokens of one tenant's agents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenAccess {
+    Secret,
+    Placeholder,
+    /// The token as it is in the text.
+    Unchanged,
+}
+
+/// Rewrites the install tokens in a text, as `access` decides for each agent's tenant. The tokens of unknown agents,
+/// such as those of another cluster, stay unchanged.
 ///
 /// # Errors
 /// Fails if the database or the key for secrets is unavailable.
@@ -60,20 +69,36 @@ pub async fn fill_install_tokens(
     store: &Store,
     secrets: &Secrets,
     text: &mut String,
-    may_read: impl Fn(&TenantName) -> bool,
+    access: impl Fn(&TenantName) -> TokenAccess,
 ) -> Result<(), AgentManagerError> {
-    let mut known = HashMap::new();
+    let mut by_queue: BTreeMap<String, Vec<InstallToken>> = BTreeMap::new();
     for token in InstallToken::find_all(text) {
-        if !known.contains_key(&token.queue) && known.len() < MAX_TOKEN_LOOKUPS {
-            let secret = match store.agent_find(&token.queue).await? {
-                Some(agent) if may_read(&agent.tenant) => Some(setup_secret(&stored_settings(secrets, &agent).await?)),
-                _ => None,
+        by_queue.entry(token.queue.clone()).or_default().push(token);
+    }
+    for (lookups, (queue, tokens)) in by_queue.into_iter().enumerate() {
+        let mut secret = None;
+        if lookups < MAX_TOKEN_LOOKUPS {
+            let Some(agent) = store.agent_find(&queue).await? else {
+                continue;
             };
-            known.insert(token.queue.clone(), secret);
+            match access(&agent.tenant) {
+                TokenAccess::Secret => secret = readable_setup_secret(secrets, &agent).await?,
+                TokenAccess::Placeholder => {}
+                TokenAccess::Unchanged => continue,
+            }
         }
-        token.fill(text, known.get(&token.queue).and_then(Option::as_deref));
+        tokens.iter().for_each(|token| token.fill(text, secret.as_deref()));
     }
     Ok(())
+}
+
+/// Returns nothing for an agent that a snapshot has brought from a cluster with other keys.
+async fn readable_setup_secret(secrets: &Secrets, agent: &AgentRow) -> Result<Option<String>, AgentManagerError> {
+    match stored_settings(secrets, agent).await {
+        Ok(settings) => Ok(Some(setup_secret(&settings))),
+        Err(AgentManagerError::Secret(SecretError::Unreadable(_))) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 impl AgentManager {

@@ -78,9 +78,7 @@ impl PropertyMask {
                     secrets.apply(text);
                 }
                 if self.hides_install_tokens {
-                    for token in InstallToken::find_all(text) {
-                        token.fill(text, None);
-                    }
+                    InstallToken::conceal_all(value);
                 }
             }
             Value::Array(items) => items.iter_mut().for_each(|item| self.apply(item)),

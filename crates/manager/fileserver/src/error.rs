@@ -70,6 +70,7 @@ impl FileServerError {
                 _ => INTERNAL,
             },
             Self::Archive(ArchiveError::System { source, .. }) if is_disk_full(source) => UNAVAILABLE,
+            Self::Archive(error) if error.is_process_failure() => UNAVAILABLE,
             Self::Restoring => (StatusCode::SERVICE_UNAVAILABLE, "in_snapshot_restore_error"),
             Self::BadUpload(_) | Self::Archive(_) => BAD_REQUEST,
             Self::Files(error) | Self::Receive(ReceiveError::Disk(error)) => match error {

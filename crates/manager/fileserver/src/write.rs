@@ -1,14 +1,17 @@
 //! Handles uploads and deletions of deployment files, for workers that have no access to the replicated directory
 //! (docs/reference/files.md#the-file-server).
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use axum::extract::{FromRequest, Multipart, Query, Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use conclave_archive::Limits;
+use conclave_auth::{TenantPermit, TenantPool};
 use conclave_filesync::{Expected, FilePath, Modified, Namespace, NewFile};
 use conclave_runtime::TempWorkDir;
 use http::{HeaderMap, Uri, header};
@@ -16,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::error::FileServerError;
-use crate::{FileServer, UPLOAD_BUDGET, encoded_path};
+use crate::{FileServer, ResourcePath, UPLOAD_BUDGET, encoded_path};
 
 const FILE_MODE: u32 = 0o644;
 
@@ -56,20 +59,20 @@ pub(crate) async fn put(
         let root = target.path.clone();
         let unpacking = run_blocking(move || {
             let files = unpack_upload(&upload, &root)?;
-            let sizes = files
-                .iter()
-                .map(|(_, file)| file.symlink_metadata().map(|metadata| metadata.len()));
-            let bytes = sizes
-                .sum::<std::io::Result<u64>>()
-                .map_err(FileServerError::system("read an unpacked upload"))?;
-            Ok((upload, files, bytes))
+            let mut sizes = HashMap::new();
+            for (path, file) in &files {
+                let metadata = file
+                    .symlink_metadata()
+                    .map_err(FileServerError::system("read an unpacked upload"))?;
+                sizes.insert(path.clone(), metadata.len());
+            }
+            Ok((upload, files, sizes))
         });
         // `upload` keeps the temporary directory alive until its files have been stored.
-        let (upload, files, bytes) = unpacking.await?;
-        let tree = server.workdirs.tree();
+        let (upload, files, sizes) = unpacking.await?;
         let store = async {
-            tree.check_early_upload(&target.path, bytes, files.len()).await?;
-            tree.put_local(&target.path, files).await
+            let _turn = admit_early_upload(&server, &target, sizes).await?;
+            Ok::<_, FileServerError>(server.workdirs.tree().put_local(&target.path, files).await?)
         };
         let stored = store.await;
         // Removing thousands of files takes seconds, so it runs on the blocking pool.
@@ -84,11 +87,7 @@ pub(crate) async fn put(
         let file = File::open(&upload.file).map_err(failed())?;
         let bytes = file.metadata().map_err(failed())?.len();
         server.files.check_file_space(bytes)?;
-        server
-            .workdirs
-            .tree()
-            .check_early_upload(&target.path, bytes, 1)
-            .await?;
+        let _turn = admit_early_upload(&server, &target, HashMap::from([(target.path.clone(), bytes)])).await?;
         let modified = upload
             .modified
             .unwrap_or_else(|| modified_at(conclave_runtime::clock::now()));
@@ -106,6 +105,26 @@ pub(crate) async fn put(
     server.sync_with_operations(&target).await;
     // Cloudify's library parses the response as JSON.
     Ok(Json(json!({})))
+}
+
+/// Checks the quota for the files of deployments that do not exist yet. The tenant's other such uploads wait until the
+/// result is dropped, so that they count these files.
+async fn admit_early_upload(
+    server: &FileServer,
+    target: &ResourcePath,
+    sizes: HashMap<FilePath, u64>,
+) -> Result<Option<TenantPermit>, FileServerError> {
+    static TURNS: LazyLock<TenantPool> = LazyLock::new(|| TenantPool::new(16, 1));
+    let tree = server.workdirs.tree();
+    if !tree.is_before_deployment(&target.path).await? {
+        return Ok(None);
+    }
+    let turn = TURNS.acquire(target.writable_tenant().unwrap_or_default()).await;
+    let turn = turn
+        .map_err(std::io::Error::other)
+        .map_err(FileServerError::system("wait for another upload"))?;
+    tree.check_early_upload(&target.path, sizes)?;
+    Ok(Some(turn))
 }
 
 /// Removes a file, or a directory with all of its contents.

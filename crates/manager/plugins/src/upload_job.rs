@@ -46,9 +46,8 @@ impl UploadJob {
     /// # Errors
     /// Fails if the upload contains no valid plugin, or exceeds a limit.
     pub fn read(self) -> Result<Vec<UploadedPlugin>, UploadError> {
-        let source = self.source.clone();
         isolation::run(self).map_err(|failure| match failure {
-            JobFailed::Process(_) => ArchiveError::from_job(failure, &source).into(),
+            JobFailed::Process(_) => ArchiveError::Job(failure).into(),
             _ => UploadError::Invalid(format!("the plugin cannot be read: {failure}")),
         })?
     }

@@ -5,7 +5,7 @@
 
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::response::Response;
-use conclave_agent_manager::fill_install_tokens;
+use conclave_agent_manager::{TokenAccess, fill_install_tokens};
 use conclave_auth::{Permission, Principal};
 use conclave_services::{Error, Result};
 use conclave_types::InstallToken;
@@ -30,7 +30,10 @@ pub(crate) async fn fill_tokens(state: &RestState, principal: &Principal, respon
     let Some(mut text) = text.map(str::to_owned) else {
         return Ok(Response::from_parts(parts, body.into()));
     };
-    let may_create = |tenant: &_| principal.authorize(Permission::AgentCreate, Some(tenant)).is_ok();
-    fill_install_tokens(&state.store, &state.secrets, &mut text, may_create).await?;
+    let access = |tenant: &_| match principal.authorize(Permission::AgentCreate, Some(tenant)) {
+        Ok(()) => TokenAccess::Secret,
+        Err(_) => TokenAccess::Placeholder,
+    };
+    fill_install_tokens(&state.store, &state.secrets, &mut text, access).await?;
     Ok(Response::from_parts(parts, Body::from(text)))
 }

@@ -112,7 +112,7 @@ impl Services {
         };
         let parsed = in_parser_slot(&reader.tenant, move || isolation::run_with_queries(job, &respond)).await?;
         parsed.map_err(|failure| match failure {
-            JobFailed::Process(_) => Error::internal(format!("failed to parse the blueprint: {failure}")),
+            JobFailed::Process(_) => Error::unavailable(format!("failed to parse the blueprint: {failure}")),
             _ => invalid_blueprint(format!("it cannot be parsed: {failure}"), None),
         })
     }

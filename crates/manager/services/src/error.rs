@@ -161,6 +161,7 @@ impl From<ArchiveError> for Error {
     fn from(error: ArchiveError) -> Self {
         match &error {
             ArchiveError::System { source, .. } if is_disk_full(source) => Self::unavailable(error.to_string()),
+            _ if error.is_process_failure() => Self::unavailable(error.to_string()),
             _ => Self::bad_request(error.to_string()),
         }
     }
@@ -172,6 +173,7 @@ impl From<UploadError> for Error {
             UploadError::Io { .. } | UploadError::Archive(ArchiveError::System { .. }) => {
                 Self::unavailable(error.to_string())
             }
+            UploadError::Archive(error) if error.is_process_failure() => Self::unavailable(error.to_string()),
             _ => Self::new(ErrorCode::InvalidPlugin, error.to_string()),
         }
     }

@@ -17,6 +17,15 @@ impl Session {
         Ok(self.store.secret_get(&self.reader()?, key).await?)
     }
 
+    /// Like `can_access_hidden`. The operations of a deployment also have access to the secrets that they created.
+    async fn may_use_hidden(&self, secret: &SecretRow) -> Result<bool> {
+        match &self.principal.execution {
+            _ if self.can_access_hidden(secret) => Ok(true),
+            Some((execution, _)) => Ok(self.store.secret_is_of_deployment(secret, *execution).await?),
+            None => Ok(false),
+        }
+    }
+
     /// Finds a secret that the caller may change or delete.
     async fn modifiable_secret(&self, key: &SecretKey) -> Result<(WritableResource<SecretKey>, SecretRow)> {
         let secret = self
@@ -24,7 +33,7 @@ impl Session {
             .await?
             .ok_or_else(|| StoreError::not_found("Secret", key))?;
         let target = self.modifiable(key).await?;
-        if secret.is_hidden && !self.can_access_hidden(&secret) {
+        if secret.is_hidden && !self.may_use_hidden(&secret).await? {
             return Err(Error::forbidden(format!(
                 "User `{}` is not permitted to modify the hidden value secret `{key}`",
                 self.username()
@@ -46,7 +55,7 @@ impl Session {
             .await?
             .ok_or_else(|| StoreError::not_found("Secret", &key))?;
         let mut found = self.secret_without_value(&key).await?;
-        if (self.can_access_hidden(&row) || !row.is_hidden) && !options._skip_value {
+        if (!row.is_hidden || self.may_use_hidden(&row).await?) && !options._skip_value {
             let value = self.secrets.value(&row).await?;
             if let (Some((execution, _)), Some(value)) = (&self.principal.execution, &value) {
                 conclave_executor::mask_in_log(&self.store, &self.secrets, *execution, value, row.owner_if_protected())
@@ -143,6 +152,7 @@ impl Session {
                 is_hidden: stored.is_hidden.unwrap_or_default(),
                 visibility: stored.visibility.unwrap_or_default(),
                 creator: self.user_id(),
+                execution: self.principal.execution.as_ref().map(|(id, _)| *id),
                 provider: stored.provider,
                 provider_options: stored.provider_options,
                 ..NewSecret::default()
@@ -176,7 +186,7 @@ impl Session {
         UpdateSecret { settings, creator }: UpdateSecret,
     ) -> Result<SecretWithValue> {
         let (target, secret) = self.modifiable_secret(&key).await?;
-        if settings.is_hidden_value.is_some() && !self.can_access_hidden(&secret) {
+        if settings.is_hidden_value.is_some() && !self.may_use_hidden(&secret).await? {
             return Err(Error::forbidden(format!(
                 "User `{}` is not permitted to modify the secret `{key}` to be hidden value",
                 self.username()

@@ -2,15 +2,17 @@
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use conclave_auth::TenantPool;
 use conclave_runtime::compute;
 use conclave_store::request_transaction;
-use tokio::sync::Semaphore;
 
 use crate::{Error, Result, Session};
 
-static TURNS: LazyLock<TenantPool> = LazyLock::new(|| TenantPool::new(Semaphore::MAX_PERMITS, 1));
+/// An upload under a quota holds a database connection while its files replicate, so only a few run concurrently.
+static TURNS: LazyLock<TenantPool> = LazyLock::new(|| TenantPool::new(3, 1));
+const TURN_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Session {
     /// Rejects an upload whose files, in these local directories, exceed what is left of the tenant's quota.
@@ -49,8 +51,8 @@ impl Session {
     /// Makes the tenant's other uploads wait until this request has ended, so that they count its files.
     async fn lock_storage(&self) -> Result<()> {
         let tenant = self.writable_tenant()?;
-        // Uploads wait here first, so that a tenant's waiting uploads hold at most one database connection.
-        let turn = TURNS.acquire(tenant.name()).await;
+        let turn = tokio::time::timeout(TURN_TIMEOUT, TURNS.acquire(tenant.name())).await;
+        let turn = turn.map_err(|_elapsed| Error::overloaded("other uploads"))?;
         let turn = turn.map_err(|error| Error::internal(format!("failed to wait for another upload: {error}")))?;
         request_transaction::after_end(move |_| async move { drop(turn) }).await;
         Ok(self.store.tenant_storage_lock(&tenant).await?)

@@ -73,7 +73,8 @@ impl Store {
             reject_dependency_cycle(&transaction, tenant, source, new).await?;
         }
         let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
-        for shared in new.iter().filter(|new| new.creator.starts_with("sharedresource.")) {
+        let local = new.iter().filter(|new| new.external_target.is_none());
+        for shared in local.filter(|new| new.creator.starts_with("sharedresource.")) {
             update_consumer_label(&transaction, tenant, source, shared.target.as_deref(), true).await?;
         }
         transaction.commit().await?;
@@ -188,12 +189,21 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
+        let user = &tenant.reader().user;
         let tenant = tenant.name();
         let source = source.map(WritableResource::key);
-        let sql = "DELETE FROM inter_deployment_dependencies i WHERE tenant_name = $1 AND dependency_creator = $2
+        let is_visible = row_visible_condition("t", "$1", "$5");
+        // A dependency without a local source belongs to its target.
+        let sql = format!(
+            "DELETE FROM inter_deployment_dependencies i WHERE tenant_name = $1 AND dependency_creator = $2
             AND ($4::text IS NULL OR target_id = $4) AND source_row_id IS NOT DISTINCT FROM (
-                SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $3)";
-        let deleted = transaction.write(sql, &[&tenant, &creator, &source, &target]).await?;
+                SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $3)
+            AND (source_row_id IS NOT NULL OR NOT EXISTS (SELECT FROM deployments t
+                WHERE t.tenant_name = $1 AND t.id = i.target_id AND NOT {is_visible}))"
+        );
+        let deleted = transaction
+            .write(&sql, &[&tenant, &creator, &source, &target, user])
+            .await?;
         if deleted == 0 {
             return Err(StoreError::NotFound(format!("Requested dependency of `{creator}`")));
         }
@@ -224,7 +234,7 @@ async fn reject_hidden_targets(
 
 /// Adds `source` to the label `csys-consumer-id` of `target`, or removes it unless it still has a shared resource there.
 /// A function that names the target does not keep the label, because it outlives an uninstall.
-/// The label does not name a private source to users who cannot see it.
+/// The label does not name a private source to users who cannot see it, and never changes another user's private target.
 async fn update_consumer_label(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
@@ -234,8 +244,8 @@ async fn update_consumer_label(
 ) -> Result<(), StoreError> {
     let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
                 '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
-            || CASE WHEN s.visibility = 'private' AND (t.visibility, t.created_by) <> ('private', s.created_by)
-                THEN '[]'
+            || CASE WHEN s.visibility = 'private' AND t.visibility <> 'private' THEN '[]'
+                WHEN t.visibility = 'private' AND t.created_by <> s.created_by THEN '[]'
                 WHEN $4 OR EXISTS (SELECT FROM inter_deployment_dependencies
                     WHERE source_row_id = s.row_id AND target_id = t.id AND dependency_creator LIKE 'sharedresource.%')
                 THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id, 'created_at', api_time(now())))
@@ -362,12 +372,16 @@ pub(crate) async fn reject_if_depended_on(
         })
         .collect();
     let is_visible = row_visible_condition("s", "t.tenant_name", "$5");
+    // A blueprint can name any deployment, so a dependency counts only if its creator can see the target.
+    let creator = "(SELECT u.username FROM users u WHERE u.id = i.created_by)";
+    let creator_sees_target = row_visible_condition("t", "i.tenant_name", creator);
     let using = format!("SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
             WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END
         FROM deployments t JOIN inter_deployment_dependencies i ON i.target_id = t.id
             AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
         LEFT JOIN deployments s ON s.row_id = i.source_row_id
         WHERE t.row_id = $1 AND i.source_row_id IS DISTINCT FROM t.row_id
+            AND {creator_sees_target}
             AND NOT EXISTS (SELECT FROM executions e WHERE e.deployment_row_id = i.source_row_id
                 AND e.status IN ('started', 'pending', 'queued') AND (e.workflow_id = ANY($2) OR i.dependency_creator LIKE 'component.%'))
             AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')

@@ -1,6 +1,8 @@
 //! Deployment groups.
 
-use conclave_model::{DeploymentGroupId, DeploymentId, Label, TenantName};
+use std::collections::BTreeSet;
+
+use conclave_model::{DeploymentGroupId, DeploymentId, Label};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -9,6 +11,10 @@ use crate::children::reject_parent_cycle;
 use crate::connection::Transaction;
 use crate::deployments::insert_deployment;
 use crate::{NewDeployment, Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
+
+/// Selects the members of the group `$1` as `d`.
+const MEMBERS: &str = "SELECT d.row_id, d.id FROM deployment_group_members m
+    JOIN deployments d ON d.row_id = m.deployment_row_id WHERE m.group_row_id = $1";
 
 /// A set of deployments, specified by ID or as the members of other groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -102,14 +108,14 @@ impl Store {
             .await?;
         let (group, before): (i64, Value) = (row.get(0), row.get(1));
         if let Some(labels) = &change.labels {
-            relabel(&transaction, group, &before, &serde_json::json!(labels)).await?;
+            relabel(&transaction, reader, group, &before, &serde_json::json!(labels)).await?;
         }
         if let Some(members) = &change.members {
             let all = "DELETE FROM deployment_group_members WHERE group_row_id = $1";
             transaction.write(all, &[&group]).await?;
             add_members(&transaction, reader, group, members).await?;
         }
-        label_members(&transaction, tenant, group).await?;
+        label_members(&transaction, reader, group).await?;
         transaction.commit().await
     }
 
@@ -131,7 +137,7 @@ impl Store {
         let removed = member_rows(&transaction, reader, removed).await?;
         let remove = "DELETE FROM deployment_group_members WHERE group_row_id = $1 AND deployment_row_id = ANY($2)";
         transaction.write(remove, &[&group, &removed]).await?;
-        label_members(&transaction, &reader.tenant, group).await?;
+        label_members(&transaction, reader, group).await?;
         transaction.commit().await
     }
 
@@ -257,7 +263,7 @@ pub(crate) async fn join_default_group(
     };
     let group = lock_group(transaction, &reader, id).await?;
     insert_members(transaction, group, &[deployment]).await?;
-    label_members(transaction, new.tenant.name(), group).await
+    label_members(transaction, &reader, group).await
 }
 
 async fn add_members(
@@ -277,7 +283,27 @@ async fn insert_members(transaction: &Transaction<'_>, group: i64, deployments: 
 }
 
 /// Stores a group's labels. Labels that the group no longer has are also removed from its deployments.
-async fn relabel(transaction: &Transaction<'_>, group: i64, before: &Value, labels: &Value) -> Result<(), StoreError> {
+async fn relabel(
+    transaction: &Transaction<'_>,
+    reader: &TenantUser,
+    group: i64,
+    before: &Value,
+    labels: &Value,
+) -> Result<(), StoreError> {
+    let pairs = |labels: &Value| -> BTreeSet<_> {
+        let labels = labels.as_array().into_iter().flatten();
+        labels
+            .map(|label| (label["key"].to_string(), label["value"].to_string()))
+            .collect()
+    };
+    let hidden = format!("{MEMBERS} AND NOT {} LIMIT 1", row_visible_condition("d", "$2", "$3"));
+    let hidden = transaction
+        .read_opt(&hidden, &[&group, &reader.tenant, &reader.user])
+        .await?;
+    if hidden.is_some() && pairs(before) != pairs(labels) {
+        let reason = "the group's labels cannot be changed, because it contains another user's private deployment";
+        return Err(StoreError::Forbidden(reason.into()));
+    }
     let store = "UPDATE deployment_groups SET labels = $2 WHERE row_id = $1";
     transaction.write(store, &[&group, &labels]).await?;
     let remove_sql = "WITH lost AS (SELECT l ->> 'key' AS key, l ->> 'value' AS value FROM jsonb_array_elements($2) l
@@ -293,12 +319,16 @@ async fn relabel(transaction: &Transaction<'_>, group: i64, before: &Value, labe
         .map(drop)
 }
 
-/// Adds a group's labels to those of its deployments that lack them.
-async fn label_members(transaction: &Transaction<'_>, tenant: &TenantName, group: i64) -> Result<(), StoreError> {
-    let find = "SELECT g.labels, ARRAY(SELECT d.id FROM deployment_group_members m JOIN deployments d ON d.row_id = m.deployment_row_id
-            WHERE m.group_row_id = g.row_id) FROM deployment_groups g WHERE g.row_id = $1";
-    let row = transaction.read_one(find, &[&group]).await?;
-    let (labels, members): (Value, Vec<String>) = (row.get(0), row.get(1));
+/// Adds a group's labels to those of its visible deployments that lack them.
+async fn label_members(transaction: &Transaction<'_>, reader: &TenantUser, group: i64) -> Result<(), StoreError> {
+    let tenant = &reader.tenant;
+    let is_visible = row_visible_condition("d", "$2", "$3");
+    let find = format!(
+        "SELECT labels, ARRAY(SELECT id FROM ({MEMBERS} AND {is_visible}) v) FROM deployment_groups WHERE row_id = $1"
+    );
+    let row = transaction.read_one(&find, &[&group, tenant, &reader.user]).await?;
+    let labels: Value = row.get(0);
+    let members: Vec<String> = row.get(1);
     reject_parent_cycle(transaction, tenant, &labels, &members).await?;
     let add_sql = "UPDATE deployments d SET labels = d.labels || lacking.labels
         FROM (SELECT m.row_id, jsonb_agg(l) AS labels FROM deployments m, jsonb_array_elements($3) l
@@ -333,8 +363,8 @@ async fn member_rows(
     }
     for other in &members.of_groups {
         let other = lock_group(transaction, reader, other).await?;
-        let sql = "SELECT deployment_row_id FROM deployment_group_members WHERE group_row_id = $1";
-        let found = transaction.read(sql, &[&other]).await?;
+        let sql = format!("{MEMBERS} AND {}", row_visible_condition("d", "$2", "$3"));
+        let found = transaction.read(&sql, &[&other, &reader.tenant, &reader.user]).await?;
         member_rows.extend(found.into_iter().map(|row| row.get::<_, i64>(0)));
     }
     Ok(member_rows)

@@ -1,5 +1,6 @@
 //! Node instances.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
@@ -89,6 +90,27 @@ impl Store {
         }
     }
 
+    /// Removes the secrets from the install links of the tenant's agents. Other links could not be completed again.
+    async fn conceal_install_tokens(&self, tenant: &TenantName, properties: &mut Value) -> Result<(), StoreError> {
+        let texts = InstallToken::strings_in(properties);
+        let tokens = texts.iter().flat_map(|text| InstallToken::find_all(text));
+        let queues: Vec<String> = tokens.map(|token| token.queue).collect();
+        if queues.is_empty() {
+            return Ok(());
+        }
+        let sql = "SELECT queue FROM agents WHERE tenant_name = $1 AND queue = ANY($2)";
+        let rows = self.client().await?.read(sql, &[tenant, &queues]).await?;
+        let own: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
+        for text in texts {
+            for token in InstallToken::find_all(text) {
+                if own.contains(token.queue.as_str()) {
+                    token.fill(text, None);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Makes one attempt at the update. Each of the `unknown_outcomes` earlier attempts may have increased the version.
     /// If one did, the same values are written again, because a change that is visible on the primary may not have
     /// reached a standby.
@@ -101,7 +123,9 @@ impl Store {
     ) -> Result<i32, StoreError> {
         let tenant = by.tenant_of(id)?;
         let mut runtime_properties = patch.runtime_properties.clone();
-        runtime_properties.iter_mut().for_each(InstallToken::conceal_all);
+        if let Some(properties) = &mut runtime_properties {
+            self.conceal_install_tokens(tenant, properties).await?;
+        }
         let client = self.writer(by).await?;
         let sql = "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
                 runtime_properties = coalesce($5, runtime_properties), system_properties = coalesce($6, system_properties)

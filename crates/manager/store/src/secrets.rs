@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use conclave_model::{SecretKey, TenantName, Username};
+use conclave_types::ExecutionId;
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -32,6 +33,8 @@ pub struct NewSecret {
     pub created_at: Option<Timestamp>,
     /// Original time of the last update, if the secret is imported.
     pub updated_at: Option<Timestamp>,
+    /// The execution whose code creates the secret.
+    pub execution: Option<ExecutionId>,
 }
 
 /// Changes to a secret. Fields that are `None` are left unchanged.
@@ -106,8 +109,10 @@ impl Store {
         let transaction = client.transaction().await?;
         reserve_id(&transaction, Resource::SECRETS, tenant.name(), &new.key, new.visibility).await?;
         let sql = "INSERT INTO secrets (tenant_name, key, value, schema, is_hidden_value, visibility, created_by,
-                provider_row_id, provider_options, created_at, updated_at)
-            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, coalesce($10, now()), coalesce($11, now()))
+                provider_row_id, provider_options, created_at, updated_at, created_in)
+            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, coalesce($10, now()), coalesce($11, now()),
+                (SELECT d.create_execution_id FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+                    WHERE e.id = $12))
             ON CONFLICT DO NOTHING";
         let inserted = transaction
             .write(
@@ -124,6 +129,7 @@ impl Store {
                     &new.provider_options,
                     &new.created_at,
                     &new.updated_at,
+                    &new.execution.map(|id| id.0),
                 ],
             )
             .await?;
@@ -147,6 +153,24 @@ impl Store {
         let sql = format!("{SELECT_SECRETS} WHERE s.key = $3 AND {visible} ORDER BY s.tenant_name <> $1 LIMIT 1");
         let row = client.read_opt(&sql, &[&reader.tenant, &reader.user, &key]).await?;
         Ok(row.as_ref().map(secret_from_row))
+    }
+
+    /// Returns whether an operation of this execution's deployment has created the secret.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn secret_is_of_deployment(
+        &self,
+        secret: &SecretRow,
+        execution: ExecutionId,
+    ) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM secrets s, executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            WHERE s.tenant_name = $1 AND s.key = $2 AND e.id = $3 AND s.created_in = d.create_execution_id";
+        let client = self.client().await?;
+        let found = client
+            .read_opt(sql, &[&secret.tenant, &secret.key, &execution.0])
+            .await?;
+        Ok(found.is_some())
     }
 
     /// Returns the keys of all secrets that are visible to a user in a tenant.

@@ -13,7 +13,7 @@ mod runtime_properties;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use conclave_agent_manager::{AgentManagerError, fill_install_tokens};
+use conclave_agent_manager::{AgentManagerError, TokenAccess, fill_install_tokens};
 use conclave_auth::Principal;
 use conclave_blueprint::functions::{
     EvaluationContext, MASK, evaluate, evaluate_capabilities, evaluate_outputs, not_found,
@@ -250,10 +250,16 @@ impl DeploymentData {
             if !matches!(self.audience, Audience::Execution(_)) || self.reader.tenant != self.facts.tenant {
                 return Ok(rows);
             }
-            let is_own = |tenant: &TenantName| *tenant == self.facts.tenant;
+            let access = |tenant: &TenantName| {
+                if *tenant == self.facts.tenant {
+                    TokenAccess::Secret
+                } else {
+                    TokenAccess::Unchanged
+                }
+            };
             for row in &mut rows {
                 for text in InstallToken::strings_in(&mut row.runtime_properties) {
-                    let filled = fill_install_tokens(&self.store, &self.secrets, text, is_own).await;
+                    let filled = fill_install_tokens(&self.store, &self.secrets, text, access).await;
                     filled.map_err(|error| match error {
                         AgentManagerError::Store(error) => error,
                         other => StoreError::Internal(other.to_string()),

@@ -1,5 +1,7 @@
 //! The rules for what clients write to a deployment's directories. An operation's files follow the same ones.
 
+use std::collections::HashMap;
+
 use conclave_filesync::{Entry, FilePath, FileSyncError};
 use conclave_trees::{Change, Entries, Quota, Tree};
 
@@ -47,33 +49,34 @@ pub(super) fn check_quota(storage: &Storage, quota: Quota, changes: &[Change], [
 }
 
 impl ResourceTree {
-    /// Applies the quota to an upload for a deployment that does not exist yet, whose files have no tree to commit to.
+    /// Returns whether a path belongs to no existing deployment, so that its files have no tree to commit to.
     ///
     /// # Errors
-    /// [`FileSyncError::Rejected`] if the files that are already there, and these new ones, exceed the quota.
-    pub async fn check_early_upload(&self, path: &FilePath, new_bytes: u64, new_files: usize) -> Result<()> {
-        if self.locate(path).await?.is_some() {
-            return Ok(());
+    /// Fails if the database is unavailable.
+    pub async fn is_before_deployment(&self, path: &FilePath) -> Result<bool> {
+        Ok(self.locate(path).await?.is_none())
+    }
+
+    /// Applies one deployment's quota to all files of a tenant for which [`Self::is_before_deployment`] holds. `new` has
+    /// the path and the size of each uploaded file below `target`.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Rejected`] if the quota would be exceeded.
+    pub fn check_early_upload(&self, target: &FilePath, mut new: HashMap<FilePath, u64>) -> Result<()> {
+        let components = target.as_bytes().split(|byte| *byte == b'/');
+        let tenant_dir = super::parse_path(components.take(2).collect::<Vec<_>>().join(&b'/'))?;
+        let files = &self.storage.files;
+        let mut pending = Vec::from_iter(files.entry(&tenant_dir));
+        while let Some(listing) = pending.pop() {
+            match listing.entry.file() {
+                Some(file) => {
+                    new.entry(listing.path.clone()).or_insert(file.size);
+                }
+                None => pending.extend(files.list(&listing.path).into_iter().flatten()),
+            }
         }
-        let components = path.as_bytes().split(|byte| *byte == b'/');
-        let root = super::parse_path(components.take(3).collect::<Vec<_>>().join(&b'/'))?;
-        let mut stored = Vec::new();
-        if self
-            .storage
-            .files
-            .entry(&root)
-            .is_some_and(|listing| listing.entry.is_directory())
-        {
-            stored = self.descendants(&root, |_| true).await?;
-        }
-        stored.retain(|listing| listing.path != *path);
-        let stored_bytes: u64 = stored
-            .iter()
-            .filter_map(|listing| listing.entry.file())
-            .map(|file| file.size)
-            .sum();
-        if stored_bytes + new_bytes > self.quota.bytes || stored.len() + new_files > self.quota.entries {
-            return Err(FileSyncError::Rejected(path.to_string(), EXCEEDS_QUOTA));
+        if new.values().sum::<u64>() > self.quota.bytes || new.len() > self.quota.entries {
+            return Err(FileSyncError::Rejected(target.to_string(), EXCEEDS_QUOTA));
         }
         Ok(())
     }

@@ -40,10 +40,9 @@ def adopt_migrated(manager: Manager, declared: Json, child_created_at: str = "")
 
 
 def outdated(manager: Manager, declared: Json) -> List[str]:
-    """Returns the declared secrets that are missing or have another value. Another user's hidden one is neither."""
+    """Returns the declared secrets that are missing or have another value."""
     stored = {name: if_exists(manager.client.secrets.get, name) or {} for name in declared}
-    readable = [name for name, secret in stored.items() if secret.get("value") or not secret.get("is_hidden_value")]
-    return [name for name in readable if stored[name].get("value") != str(declared[name])]
+    return [name for name, value in declared.items() if stored[name].get("value") != str(value)]
 
 
 def create_missing(manager: Manager, declared: Json) -> None:
@@ -64,6 +63,7 @@ def store(manager: Manager, declared: Json) -> None:
     """Gives all declared secrets their values."""
     create_missing(manager, declared)
     for name in outdated(manager, declared):
+        # Another user's visible secret cannot be hidden. The update then fails, and does not reveal the new value.
         is_hidden = _is_protected(name, declared[name]) or None
         manager.client.secrets.update(name, str(declared[name]), is_hidden_value=is_hidden)
 
