@@ -262,7 +262,7 @@ async fn running_execution(api: &Api) -> (Value, RestClient) {
     });
     let client = api.0.clone().with_token(&token.await);
     Api(client.clone()).get("/deployments/waiting").await;
-    (execution, client)
+    (execution["id"].clone(), client)
 }
 
 /// Returns a client with the token that a hook gets for the administrator's execution in the tenant `other`.
@@ -402,7 +402,7 @@ async fn no_role_reaches_private_objects_or_another_tenant_through_any_route() {
     let viewer = member(&test, "default_tenant", "viewer").await;
     let operator = member(&test, "default_tenant", "operations").await;
     let user = member(&test, "default_tenant", "user").await;
-    let (_, users_execution) = running_execution(&user).await;
+    let (waiting, users_execution) = running_execution(&user).await;
     let callers = [
         ("viewer", api_token(&viewer).await),
         ("viewer", viewer.0),
@@ -428,7 +428,8 @@ async fn no_role_reaches_private_objects_or_another_tenant_through_any_route() {
     }
     // The tokens of code in another tenant belong to the administrator, and must still be confined to that tenant.
     let stranger = member(&test, "other", "manager").await;
-    let (execution, admins_execution) = running_execution(&Api(test.client(1).in_tenant("other"))).await;
+    let admin_in_other = Api(test.client(1).in_tenant("other"));
+    let (execution, admins_execution) = running_execution(&admin_in_other).await;
     let strangers = [
         admins_execution,
         hook_token(&test, &execution).await,
@@ -449,6 +450,14 @@ async fn no_role_reaches_private_objects_or_another_tenant_through_any_route() {
         }
     }
     assert_eq!(objects_of_admin(&admin).await, before);
+    for (api, id) in [(admin, waiting), (admin_in_other, execution)] {
+        api.send(
+            &format!("POST /executions/{}", id.as_str().unwrap()),
+            json!({"action": "kill"}),
+        )
+        .await;
+        api.finish(&id).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -130,7 +130,7 @@ async fn a_component_passes_references_to_secrets_and_its_visibility_to_its_chil
     let url = json!({"concat": [{"get_input": "user"}, {"get_secret": "key"}]});
     let deployment = json!({"id": "child", "inputs": {"url": url, "name": {"get_sys": ["deployment", "id"]}}});
     let config = json!({"blueprint": {"id": "child", "external_resource": true}, "deployment": deployment});
-    let secrets = json!({"copy": {"string_upper": {"get_secret": "key"}}, "plain": {"get_input": "user"}});
+    let secrets = json!({"copy": {"concat": ["the-", {"get_secret": "key"}]}, "plain": {"get_input": "user"}});
     let node =
         json!({"type": "cloudify.nodes.Component", "properties": {"resource_config": config, "secrets": secrets}});
     let parent = format!("inputs: {{user: {{default: ann}}}}\nnode_templates: {{part: {node}}}");
@@ -146,7 +146,7 @@ async fn a_component_passes_references_to_secrets_and_its_visibility_to_its_chil
     let url = json!({"concat": ["ann", {"get_secret": "key"}]});
     assert_eq!(child["inputs"], json!({"url": url, "name": "parent"}));
     assert_eq!(child["visibility"], "private");
-    for (key, value, is_hidden) in [("copy", "A-VALUE", true), ("plain", "ann", false)] {
+    for (key, value, is_hidden) in [("copy", "the-a-value", true), ("plain", "ann", false)] {
         let secret = test.api(1).get(&format!("/secrets/{key}")).await;
         assert!(
             secret["value"] == value && secret["is_hidden_value"] == is_hidden,
