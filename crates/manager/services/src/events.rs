@@ -8,7 +8,8 @@ use conclave_store::ListQuery;
 use crate::{Error, Result, Session};
 
 impl Session {
-    /// Returns the number of lines. Those of an operation are only queued, because it blocks on each line that it posts.
+    /// Returns the number of lines. The response waits until they are stored, because the client then forgets them.
+    /// During a database outage, an operation's lines stay queued instead, so that logging does not fail it.
     pub async fn events_post(&self, request: PostEvents) -> Result<usize> {
         self.tenant()?;
         let origin = EventOrigin {
@@ -31,6 +32,7 @@ impl Session {
             for line in lines {
                 self.logs.send(line).await;
             }
+            self.logs.flush().await;
         }
         Ok(count)
     }
