@@ -26,6 +26,7 @@ mod static_files;
 pub mod statistics;
 mod status;
 pub mod suspended_processes;
+pub mod webhook_receiver;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -76,3 +76,65 @@ groups:
         annotations:
           summary: "The changes of the last hour in {{ $labels.job }} cannot be restored"
           description: "Run `conclave status` on any node for the cause and its remedy."
+
+      # This limit is 0.1 % of 30 days.
+      - alert: ConclaveAvailabilityLow
+        expr: min by (job) (conclave_outage_seconds{period="last_30_days", outages="unplanned"}) > 2592
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} was available for less than 99.9 % of the last 30 days"
+          description: "/v1/cluster/availability lists the outages."
+
+      - alert: ConclaveDrillFailed
+        expr: min by (job) (conclave_drill_passed) == 0
+        labels: {severity: error}
+        annotations:
+          summary: "The last drill of {{ $labels.job }} has failed"
+          description: "Read its report on the console's Cluster page, and run `conclave drill` again."
+
+      # This limit suits a monthly drill. A cluster that has never had a drill has no such metric.
+      - alert: ConclaveDrillOverdue
+        expr: time() - max by (job) (conclave_drill_timestamp_seconds) > 35 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has had no drill for 35 days"
+          description: "Run `conclave drill`, and check `drills.schedule`."
+
+      # Every node reports the figures of the whole cluster, so the rules below use max and not sum.
+      - alert: ConclaveExecutionsFailing
+        expr: max by (job, workflow) (increase(conclave_executions_total{result="failed"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The workflow {{ $labels.workflow }} has failed in {{ $labels.job }}"
+          description: "The console's Executions page shows the errors."
+
+      - alert: ConclaveDeploymentsFailed
+        expr: max by (job) (conclave_deployments{health="failed"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} deployments of {{ $labels.job }} have failed"
+          description: "The console's Overview page shows the causes."
+
+      - alert: ConclaveQueueStuck
+        expr: max by (job) (conclave_execution_queue_age_seconds) > 600
+        labels: {severity: warning}
+        annotations:
+          summary: "An execution in {{ $labels.job }} has been queued for more than 10 minutes"
+          description: "Its page in the console shows what it waits for."
+
+      - alert: ConclaveWebhooksFailing
+        expr: max by (job) (conclave_webhook_queue_age_seconds) > 900
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenant's webhook in {{ $labels.job }} has received nothing for 15 minutes"
+          description: "GET /api/v3.1/webhooks?_all_tenants=true shows the errors."
+
+      # The rules for executions cannot fire without these metrics. A node drops them when it cannot read them.
+      - alert: ConclaveWorkMetricsAbsent
+        expr: max by (job) (conclave_ready) == 1 unless on (job) conclave_executions_queued
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} accepts writes, but exports no metrics of executions"
+          description: "Run `conclave status` on any node, and check that Prometheus drops no metrics."

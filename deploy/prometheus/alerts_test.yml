@@ -22,9 +22,9 @@ tests:
   - name: backups are turned off
     interval: 1m
     input_series:
-      - {series: 'up{job="conclave", instance="a"}', values: 1x20}
-      - {series: 'conclave_cluster_causes{job="conclave", instance="a", severity="error"}', values: 0x20}
-      - {series: 'conclave_backup_enabled{job="conclave", instance="a"}', values: 0x20}
+      - &up {series: 'up{job="conclave", instance="a"}', values: 1x60}
+      - &no_causes {series: 'conclave_cluster_causes{job="conclave", instance="a", severity="error"}', values: 0x60}
+      - &no_backups {series: 'conclave_backup_enabled{job="conclave", instance="a"}', values: 0x60}
     promql_expr_test:
       - expr: ALERTS
         eval_time: 15m
@@ -45,3 +45,119 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 75m
         exp_samples: [{labels: '{alertname="ConclaveRecoveryPointTooOld"}', value: 1}]
+
+  - name: unplanned outages use up the budget
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_outage_seconds{job="conclave", instance="a", period="last_30_days", outages="unplanned"}'
+        values: 0+60x60
+      - series: 'conclave_outage_seconds{job="conclave", instance="a", period="last_30_days", outages="all"}'
+        values: 9000x60
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 40m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples: [{labels: '{alertname="ConclaveAvailabilityLow"}', value: 1}]
+
+  - name: a drill fails
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_drill_passed{job="conclave", instance="a"}'
+        values: 1x10 0x10
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="ConclaveDrillFailed"}', value: 1}]
+
+  - name: the last drill becomes 35 days old
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_drill_timestamp_seconds{job="conclave", instance="a"}'
+        values: "-3023400x20"
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="ConclaveDrillOverdue"}', value: 1}]
+
+  - name: the first install fails
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_executions_total{job="conclave", instance="a", workflow="install", result="failed"}'
+        values: 0x10 1x10
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="ConclaveExecutionsFailing"}', value: 1}]
+
+  - name: a deployment stays failed
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_deployments{job="conclave", instance="a", health="failed"}'
+        values: 1x40
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="ConclaveDeploymentsFailed"}', value: 1}]
+
+  - name: an execution stays queued
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_execution_queue_age_seconds{job="conclave", instance="a"}'
+        values: 0+60x20
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="ConclaveQueueStuck"}', value: 1}]
+
+  - name: a tenant's receiver is down
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_webhook_queue_age_seconds{job="conclave", instance="a"}'
+        values: 0+60x20
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 17m
+        exp_samples: [{labels: '{alertname="ConclaveWebhooksFailing"}', value: 1}]
+
+  - name: the metrics of executions disappear
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_ready{job="conclave", instance="a"}'
+        values: 1x30
+      - series: 'conclave_executions_queued{job="conclave", instance="a"}'
+        values: 0x10 stale
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="ConclaveWorkMetricsAbsent"}', value: 1}]

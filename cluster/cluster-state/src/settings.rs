@@ -51,6 +51,8 @@ pub const SECRETS_ROTATION: Setting<uuid::Uuid> = Setting::new("secrets.rotation
 pub const ROLLING_RESTART_CANCELLED: Setting<String> = Setting::new("rolling_restart.cancelled");
 /// The last history event that each webhook has received, by a digest of its URL.
 pub const WEBHOOK_POSITION: SettingFamily<u64> = SettingFamily::new("history.webhook.");
+/// The time from which the record of outages is complete.
+pub const OUTAGES_SINCE: Setting<jiff::Timestamp> = Setting::new("history.outages_since");
 /// The ID of the latest drill, and whether it passed.
 pub const LATEST_DRILL: Setting<(u64, bool)> = Setting::new("drill.latest");
 /// The backup target that the cluster uses.
@@ -89,6 +91,11 @@ pub const fn history_head<T>() -> Setting<T> {
 /// The slots of the event history.
 pub const fn history_event<T>() -> SettingFamily<T> {
     SettingFamily::new("history.event.")
+}
+
+/// The write outages, by the date in UTC on which they ended.
+pub const fn outage_day<T>() -> SettingFamily<T> {
+    SettingFamily::new("history.outages.")
 }
 
 /// The slots of the drill reports.
@@ -230,6 +237,7 @@ impl ClusterState {
             self.setting(&SECRETS_ROTATION).err(),
             self.setting(&ROLLING_RESTART_CANCELLED).err(),
             self.setting(&LATEST_DRILL).err(),
+            self.setting(&OUTAGES_SINCE).err(),
             self.setting(&BACKUP_TARGET).err(),
             self.setting(&STATE_BACKUP_KEYS).err(),
             self.setting(&BACKUP_PROGRESS).err(),

@@ -5,6 +5,7 @@
 //! that does not respond is shown as unreachable and is never omitted. A node that is cut off from the majority reports
 //! that about itself. The leader also records the history and drives rolling restarts from the same status.
 
+mod availability;
 mod collect;
 mod events;
 mod feed;

@@ -106,9 +106,9 @@ async fn history_stream(
         .into_response()
 }
 
-type Failure = (StatusCode, String);
+pub(crate) type Failure = (StatusCode, String);
 
-fn undecodable(error: SettingError) -> Failure {
+pub(crate) fn undecodable(error: SettingError) -> Failure {
     (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 

@@ -4,7 +4,10 @@
 use std::path::PathBuf;
 
 use conclave_status::example::{assessed, stop};
-use conclave_status::{CauseCode, ClusterStatus, DrillReport, LatencySample, Objective, Phase, Severity, StepReport};
+use conclave_status::{
+    Availability, CauseCode, ClusterStatus, DrillReport, FailoverTimes, LatencySample, Objective, Outage, OutageCause,
+    Phase, Severity, StepReport,
+};
 use jiff::Timestamp;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -87,6 +90,37 @@ fn example_drill() -> DrillReport {
     }
 }
 
+fn example_availability() -> Availability {
+    let at = |text: &str| text.parse().unwrap();
+    let times = |count, seconds| FailoverTimes {
+        count,
+        median_seconds: seconds,
+        max_seconds: seconds,
+    };
+    Availability {
+        from: at("2026-11-01T00:00:00Z"),
+        to: at("2026-12-01T00:00:00Z"),
+        availability: Some(0.999_999_5),
+        availability_excluding_planned: Some(0.999_999_5),
+        outage_seconds: 1.3,
+        unplanned_outage_seconds: 1.3,
+        unavailable_since: None,
+        failovers: times(1, Some(1.3)),
+        switchovers: times(0, None),
+        outages: vec![Outage {
+            start: at("2026-11-10T09:00:00Z"),
+            end: at("2026-11-10T09:00:01.3Z"),
+            seconds: 1.3,
+            count: 1,
+            cause: OutageCause::Failover,
+            planned: false,
+            drill: false,
+            primary_before: "node1".into(),
+            primary_after: "node2".into(),
+        }],
+    }
+}
+
 fn openapi() -> Value {
     let settings = SchemaSettings::draft2020_12().for_serialize();
     let generator = &mut settings
@@ -136,6 +170,19 @@ fn openapi() -> Value {
         "string",
         "The ID of the last event that the client received.",
     );
+    let month = parameter(
+        "month",
+        "query",
+        "string",
+        "A calendar month in UTC, such as `2026-11`.",
+    );
+    let from = parameter(
+        "from",
+        "query",
+        "string",
+        "A date or a time. The default is 30 days before `to`.",
+    );
+    let to = parameter("to", "query", "string", "A date or a time. The default is now.");
     let drill_id = parameter("id", "path", "integer", "The drill's ID.");
     let invalid = text(
         "A parameter is invalid.",
@@ -163,6 +210,9 @@ fn openapi() -> Value {
             json!({"200": event_stream(generator, "id: 41", &recorded), "400": invalid})),
         "/v1/cluster/events": get("streamEvents", "Follow the detailed events that the responding node observes", &[&last_event],
             json!({"200": event_stream(generator, "event: node_dead\nid: 5f3a9c01-7", &live)})),
+        "/v1/cluster/availability": get(
+            "getAvailability", "Get the availability and the outages of a period", &[&month, &from, &to],
+            json!({"200": response(generator, "The availability.", &example_availability()), "400": invalid})),
         "/v1/cluster/drills": get("listDrills", "List the reports of the last 20 drills", &[],
             json!({"200": response(generator, "The reports, newest first.", &vec![example_drill()])})),
         "/v1/cluster/drills/{id}": get("getDrill", "Get a drill report", &[&drill_id],

@@ -25,6 +25,7 @@ pub(crate) fn router(api: StatusApi, allowed_origins: &[String]) -> Router {
         .route("/v1/cluster/status", get(cluster_status))
         .route("/v1/cluster/nodes", get(cluster_nodes))
         .route("/v1/cluster/events", get(events))
+        .route("/v1/cluster/availability", get(crate::availability::availability))
         .route("/v1/cluster/openapi.json", get(openapi))
         .route("/health/live", get(|| async { "live" }))
         .route("/health/ready", get(ready))
@@ -124,6 +125,8 @@ async fn metrics(State(api): State<StatusApi>) -> Response {
         &collected.status,
         api.collector.is_ready(&collected.status),
     );
+    let state = api.consensus.state().borrow().clone();
+    crate::metrics::sample_records(&mut samples, &state, &collected.status);
     match encode(&[api.registry.gather(), samples.into_families()].concat()) {
         Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),
         Err(error) => {

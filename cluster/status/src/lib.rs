@@ -6,19 +6,23 @@
 //! This crate does no I/O. `conclave-status-api` collects and serves the status.
 
 mod assess;
+mod availability;
 mod backup_risks;
 mod cause_code;
 pub mod clock_skew;
 pub mod details;
 mod drills;
 pub mod example;
+mod outages;
 mod report;
 mod risks;
 pub mod rolling_restart;
 mod status;
 
 pub use assess::Assessment;
+pub use availability::{Availability, FailoverTimes, Period};
 pub use cause_code::{CauseCode, Severity};
 pub use drills::{DrillReport, LatencySample, Objective, Phase, StepReport};
+pub use outages::{Outage, OutageCause};
 pub use report::{Component, ComponentHealth, Components, NodeReport, Problem};
 pub use status::{Cause, ClusterStatus, Health, LeaderStatus, NodeStatus};

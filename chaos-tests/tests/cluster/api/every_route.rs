@@ -31,7 +31,7 @@ node_templates:
 const SCRIPT: &str =
     "#!/bin/sh\necho $PASSWORD $UPPER\nctx instance runtime-properties state \"password=$PASSWORD $UPPER\"";
 /// The lists that show what the objects of a tenant are.
-const LISTS: [&str; 11] = [
+const LISTS: [&str; 12] = [
     "/blueprints",
     "/deployments",
     "/node-instances",
@@ -43,6 +43,7 @@ const LISTS: [&str; 11] = [
     "/secrets-providers",
     "/execution-schedules",
     "/execution-groups",
+    "/webhooks",
 ];
 
 pub(super) async fn member(test: &TestCluster, tenant: &str, role: &str) -> Api {
@@ -78,6 +79,13 @@ async fn create_objects(admin: &Api, visibility: &str) -> BTreeMap<&'static str,
         json!({"name": "vault", "type": "vault", "connection_parameters": connection}),
     )
     .await;
+    // The egress filter rejects this address, so nothing is sent.
+    let url = format!("http://127.0.0.1:1/{MARKER}");
+    let webhook =
+        json!({"url": url, "authorization": MARKER, "secret": MARKER.repeat(2), "events": ["execution.cancelled"]});
+    admin.send("PUT /webhooks/team-chat", webhook).await;
+    let test = admin.send("POST /webhooks/team-chat/test", json!({})).await;
+    assert!(!test.to_string().contains(MARKER), "{test}");
     let blueprint = format!("web-shop?visibility={visibility}");
     admin.upload(&blueprint, BLUEPRINT, &[("create.sh", SCRIPT)]).await;
     let inputs = json!({"password": {"get_secret": "db_password"}});

@@ -184,6 +184,7 @@ fn check_bulk_workflow(browser: &Browser, list: &str) {
     browser.press(".pick a");
     browser.wait_for_text("h1", "on 2 deployments");
     browser.run("await page.selectOption(a, b)", &["#workflow", "uninstall"]);
+    browser.wait_for_text("#loss", "This deletes 3 instances of 2 deployments, with their data");
     assert_eq!(browser.accessibility_violations(), Vec::<String>::new());
     browser.screenshot_into("CONCLAVE_ALL_PICTURES", "bulk");
     browser.fill_and_submit("[name=confirmation]", "2");

@@ -128,13 +128,12 @@ async fn deployment_is_scaled_uninstalled_and_deleted() {
     browser.wait_for_text(".say", "Succeeded");
     assert_eq!(estate.api.instances("eu", "app_server").await.len(), 4);
 
-    estate
-        .open("/deployments/eu")
-        .click(".actions > .danger:text('Force delete')");
+    estate.open("/deployments/eu").click(".actions summary:text('More')");
+    browser.click(".menu .danger:text('Force delete')");
     browser.wait_for_text(".sure", "It still has 13 instances (4 of app_host, 4 of app_server");
     estate
         .open("/deployments/eu/run?workflow=uninstall")
-        .wait_for_text(".head", "This deletes 13 instances (4 of app_host");
+        .wait_for_text("#loss", "This deletes 13 instances (4 of app_host");
     estate.assert_no_findings();
     browser.fill_and_submit("[name=confirmation]", "eu");
     browser.wait_for_text(".say", "Succeeded");

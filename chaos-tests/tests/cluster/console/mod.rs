@@ -1,11 +1,14 @@
 //! Tests of the web console in a real browser.
 
 pub(crate) mod browser;
+mod dangerous_actions;
 mod estate;
 mod forms;
 mod health;
 mod jobs;
 mod roles;
+mod run_form;
+mod webhooks;
 
 use conclave_localcluster::Progress;
 

@@ -1,4 +1,4 @@
-//! Sends the history to webhooks, signed as the Standard Webhooks specification describes.
+//! Sends the history to the webhooks of the cluster.
 //!
 //! The leader delivers the events in order and commits its position after each one. An event is therefore delivered at
 //! least once, also across a change of the leader.
@@ -10,36 +10,32 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::{Setting, SettingError, WEBHOOK_POSITION};
+use conclave_config::WebhookSection;
 use conclave_consensus::Consensus;
-use conclave_net::{HttpsClient, NetError};
-use conclave_runtime::{Backoff, clock};
-use http::{Request, Uri, header};
-use http_body_util::Full;
-use ring::hmac;
+use conclave_net::{HttpsClient, InvalidWebhook, NetError, WebhookFailure, WebhookMessage, WebhookReceiver};
+use conclave_runtime::Backoff;
+use conclave_types::{Credential, WebhookFormat};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::{Head, HistoryEvent, events_after};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Minimum delay between two checks for new events.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MIN_SECRET_BYTES: usize = 16;
 
 /// The reason why a webhook's configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookError {
-    #[error("url must be an http:// or https:// URL")]
-    Url,
-    #[error("failed to read the secret in {}: {source}", path.display())]
+    #[error(transparent)]
+    Invalid(#[from] InvalidWebhook),
+    #[error("failed to read {}: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("{} must contain a secret of at least {MIN_SECRET_BYTES} bytes, as text or as whsec_ and Base64", .0.display())]
-    Secret(PathBuf),
+    #[error("secret_file is required, unless the format is slack")]
+    NoSecret,
     #[error(transparent)]
     Client(#[from] NetError),
 }
@@ -70,8 +66,7 @@ impl WebhookStatus {
 
 /// A receiver of events.
 pub struct Webhook {
-    url: Uri,
-    key: hmac::Key,
+    receiver: WebhookReceiver,
     client: HttpsClient,
 }
 
@@ -87,18 +82,15 @@ impl Webhook {
     ///
     /// # Errors
     /// Fails if the URL or one of the files is invalid.
-    pub fn load(url: &str, secret_file: &Path, ca_file: Option<&Path>) -> Result<Self, WebhookError> {
-        let is_http = |url: &Uri| matches!(url.scheme_str(), Some("http" | "https"));
-        let url = url.parse().ok().filter(is_http).ok_or(WebhookError::Url)?;
-        let path = secret_file.to_owned();
-        let text = std::fs::read_to_string(&path).map_err(|source| WebhookError::Read {
-            path: path.clone(),
-            source,
-        })?;
+    pub fn load(config: &WebhookSection) -> Result<Self, WebhookError> {
+        let secret = config.secret_file.as_deref().map(read_credential).transpose()?;
+        if secret.is_none() && config.format != WebhookFormat::Slack {
+            return Err(WebhookError::NoSecret);
+        }
+        let authorization = config.authorization_file.as_deref().map(read_credential).transpose()?;
         Ok(Self {
-            url,
-            key: parse_secret(text.trim()).ok_or(WebhookError::Secret(path))?,
-            client: HttpsClient::for_external(ca_file, true)?,
+            receiver: WebhookReceiver::new(&config.url, config.format, secret.as_ref(), authorization.as_ref())?,
+            client: HttpsClient::for_external(config.ca_file.as_deref(), true)?,
         })
     }
 
@@ -116,7 +108,7 @@ impl Webhook {
 
     async fn deliver(&self, index: usize, consensus: &Consensus, status: &WebhookStatus) {
         let (mut states, mut backoff) = (consensus.state(), Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY));
-        let digest = Sha256::digest(self.url.to_string());
+        let digest = Sha256::digest(self.receiver.url().to_string());
         let position = WEBHOOK_POSITION.of(STANDARD.encode(&digest[..12]));
         loop {
             let state = states.borrow_and_update().clone();
@@ -163,50 +155,29 @@ impl Webhook {
 
     /// Sends one event. The error is safe to show in the status.
     async fn send(&self, cluster_id: &str, event: &HistoryEvent) -> Result<(), String> {
-        let body = serde_json::to_string(&Payload { cluster_id, event }).map_err(|error| error.to_string())?;
-        let (id, timestamp) = (format!("{cluster_id}-{}", event.id), clock::now().as_second());
-        let request = Request::post(&self.url)
-            .header(header::CONTENT_TYPE, "application/json")
-            .header("webhook-signature", signature(&self.key, &id, timestamp, &body))
-            .header("webhook-id", id)
-            .header("webhook-timestamp", timestamp)
-            .body(Full::new(Bytes::from(body)))
-            .map_err(|error| error.to_string())?;
-        match self.client.send(request, REQUEST_TIMEOUT).await {
-            Ok(response) if (200..300).contains(&response.status) => Ok(()),
-            Ok(response) => Err(format!("the receiver responded with {}", response.status)),
-            Err(error) => {
-                let error = error
-                    .to_string()
-                    .replace(&self.url.to_string(), self.url.host().unwrap_or_default());
-                tracing::warn!(error, "failed to send an event to a webhook; retrying");
-                Err("the request failed; the leader's log has the cause".into())
-            }
-        }
+        let message = WebhookMessage {
+            id: format!("{cluster_id}-{}", event.id),
+            event: serde_json::json!(Payload { cluster_id, event }),
+            text: format!("Cluster {cluster_id}, {}: {}", event.subject, event.text),
+            link: None,
+        };
+        self.receiver
+            .send(&self.client, &message)
+            .await
+            .map_err(|failure| match failure {
+                WebhookFailure::Status(_) => failure.to_string(),
+                WebhookFailure::Request(error) => {
+                    tracing::warn!(error, "failed to send an event to a webhook; retrying");
+                    "the request failed; the leader's log has the cause".into()
+                }
+            })
     }
 }
 
-fn parse_secret(text: &str) -> Option<hmac::Key> {
-    let secret = match text.strip_prefix("whsec_") {
-        Some(encoded) => STANDARD.decode(encoded).ok()?,
-        None => text.into(),
-    };
-    (secret.len() >= MIN_SECRET_BYTES).then(|| hmac::Key::new(hmac::HMAC_SHA256, &secret))
-}
-
-fn signature(key: &hmac::Key, id: &str, timestamp: i64, body: &str) -> String {
-    let tag = hmac::sign(key, format!("{id}.{timestamp}.{body}").as_bytes());
-    format!("v1,{}", STANDARD.encode(tag))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn both_forms_of_a_secret_give_the_same_signature() {
-        let sign = |secret| signature(&parse_secret(secret).unwrap(), "id", 1, "{}");
-        assert_eq!(sign("0123456789abcdef"), sign("whsec_MDEyMzQ1Njc4OWFiY2RlZg=="));
-        assert!(parse_secret("short").is_none() && parse_secret("whsec_this is not Base64 at all").is_none());
-    }
+fn read_credential(path: &Path) -> Result<Credential, WebhookError> {
+    let text = std::fs::read_to_string(path).map_err(|source| WebhookError::Read {
+        path: path.to_owned(),
+        source,
+    })?;
+    Ok(text.trim().into())
 }

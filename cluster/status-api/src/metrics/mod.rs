@@ -2,6 +2,7 @@
 
 mod backups;
 mod raft;
+mod records;
 mod status;
 
 use conclave_consensus::Consensus;
@@ -10,6 +11,7 @@ use conclave_telemetry::metrics::{Samples, register_sampler, sample_memory};
 use nix::time::ClockId;
 use prometheus::Registry;
 
+pub(crate) use records::sample_records;
 pub(crate) use status::sample_status;
 
 pub(crate) fn register(registry: &Registry, consensus: &Consensus) -> prometheus::Result<()> {

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use conclave_types::WebhookFormat;
 use serde::{Deserialize, Serialize};
 
 /// The status API on port 8500.
@@ -12,7 +13,8 @@ pub struct StatusApiSection {
     /// Origins whose pages may call the status API from a browser (CORS), such as `https://dashboard.example.org`, or
     /// `*` for all.
     pub allowed_origins: Vec<String>,
-    /// Receivers of cluster events. Each has a `url`, a `secret_file` for the signature, and optionally a `ca_file`.
+    /// Receivers of cluster events. Each has a `url` and a `secret_file` for the signature. Optional are `format`
+    /// (`json`, or `slack`, which needs no secret), `authorization_file` and `ca_file`.
     pub webhooks: Vec<WebhookSection>,
 }
 
@@ -22,7 +24,13 @@ pub struct StatusApiSection {
 #[serde(deny_unknown_fields)]
 pub struct WebhookSection {
     pub url: String,
-    pub secret_file: PathBuf,
+    #[serde(default)]
+    pub secret_file: Option<PathBuf>,
+    #[serde(default)]
+    pub format: WebhookFormat,
+    /// A file with the value of the `Authorization` header.
+    #[serde(default)]
+    pub authorization_file: Option<PathBuf>,
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
 }

@@ -61,7 +61,7 @@ impl EgressFilter {
             || is_local()
         {
             return Err(io::Error::other(format!(
-                "{address} is a cluster or link-local address: upload the file directly, or add the address to \
+                "{address} is a cluster or link-local address: use another one, or add the address to \
                  uploads.allowed_addresses"
             )));
         }

@@ -31,6 +31,7 @@ mod server;
 mod tls;
 mod trust;
 mod verifiers;
+mod webhook;
 
 pub use address::{host_port, resolve, split_host_port, url_host};
 pub use address_book::{AddressBook, MovedAddress};
@@ -51,3 +52,4 @@ pub use public_certificate::PublicCertificate;
 pub use read_ahead::ReadAhead;
 pub use server::{AcceptedStream, accept_peers, bind, serve};
 pub use tls::{ServerTls, external_client, install_crypto_provider, user_client};
+pub use webhook::{InvalidWebhook, WebhookFailure, WebhookMessage, WebhookReceiver};

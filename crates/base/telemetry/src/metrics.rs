@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use prometheus::core::{Collector, Desc};
-use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType, Summary};
+use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType, Summary};
 use prometheus::{Registry, TextEncoder};
 
 /// The media type of [`encode`]'s result.
@@ -43,6 +43,24 @@ impl Samples {
         summary.set_sample_count(count);
         self.add(name, help, MetricType::SUMMARY, &[], |metric| {
             metric.set_summary(summary)
+        });
+    }
+
+    /// Adds a histogram. Each bucket is an upper bound with the number of values up to it.
+    pub fn histogram(&mut self, name: &str, help: &str, labels: Labels<'_>, buckets: &[(f64, u64)], total: (f64, u64)) {
+        let to_bucket = |(bound, count): &(f64, u64)| {
+            let mut bucket = Bucket::default();
+            bucket.set_upper_bound(*bound);
+            bucket.set_cumulative_count(*count);
+            bucket
+        };
+        let (sum, count) = total;
+        let mut histogram = Histogram::default();
+        histogram.set_bucket(buckets.iter().map(to_bucket).collect());
+        histogram.set_sample_sum(sum);
+        histogram.set_sample_count(count);
+        self.add(name, help, MetricType::HISTOGRAM, labels, |metric| {
+            metric.set_histogram(histogram)
         });
     }
 

@@ -10,6 +10,7 @@ mod ids;
 mod install_token;
 mod operation;
 mod plugin;
+mod webhook_format;
 
 pub use credential::Credential;
 pub use event::{EventKind, EventRecord};
@@ -18,3 +19,4 @@ pub use ids::{ExecutionId, GraphId, OperationId};
 pub use install_token::InstallToken;
 pub use operation::{OperationState, UnknownOperationState};
 pub use plugin::{Package, Wagon};
+pub use webhook_format::WebhookFormat;

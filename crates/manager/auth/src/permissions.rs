@@ -287,6 +287,9 @@ permissions! {
     UserUnlock "user_unlock" ADMINS
     UserUpdate "user_update" ADMINS
     VersionGet "version_get" ALL_ROLES
+    WebhookCreate "webhook_create" MANAGERS
+    WebhookDelete "webhook_delete" MANAGERS
+    WebhookList "webhook_list" MANAGERS
     WidgetCustomAdmin "widget_custom_admin" MANAGERS
 }
 

@@ -1,8 +1,10 @@
 //! Small pieces of markup that many pages share.
 
+use conclave_model::{TerminalColor, terminal_spans};
 use maud::{Markup, Render, html};
 use serde_json::Value;
 
+use crate::form_data::FormData;
 use crate::status_icons::StatusIcon;
 
 /// Renders the line below a page's title: an icon, the status in bold, and details.
@@ -45,4 +47,45 @@ pub(crate) fn render_pairs(object: &Value, empty_text: &str) -> Markup {
         @if pairs.is_empty() { p.dim { (empty_text) } }
         @else { dl.pairs { @for (name, value) in pairs { dt { (name) } dd { (render_value(value)) } } } }
     }
+}
+
+/// Renders the output of a program in its colours.
+pub(crate) fn render_terminal_text(output: &str) -> Markup {
+    let class = |color| match color {
+        TerminalColor::Default => None,
+        TerminalColor::Red => Some("ill"),
+        TerminalColor::Green => Some("run"),
+        TerminalColor::Yellow => Some("retry"),
+        TerminalColor::Blue | TerminalColor::Cyan => Some("come"),
+        TerminalColor::Magenta => Some("go"),
+    };
+    html! { @for span in terminal_spans(output) {
+        @match (span.is_bold, class(span.color)) {
+            (true, class) => b class=[class] { (span.text) },
+            (false, Some(class)) => span class=(class) { (span.text) },
+            (false, None) => (span.text),
+        }
+    } }
+}
+
+/// Renders a message whose commands and names are in backticks.
+pub(crate) fn render_with_code(message: &str) -> Markup {
+    html! { @for (index, part) in message.split('`').enumerate() {
+        @if index % 2 == 1 { code { (part) } } @else { (part) }
+    } }
+}
+
+/// Renders what an action deletes, and the field in which the user confirms it by typing `name`. Without a loss, the
+/// element is empty. It follows the other fields of its form.
+pub(crate) fn loss_confirmation(loss: Option<&str>, name: &str) -> Markup {
+    html! { div.form #loss data-derived aria-live="polite" { @if let Some(loss) = loss {
+        (status_line(StatusIcon::Warning, format!("This deletes {loss}."), "Deleted data cannot be restored."))
+        input type="hidden" name="loss" value=(loss);
+        (confirmation_field(name))
+    } } }
+}
+
+/// Returns whether the user has seen this loss in [`loss_confirmation`], and has typed `name`.
+pub(crate) fn is_confirmed(fields: &FormData, loss: &str, name: &str) -> bool {
+    fields.get("loss") == loss && fields.get("confirmation") == name
 }

@@ -18,6 +18,7 @@ mod login;
 mod pages;
 mod permissions;
 mod render_budget;
+mod runbook;
 mod status_icons;
 mod visitor;
 
@@ -93,6 +94,7 @@ pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError>
         .route("/stage", redirect_home())
         .route("/console/ready", get(live::ready))
         .merge(assets::routes())
+        .merge(runbook::routes())
         .merge(login::routes())
         .merge(pages::routes())
         .with_state(console);

@@ -94,6 +94,7 @@ pub(crate) fn health_status(status: HealthStatus) -> (StatusIcon, &'static str) 
         HealthStatus::Drifted => (StatusIcon::Warning, "Drifted"),
         HealthStatus::InProgress => (StatusIcon::InProgress, "In progress"),
         HealthStatus::Queued => (StatusIcon::Waiting, "Queued"),
+        HealthStatus::Stopped => (StatusIcon::Stopped, "Stopped"),
         HealthStatus::Healthy => (StatusIcon::Active, "Healthy"),
         HealthStatus::NotInstalled => (StatusIcon::NotCreated, "Not installed"),
     }

@@ -26,12 +26,22 @@ const sleep = (time) => new Promise((resolve) => {
   window.ononline = resolve;
 });
 
+/** The attributes that say which field or resource an element belongs to. */
+const IDENTITY = ['name', 'id', 'action', 'href', 'popovertarget'];
+
 /**
- * Returns whether `old` can be patched in place. Typed input and open dialogs must not move to a different field or resource.
+ * Returns whether `old` can be patched in place. Focus, typed input and open dialogs must not move to a different field
+ * or resource, so an element whose target has changed is replaced.
  * @param {Element} old
  * @param {Element} next
  */
-const isSame = (old, next) => old.tagName === next.tagName && ['name', 'id'].every((key) => old.getAttribute(key) === next.getAttribute(key));
+function isSame(old, next) {
+  const subject = (/** @type {Element} */ element) => (element.tagName === 'FORM'
+    ? element.querySelector('[name=of]')?.getAttribute('value')
+    : element.matches('button[name]') && element.getAttribute('value'));
+  const hasSameIdentity = IDENTITY.every((key) => old.getAttribute(key) === next.getAttribute(key));
+  return old.tagName === next.tagName && hasSameIdentity && subject(old) === subject(next);
+}
 
 /**
  * Patches `old` to match `next`, preserving open sections, selections and typed input.
@@ -195,6 +205,8 @@ async function pollForever() {
       if (text && startedAt === navigations) {
         const { body } = parse(text);
         if (body.hasAttribute('data-reload')) return location.reload();
+        // A live update does not know what the user has typed, so the parts that are derived from it stay.
+        for (const part of all('[data-derived]')) body.querySelector(`#${part.id}`)?.replaceWith(part.cloneNode(true));
         show(body);
       }
       [wait, failures] = [RETRY_DELAYS[0], 0];
@@ -267,10 +279,52 @@ async function hasUnreadableFile(form) {
   return false;
 }
 
+/** The server converts a local time with the offset that applies on its date. */
+function fillTimeOffsets() {
+  for (const time of all('[type=datetime-local]')) {
+    const offset = /** @type {HTMLInputElement} */ (time.nextElementSibling);
+    offset.value = `${-new Date(time.value).getTimezoneOffset() || 0}`;
+  }
+}
+
+/** Counts the changes of a form, so that the response to an earlier one is discarded. */
+let edits = 0;
+
+/**
+ * Refreshes what the server derives from a form's fields: its commands, and what it deletes. The commands stay hidden
+ * until they match the fields again.
+ * @param {HTMLFormElement} form
+ */
+async function refreshDerived(form) {
+  edits += 1;
+  const edit = edits;
+  const startedAt = navigations;
+  const url = location.pathname + location.search;
+  all('#commands')[0].setAttribute('aria-busy', 'true');
+  await sleep(RETRY_DELAYS[0]);
+  while (edit === edits && startedAt === navigations && form.isConnected) {
+    fillTimeOffsets();
+    const body = new URLSearchParams(/** @type {any} */ (new FormData(form)));
+    body.set('then', 'derive');
+    const response = request(url, { method: 'POST', body });
+    const page = parse(await response.then((received) => received.text(), () => ''));
+    if (edit !== edits || !form.isConnected) return;
+    if (page.getElementById('commands')) {
+      for (const part of all('[data-derived]')) patch(part, page.getElementById(part.id) ?? part);
+      return all('#commands')[0].removeAttribute('aria-busy');
+    }
+    await sleep(RETRY_DELAYS[1]);
+  }
+}
+
+document.addEventListener('input', (event) => {
+  const field = /** @type {HTMLInputElement} */ (event.target);
+  if (field.form?.querySelector('#commands') && !field.closest('[data-derived]')) refreshDerived(field.form);
+});
+
 document.addEventListener('submit', async (event) => {
   const form = /** @type {HTMLFormElement} */ (event.target);
-  // The server converts a local time with the offset that applies on its date.
-  for (const time of all('[type=datetime-local]')) /** @type {HTMLInputElement} */ (time.nextElementSibling).value = `${-new Date(time.value).getTimezoneOffset() || 0}`;
+  fillTimeOffsets();
   const isPageForm = form.method === 'post' && form.closest('.bar ~ main');
   if (connection.node === HOME && !isPageForm) return;
   event.preventDefault();
@@ -371,7 +425,10 @@ document.addEventListener('change', async (event) => {
   countSelection();
   // Only the most recently selected archive or directory is uploaded.
   if (field.matches('.drop-here')) all('.drop-here').filter((other) => other !== field).forEach((other) => { other.value = ''; });
-  if (field.dataset.load) all(`#${field.dataset.load}`)[0].value = await field.files?.[0]?.text() ?? '';
+  if (field.dataset.load) {
+    all(`#${field.dataset.load}`)[0].value = await field.files?.[0]?.text() ?? '';
+    if (field.form?.querySelector('#commands')) refreshDerived(field.form);
+  }
   if (field.form?.hasAttribute('data-preview') && field.name !== 'confirmation') {
     while (field.form?.hasAttribute('aria-busy')) await sleep(RETRY_DELAYS[0]);
     all('[value=preview]')[0]?.click();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{BlueprintId, DeploymentId, Execution, ExecutionId, Label, List, SiteName, TenantName, Time};
+use crate::{BlueprintId, DeploymentId, Execution, ExecutionId, Label, List, SiteName, TenantName, Time, error_cause};
 
 string_enum! {
     /// From most to least urgent.
@@ -16,12 +16,24 @@ string_enum! {
         Drifted = "drifted",
         InProgress = "in_progress",
         Queued = "queued",
+        Stopped = "stopped",
         Healthy = "healthy",
         NotInstalled = "not_installed",
     }
 }
 
 impl HealthStatus {
+    pub const ALL: [Self; 8] = [
+        Self::Failed,
+        Self::Retrying,
+        Self::Drifted,
+        Self::InProgress,
+        Self::Queued,
+        Self::Stopped,
+        Self::Healthy,
+        Self::NotInstalled,
+    ];
+
     pub fn needs_attention(self) -> bool {
         self <= Self::Drifted
     }
@@ -55,6 +67,8 @@ pub struct DeploymentSummary {
     pub execution: Option<Execution>,
     /// The newest execution that has ended and ran an operation that changes instances.
     pub last_change: Option<Execution>,
+    /// The deployments of its components.
+    pub components: Vec<DeploymentId>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
@@ -63,7 +77,11 @@ pub struct InstanceCounts {
     pub started: usize,
     /// Instances that are uninitialized or deleted.
     pub absent: usize,
-    /// Started instances whose last status check failed.
+    /// Instances in the state `started` that a workflow has stopped since.
+    pub stopped: usize,
+    /// Instances in the state `started` whose last `start` or `stop` operation failed.
+    pub interrupted: usize,
+    /// Started instances whose last status check failed, and that are neither stopped nor interrupted.
     pub unavailable: usize,
     /// Started instances whose last drift check found a difference.
     pub drifted: usize,
@@ -118,7 +136,7 @@ pub fn summarize_error(error: &str) -> String {
         .and_then(|(count, rest)| Some((count.parse().ok()?, rest)))
         .unwrap_or((1_usize, message));
     let Some((instance, operation, rest)) = split_task(message) else {
-        return message.lines().next().unwrap_or_default().to_owned();
+        return crate::without_escape_codes(message.lines().next().unwrap_or_default());
     };
     // The other failures follow, each starting with its own task.
     let mut lines = rest.lines();
@@ -160,36 +178,6 @@ fn split_task(text: &str) -> Option<(&str, &str, &str)> {
     let (instance, operation) = place.split_once(':')?;
     (!function.contains(char::is_whitespace) && !place.contains(char::is_whitespace))
         .then_some((instance, operation, message))
-}
-
-/// Returns the line of an operation's error that explains it.
-pub fn error_cause(message: &str) -> String {
-    let last_line = |text: &str| {
-        text.lines()
-            .map(str::trim)
-            .rfind(|line| !["", "`"].contains(line))
-            .map(str::to_owned)
-    };
-    let cause = match message.split_once(", exit_code: ") {
-        // A script explains its failure at the end of its output, and preferably on standard error.
-        Some((_, rest)) => {
-            let rest = rest.strip_suffix('`').unwrap_or(rest);
-            let code = rest.split(',').next().unwrap_or_default();
-            let output = rest.rsplit_once(", stderr: ").or_else(|| rest.split_once(", stdout: "));
-            match output.and_then(|(_, output)| last_line(output)) {
-                Some(line) => format!("{line} (exit code {code})"),
-                None => format!("exit code {code}"),
-            }
-        }
-        None => {
-            let line = message.lines().next().unwrap_or_default();
-            line.split_once(" `")
-                .filter(|(class, _)| !class.contains(' '))
-                .map_or(line, |(_, text)| text.trim_end_matches('`'))
-                .to_owned()
-        }
-    };
-    cause.chars().take(300).collect()
 }
 
 fn describe(instance: &str, operation: &str, message: &str) -> String {

@@ -147,6 +147,7 @@ names! {
     TokenId "id" "h7Kq2mXw9c" {}
     UpdateId "id" "shop-berlin-0b7d6e1a-52c4-4f0e-9d43-8a1f6c2e7b90" {}
     Username "username" "alice" { const STARTS_WITH_LETTER: bool = true; }
+    WebhookName "name" "team-chat" {}
 }
 
 uuid_id!(DependencyId);

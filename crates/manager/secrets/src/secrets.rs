@@ -27,6 +27,7 @@ pub(crate) fn associated_data(location: &EncryptedValueLocation) -> Vec<u8> {
         EncryptedValueKind::ProviderConnection => "provider connection",
         EncryptedValueKind::IdentityProvider => "identity provider",
         EncryptedValueKind::AgentSettings => "agent",
+        EncryptedValueKind::WebhookReceiver => "webhook",
     };
     // Tenant names and secret keys contain no NUL bytes.
     [kind, &location.tenant, &location.name].join("\0").into_bytes()
@@ -40,6 +41,7 @@ pub(crate) fn describe(location: &EncryptedValueLocation) -> String {
             format!("the provider options of the secret `{name}` of tenant `{tenant}`")
         }
         EncryptedValueKind::IdentityProvider | EncryptedValueKind::AgentSettings => format!("the settings of `{name}`"),
+        EncryptedValueKind::WebhookReceiver => format!("the URL of the webhook `{name}` of tenant `{tenant}`"),
         EncryptedValueKind::ProviderConnection => {
             format!("the connection of the secrets provider `{name}` of tenant `{tenant}`")
         }

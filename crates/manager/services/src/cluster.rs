@@ -69,6 +69,8 @@ pub trait ClusterView: Send + Sync {
     fn brokers(&self) -> Vec<BrokerView>;
     /// Returns the cluster's CA certificate in PEM format.
     fn ca_certificate(&self) -> String;
+    /// Returns the URL of this node's REST API and console, without a path.
+    fn rest_url(&self) -> String;
     /// Returns whether this node is the leader.
     fn is_leader(&self) -> bool;
     /// Returns the leader's Raft address as `host:port`, if a leader is known.

@@ -1,14 +1,14 @@
 //! Derives the health of deployments from their instances, checks and executions (docs/console.md#deployment-health).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use conclave_model::{
-    DeploymentHealth, DeploymentSummary, ExecutionStatus, HealthFilters, HealthReport, HealthStatus, InstanceCounts,
-    List, summarize_error,
+    DeploymentHealth, DeploymentId, DeploymentSummary, ExecutionStatus, HealthFilters, HealthReport, HealthStatus,
+    InstanceCounts, List, TenantName, summarize_error,
 };
-use conclave_store::ListQuery;
+use conclave_store::{ListQuery, TenantScope};
 
-use crate::{Error, Result, Session};
+use crate::{Error, Result, Services, Session};
 
 impl Session {
     /// Returns a page of deployments with their health. The default order is most urgent first.
@@ -25,6 +25,7 @@ impl Session {
         let mut deployments = self.store.deployment_summaries(query).await?;
         deployments.retain(|deployment| filters.label.iter().all(|wanted| has_label(deployment, wanted)));
         let mut all: Vec<_> = deployments.into_iter().map(assess).collect();
+        self.add_failed_components(query, &mut all).await?;
         let mut counts = BTreeMap::new();
         all.iter()
             .for_each(|health| *counts.entry(health.status).or_default() += 1);
@@ -47,6 +48,83 @@ impl Session {
         (page.metadata.pagination.size, page.metadata.pagination.offset) = (size, query.offset);
         Ok(HealthReport { page, counts })
     }
+}
+
+impl Services {
+    /// Returns the health of the deployments of all tenants.
+    pub async fn health_of_all_deployments(&self) -> Result<Vec<DeploymentHealth>> {
+        let query = ListQuery::all(TenantScope::All);
+        let deployments = self.store.deployment_summaries(&query).await?;
+        let mut all: Vec<_> = deployments.into_iter().map(assess).collect();
+        self.add_failed_components(&query, &mut all).await?;
+        Ok(all)
+    }
+
+    /// Marks each deployment as failed that has a failed component, at any depth. The query's filters do not apply to
+    /// the components, but its scope does.
+    async fn add_failed_components(&self, query: &ListQuery, all: &mut [DeploymentHealth]) -> Result<()> {
+        let mut known: HashMap<DeploymentKey, DeploymentHealth> = HashMap::new();
+        let mut requested = HashSet::new();
+        let mut wanted: Vec<DeploymentKey> = all.iter().flat_map(component_keys).collect();
+        while !wanted.is_empty() {
+            let ids = wanted.iter().map(|(_, id)| id.to_string()).collect();
+            requested.extend(wanted.drain(..));
+            let mut components = ListQuery::all(query.scope.clone());
+            components.equal.push(("id".into(), ids));
+            for health in self
+                .store
+                .deployment_summaries(&components)
+                .await?
+                .into_iter()
+                .map(assess)
+            {
+                wanted.extend(component_keys(&health).filter(|key| !requested.contains(key)));
+                known.insert(
+                    (health.deployment.tenant_name.clone(), health.deployment.id.clone()),
+                    health,
+                );
+            }
+        }
+        let has_own_news = [HealthStatus::Failed, HealthStatus::Retrying, HealthStatus::InProgress];
+        for health in all.iter_mut().filter(|health| !has_own_news.contains(&health.status)) {
+            if let Some(component) = failed_component(health, &known) {
+                health.status = HealthStatus::Failed;
+                health.reason = format!(
+                    "the component {} has failed: {}",
+                    component.deployment.id, component.reason
+                );
+                health.execution_id = None;
+            }
+        }
+        Ok(())
+    }
+}
+
+type DeploymentKey = (TenantName, DeploymentId);
+
+fn component_keys(health: &DeploymentHealth) -> impl Iterator<Item = DeploymentKey> {
+    let deployment = &health.deployment;
+    deployment
+        .components
+        .iter()
+        .map(|id| (deployment.tenant_name.clone(), id.clone()))
+}
+
+/// Returns the nearest component that has failed by itself.
+fn failed_component<'a>(
+    parent: &DeploymentHealth,
+    known: &'a HashMap<DeploymentKey, DeploymentHealth>,
+) -> Option<&'a DeploymentHealth> {
+    let mut visited = HashSet::new();
+    let mut pending: VecDeque<_> = component_keys(parent).collect();
+    while let Some(key) = pending.pop_front() {
+        match known.get(&key).filter(|_| visited.insert(key)) {
+            Some(component) if component.status == HealthStatus::Failed => return Some(component),
+            Some(component) => pending.extend(component_keys(component)),
+            None => {}
+        }
+    }
+    None
 }
 
 fn sort(all: &mut [DeploymentHealth], (field, is_reversed): (&str, bool)) -> Result<()> {
@@ -86,6 +164,8 @@ fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
         total,
         started,
         absent,
+        stopped,
+        interrupted,
         unavailable,
         drifted,
     } = deployment.instances;
@@ -129,6 +209,12 @@ fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
                 failure,
             )
         }
+        _ if interrupted > 0 || stopped > 0 && failure.is_some_and(|execution| execution.workflow_id == "restart") => {
+            let error = failure.map(|execution| summarize_error(&execution.error));
+            let error = error.filter(|error| !error.is_empty());
+            let reason = error.unwrap_or_else(|| format!("{} failed to start or stop", share(interrupted + stopped)));
+            (HealthStatus::Failed, reason, failure)
+        }
         _ if unavailable > 0 => (
             HealthStatus::Failed,
             format!("the status check failed on {}", share(unavailable)),
@@ -145,6 +231,7 @@ fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
             active,
         ),
         None if started < total => (HealthStatus::NotInstalled, String::new(), None),
+        None if stopped > 0 => (HealthStatus::Stopped, share(stopped), None),
         None => (HealthStatus::Healthy, String::new(), None),
     };
     DeploymentHealth {

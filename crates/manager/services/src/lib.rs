@@ -62,6 +62,7 @@ mod summary;
 mod tenants;
 mod url_imports;
 mod users;
+mod webhooks;
 
 use std::path::PathBuf;
 use std::sync::Arc;

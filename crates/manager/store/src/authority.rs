@@ -7,7 +7,7 @@ use std::fmt::Display;
 
 use conclave_model::{
     AgentName, BlueprintId, DeploymentGroupId, DeploymentId, ExecutionGroupId, FilterId, NodeInstanceId, PluginId,
-    ProviderName, SecretKey, SiteName, SnapshotId, TenantName, Username,
+    ProviderName, SecretKey, SiteName, SnapshotId, TenantName, Username, WebhookName,
 };
 use conclave_types::ExecutionId;
 
@@ -102,6 +102,7 @@ object_ids! {
     SecretKey SECRETS,
     SiteName SITES,
     SnapshotId SNAPSHOTS,
+    WebhookName WEBHOOKS,
 }
 
 /// The ID of a filter, which is unique only among the filters for one kind of object.

@@ -19,16 +19,19 @@ pub enum EncryptedValueKind {
     IdentityProvider,
     /// The settings that an agent receives when it is set up.
     AgentSettings,
+    /// The URL and the credentials of a webhook.
+    WebhookReceiver,
 }
 
 impl EncryptedValueKind {
     /// All kinds.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::AgentSettings,
         Self::Value,
         Self::ProviderOptions,
         Self::ProviderConnection,
         Self::IdentityProvider,
+        Self::WebhookReceiver,
     ];
 
     /// Returns the table, the encrypted column, and the column that identifies the row within its tenant.
@@ -37,6 +40,7 @@ impl EncryptedValueKind {
             Self::Value => ("secrets", "value", "key"),
             Self::ProviderOptions => ("secrets", "provider_options", "key"),
             Self::ProviderConnection => ("secrets_providers", "connection", "name"),
+            Self::WebhookReceiver => ("webhooks", "receiver", "name"),
             Self::AgentSettings => ("agents", "settings", "name"),
             Self::IdentityProvider => ("identity_providers", "settings", "name"),
         }

@@ -2,6 +2,7 @@
 
 use conclave_runtime::Tasks;
 use jiff::Timestamp;
+use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls};
 use uuid::Uuid;
 
@@ -22,12 +23,19 @@ const COMMIT_SQL: &str = "
     UPDATE health.probes SET commits = commits + 1
     WHERE slot = coalesce((SELECT slot FROM health.probes LIMIT 1 FOR UPDATE SKIP LOCKED), 1)";
 
-/// It reads no table, so it also works while a session has locked them all.
+/// Commits, and moves the heartbeat to the time `$2` unless that is null.
+const HEARTBEAT_SQL: &str = "
+    WITH beat AS (UPDATE health.heartbeat SET node = $1, at = $2 WHERE $2::timestamptz IS NOT NULL)
+    UPDATE health.probes SET commits = commits + 1
+    WHERE slot = coalesce((SELECT slot FROM health.probes LIMIT 1 FOR UPDATE SKIP LOCKED), 1)";
+
+/// It reads no table, so it also works while a session has locked them all. A manager that waits for its turn to
+/// migrate the schema is not blocked.
 const FACTS_SQL: &str = "
     WITH blocked AS (
         SELECT pid FROM pg_stat_get_activity(NULL)
         WHERE wait_event_type = 'Lock' AND pg_get_userbyid(usesysid) = current_user
-            AND state_change < now() - interval '5 seconds')
+            AND state_change < now() - interval '5 seconds' AND query <> 'SELECT pg_advisory_lock($1)')
     SELECT (SELECT sum(pg_stat_get_db_numbackends(oid)) FROM pg_database)::int AS sessions,
         current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int AS max_sessions,
         (SELECT count(*) FROM blocked)::int AS blocked_sessions,
@@ -59,6 +67,13 @@ pub struct ActiveExecution {
     pub is_pending: bool,
     /// A number that changes with each new event or log line.
     pub progress: i64,
+}
+
+/// The last commit of the node that measures availability.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Heartbeat {
+    pub node: String,
+    pub at: Timestamp,
 }
 
 /// A connection for probes. Its methods have no timeout, and fail if the connection is lost.
@@ -94,6 +109,22 @@ impl ProbeSession {
     /// Commits a change as durably as a user's change, without changing [`Store::revision`].
     pub async fn commit(&self) -> Result<(), StoreError> {
         self.0.batch_execute(COMMIT_SQL).await.map_err(StoreError::from_read)
+    }
+
+    /// Returns the stored heartbeat, unless there has never been one.
+    pub async fn heartbeat(&self) -> Result<Option<Heartbeat>, StoreError> {
+        let sql = "SELECT node, at FROM health.heartbeat WHERE at IS NOT NULL";
+        let row = self.0.query_opt(sql, &[]).await.map_err(StoreError::from_read)?;
+        Ok(row.map(|row| from_row! { row => Heartbeat, node, at }))
+    }
+
+    /// Commits like [`Self::commit`], and stores a heartbeat if `at` is set.
+    pub async fn heartbeat_commit(&self, node: &str, at: Option<Timestamp>) -> Result<(), StoreError> {
+        let committed = self
+            .0
+            .query_typed(HEARTBEAT_SQL, &[(&node, Type::TEXT), (&at, Type::TIMESTAMPTZ)])
+            .await;
+        committed.map(drop).map_err(StoreError::from_read)
     }
 
     pub async fn facts(&self) -> Result<ServerFacts, StoreError> {

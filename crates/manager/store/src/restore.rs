@@ -261,6 +261,10 @@ async fn finish(transaction: &Transaction<'_>, job: &SnapshotJob, before: PreRes
     // Restored agents may be connected to another cluster, so their missing heartbeats must not trigger healing here.
     let restored = "UPDATE agents SET state = 'restored' WHERE state = 'started'";
     transaction.execute(restored, &[]).await.map_err(write)?;
+    // The health that the restored deployments turn out to have is no change for webhooks.
+    let health = "DELETE FROM health.deployments;
+        INSERT INTO health.deployments SELECT tenant_name, id, 'not_installed', 'not_installed', true FROM deployments";
+    transaction.batch_execute(health).await.map_err(write)?;
     // The tenant of the job's execution may not exist in the dump.
     let keep = "INSERT INTO executions SELECT e.* FROM (SELECT name FROM tenants
             ORDER BY name <> $1::jsonb ->> 'tenant_name', name <> 'default_tenant', name LIMIT 1) t

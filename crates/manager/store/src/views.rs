@@ -21,7 +21,7 @@ const VIEWS: &[(&str, &str)] = &definitions! {
     api_inter_deployment_dependencies api_log_bundles api_node_instances api_nodes api_operations api_plugins
     api_plugins_updates api_secrets api_secrets_providers api_sites api_snapshots api_switches api_tasks_graphs
     api_tenants api_tenants_with_data api_tokens api_user_groups api_user_groups_with_data api_users
-    api_users_with_data
+    api_users_with_data api_webhooks
 };
 
 /// Replaces the views whose definition has changed. A view's comment is the text that created it.

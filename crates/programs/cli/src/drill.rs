@@ -106,7 +106,13 @@ pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
     if is_local {
         runner.refuses_from = Severity::Error;
         let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
-        cluster.wait_healthy(1, Duration::from_secs(120)).await?;
+        let mut waiting = std::pin::pin!(cluster.wait_healthy(1, Duration::from_secs(120)));
+        if let Ok(result) = tokio::time::timeout(Duration::from_secs(2), &mut waiting).await {
+            result?;
+        } else {
+            eprintln!("waiting for the cluster to become healthy; `conclave cluster status` shows the causes …");
+            waiting.await?;
+        }
     }
     let plan = if command.plan.is_empty() {
         runner.default_plan().await?

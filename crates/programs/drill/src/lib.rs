@@ -17,6 +17,7 @@ mod workflows;
 pub use measure::Objectives;
 pub use plan::Step;
 pub use process_fault::{ProcessFault, run_process_fault};
+pub use protocol::is_drill_running;
 pub use runner::Runner;
 pub use schedule::DrillSchedule;
 pub use target::DrillTarget;

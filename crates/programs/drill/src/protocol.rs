@@ -46,6 +46,11 @@ impl Lock {
     }
 }
 
+/// Returns whether the current drill was running at this recent time.
+pub fn is_drill_running(state: &ClusterState, at: Timestamp) -> bool {
+    Lock::read(state).is_some_and(|lock| lock.is_held_at(at))
+}
+
 /// A request to inject a fault into the receiving node.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FaultRequest {

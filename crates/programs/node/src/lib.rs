@@ -25,6 +25,7 @@ mod messaging;
 mod monitors;
 mod operations;
 mod operator_store;
+mod outages;
 mod password_reset;
 mod plugin_source;
 mod preflight;

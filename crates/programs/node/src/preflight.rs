@@ -32,10 +32,10 @@ impl Preflight {
             let invalid = |reason| anyhow::anyhow!("workflows.hooks_file: {}: {reason}", file.display());
             conclave_executor::check_hooks_file(file).map_err(invalid)?;
         }
-        let webhooks = config.status_api.webhooks.iter().enumerate().map(|(index, webhook)| {
-            Webhook::load(&webhook.url, &webhook.secret_file, webhook.ca_file.as_deref())
-                .with_context(|| format!("status_api.webhooks[{index}]"))
-        });
+        let webhooks =
+            config.status_api.webhooks.iter().enumerate().map(|(index, webhook)| {
+                Webhook::load(webhook).with_context(|| format!("status_api.webhooks[{index}]"))
+            });
         let certificate = config
             .tls
             .as_ref()

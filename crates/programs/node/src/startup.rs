@@ -40,6 +40,7 @@ use crate::listeners::Listeners;
 use crate::load_shedding::LoadShedder;
 use crate::messaging::Messaging;
 use crate::monitors::Monitors;
+use crate::outages::OutageRecorder;
 use crate::preflight::Preflight;
 use crate::report::{HealthReporter, Memory, RESTART_TASK};
 use crate::request_metrics::RequestMetrics;
@@ -141,7 +142,7 @@ pub(crate) async fn start_node(
     let requests = RequestMetrics::register(&registry)?;
     let status_api = StatusApi::start(&consensus, registry.clone(), consul)?;
     let consul_options = ConsulApiOptions {
-        registry,
+        registry: registry.clone(),
         identity: identity.clone(),
         session_ttl_min: config.consul.session_ttl_min(),
     };
@@ -210,6 +211,15 @@ pub(crate) async fn start_node(
         secrets::renew_tokens_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
     );
     let failover_state = primary_changes::track(consensus.clone(), store.clone(), schema.clone(), services);
+    let outages = OutageRecorder {
+        node: config.node.name.clone(),
+        consensus: consensus.clone(),
+        store: store.clone(),
+        is_database_external: database.managed().is_none(),
+        write_pause: write_pause.clone(),
+        schema: schema.clone(),
+    };
+    outages.start(consul);
     let messages = Messaging::start(config, &identity, &store, &secrets, &schema, stores, services);
     let live = live_managers(&consensus, services);
     let brokers = if config.testing.database_only {
@@ -379,7 +389,7 @@ pub(crate) async fn start_node(
     );
     let authenticator = Authenticator::new(store.clone(), services, config.trusted_proxies.clone())
         .with_ldap(ldap.clone())
-        .with_bootstrap(schema);
+        .with_bootstrap(schema.clone());
     let file_server = conclave_fileserver::router(FileServer {
         files: files.clone(),
         store: store.clone(),
@@ -424,6 +434,7 @@ pub(crate) async fn start_node(
         shutdown: services.shutdown(),
     });
     state.services.start_cleanup(&state.tasks);
+    conclave_monitoring::start(&state.services, &schema, &registry, services)?;
     let rest = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));
     let local = |port| std::net::SocketAddr::new(config.loopback(), port);
     let influxdb = conclave_rest::influxdb_router(state.clone());

@@ -161,6 +161,13 @@ impl ClusterView for RaftView {
         self.authorities.pem().to_string()
     }
 
+    fn rest_url(&self) -> String {
+        let state = self.consensus.state().borrow().clone();
+        let node = state.nodes().get(&self.consensus.me());
+        let address = node.map(|node| conclave_net::host_port(&node.address, node.ports.rest));
+        format!("https://{}", address.unwrap_or_default())
+    }
+
     fn is_leader(&self) -> bool {
         self.consensus.leadership().borrow().is_leader
     }

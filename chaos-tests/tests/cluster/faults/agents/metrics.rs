@@ -41,17 +41,17 @@ fn curl_text(testbed: &Testbed, node: u8, url: &str, form: &[(&str, &str)], acce
     (status.parse().unwrap(), body.to_owned())
 }
 
-fn dashboard_queries(dashboard: &str, key: &str) -> Vec<String> {
-    let dashboard: Value = serde_json::from_slice(
-        &std::fs::read(package_dir().join(format!("../deploy/grafana/{dashboard}.json"))).unwrap(),
-    )
-    .unwrap();
-    dashboard["panels"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|panel| expect_string(&panel["targets"][0][key]))
-        .collect()
+/// Returns each query of a dashboard, and whether its panel has a text for an empty result.
+fn dashboard_queries(dashboard: &str, key: &str) -> Vec<(String, bool)> {
+    let file = std::fs::read(package_dir().join(format!("../deploy/grafana/{dashboard}.json"))).unwrap();
+    let dashboard: Value = serde_json::from_slice(&file).unwrap();
+    let mut queries = Vec::new();
+    for panel in dashboard["panels"].as_array().unwrap() {
+        let may_be_empty = panel["fieldConfig"]["defaults"]["noValue"].is_string();
+        let targets = panel["targets"].as_array().into_iter().flatten();
+        queries.extend(targets.map(|target| (expect_string(&target[key]), may_be_empty)));
+    }
+    queries
 }
 
 pub(super) async fn check_available_on_every_node(testbed: &Testbed) {
@@ -100,7 +100,7 @@ pub(super) async fn check_available_on_every_node(testbed: &Testbed) {
         let (_, csv) = curl_text(testbed, 1, &url, &[("q", query)], "application/csv");
         assert!(csv.lines().next() == Some(first_line) && csv.contains(part), "{csv}");
     }
-    for query in dashboard_queries("hosts", "query") {
+    for (query, _) in dashboard_queries("hosts", "query") {
         let query = query
             .replace("$timeFilter", "time > now() - 5m")
             .replace("$__interval", "10s")
@@ -241,7 +241,7 @@ pub(super) async fn check_manager_metrics(testbed: &Testbed) {
     );
     let now = conclave_runtime::clock::now().as_second();
     let (start, end) = ((now - 900).to_string(), (now + 900).to_string());
-    for query in dashboard_queries("managers", "expr") {
+    for (query, may_be_empty) in dashboard_queries("managers", "expr") {
         let query = query.replace("$__rate_interval", "80s");
         let form = [
             ("query", query.as_str()),
@@ -256,7 +256,7 @@ pub(super) async fn check_manager_metrics(testbed: &Testbed) {
             &form,
         );
         assert!(
-            status == 200 && response["data"]["result"][0]["values"][0][1].is_string(),
+            status == 200 && (may_be_empty || response["data"]["result"][0]["values"][0][1].is_string()),
             "{query}: {response}"
         );
     }

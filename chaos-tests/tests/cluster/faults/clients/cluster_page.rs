@@ -109,6 +109,10 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
     browser.resize(1280, 1060);
     browser.evaluate("scrollTo(0, 0);", "");
     browser.screenshot("cluster");
+    browser.click("#outages summary");
+    browser.wait_for_text("#outages", "Failover, node");
+    browser.evaluate("document.querySelector('#availability').scrollIntoView()", "");
+    browser.screenshot("availability");
 
     let active = 1;
     test.conclave(active, &["cluster", "set-active", "node1"]).unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use conclave_chaos_tests::hosts::on_three_hosts;
 use conclave_chaos_tests::{TestCluster, call, database_only, wait_for};
 use conclave_runtime::process::{Process, Signal, find};
+use conclave_status::{Availability, DrillReport};
 use serde_json::{Value, json};
 
 use crate::faults::status::contract::assert_matches_schema;
@@ -54,6 +55,50 @@ fn the_default_drill_injects_every_fault() {
         "kill:standby",
     ];
     check_drill(&[], &steps);
+}
+
+/// Compares the recorded outages with the pauses that the drill's client has measured.
+async fn assert_outages_match_the_client(test: &TestCluster, report: &Value) {
+    let report: DrillReport = serde_json::from_value(report.clone()).unwrap();
+    let path = format!("/v1/cluster/availability?from={}", report.started_at);
+    let record: Availability = serde_json::from_value(test.consul(2).json(&path).await.unwrap()).unwrap();
+    let at = |seconds: f64| report.started_at + jiff::SignedDuration::from_secs_f64(seconds);
+    let ends = report
+        .steps
+        .iter()
+        .skip(1)
+        .map(|step| step.start_seconds - 0.3)
+        .chain([report.duration_seconds]);
+    for (step, end) in report.steps.iter().zip(ends) {
+        let outages = record
+            .outages
+            .iter()
+            .filter(|outage| (at(step.start_seconds)..at(end)).contains(&outage.end));
+        let longest = outages.max_by(|one, other| one.seconds.total_cmp(&other.seconds));
+        eprintln!(
+            "{}: the client measured {} s, and the cluster {longest:?}",
+            step.step, step.pause_seconds
+        );
+        assert!(
+            longest.is_some() || step.primary_before == step.primary_after,
+            "{}: {record:?}",
+            step.step
+        );
+        // Both measure the same pause, so a slow machine lengthens both. A shorter stall than 1 s is not recorded.
+        let difference = longest.map_or(0.0, |outage| outage.seconds) - step.pause_seconds;
+        assert!(
+            difference.abs() < 1.5 + step.pause_seconds / 2.0,
+            "{}: {record:?}",
+            step.step
+        );
+    }
+    let mut changes = record
+        .outages
+        .iter()
+        .filter(|outage| outage.primary_before != outage.primary_after);
+    assert!(changes.all(|outage| outage.drill && outage.planned), "{record:?}");
+    let (_, metrics) = test.consul(2).get("/metrics").await.unwrap();
+    assert!(metrics.contains("\nconclave_drill_passed 1\n"), "{metrics}");
 }
 
 fn check_drill(plan: &[&str], expected_steps: &[&str]) {
@@ -109,6 +154,7 @@ fn check_drill(plan: &[&str], expected_steps: &[&str]) {
             );
         }
 
+        assert_outages_match_the_client(test, &report).await;
         assert_eq!(test.consul(2).json("/v1/cluster/drills/1").await.unwrap(), report);
         assert_eq!(
             test.consul(3).get("/v1/cluster/drills/1/report.html").await.unwrap().1,

@@ -1,13 +1,9 @@
 //! The status API as a contract: its schema, CORS, the durable history and webhooks.
 
-use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use conclave_chaos_tests::webhook_receiver::Receiver;
 use conclave_chaos_tests::{TestCluster, database_only, wait_for};
 use serde_json::{Value, json};
 
@@ -33,69 +29,12 @@ pub(crate) async fn assert_matches_schema(test: &TestCluster, number: u8, templa
     }
 }
 
-/// The headers and the body of a webhook request.
-type Delivery = (BTreeMap<String, String>, String);
-
-/// A webhook receiver that can be made to fail.
-#[derive(Default)]
-struct Receiver {
-    accepted: Mutex<Vec<Delivery>>,
-    is_failing: AtomicBool,
-}
-
-impl Receiver {
-    fn serve(&self, stream: &std::net::TcpStream) -> std::io::Result<()> {
-        let mut reader = BufReader::new(stream);
-        let lines = reader
-            .by_ref()
-            .lines()
-            .map_while(Result::ok)
-            .take_while(|line| !line.is_empty());
-        let header = |line: String| {
-            line.split_once(": ")
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        };
-        let headers: BTreeMap<String, String> = lines.filter_map(header).collect();
-        let mut body = vec![
-            0;
-            headers
-                .get("content-length")
-                .ok_or(std::io::ErrorKind::UnexpectedEof)?
-                .parse()
-                .unwrap()
-        ];
-        reader.read_exact(&mut body)?;
-        let is_failing = self.is_failing.load(Ordering::Relaxed);
-        if !is_failing {
-            self.accepted
-                .lock()
-                .unwrap()
-                .push((headers, String::from_utf8(body).unwrap()));
-        }
-        let code = if is_failing { 500 } else { 204 };
-        write!(
-            reader.get_mut(),
-            "HTTP/1.1 {code} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
-        )
-    }
-
-    fn event_ids(&self) -> Vec<u64> {
-        let id = |(_, body): &Delivery| serde_json::from_str::<Value>(body).unwrap()["id"].as_u64().unwrap();
-        self.accepted.lock().unwrap().iter().map(id).collect()
-    }
-}
-
-fn assert_signed((headers, body): &Delivery) {
-    let signed = format!("{}.{}.{body}", headers["webhook-id"], headers["webhook-timestamp"]);
-    let script = r#"printf %s "$1" | openssl dgst -sha256 -hmac "$2" -binary | base64"#;
-    let output = Command::new("sh")
-        .args(["-c", script, "sh", &signed, SECRET])
-        .output()
-        .unwrap();
-    assert_eq!(
-        headers["webhook-signature"],
-        format!("v1,{}", String::from_utf8_lossy(&output.stdout).trim())
-    );
+fn event_ids(receiver: &Receiver) -> Vec<u64> {
+    receiver
+        .accepted()
+        .iter()
+        .map(|delivery| delivery.json()["id"].as_u64().unwrap())
+        .collect()
 }
 
 fn allowed_origin(test: &TestCluster, path: &str, origin: &str) -> String {
@@ -129,23 +68,16 @@ async fn wait_for_event(test: &TestCluster, number: u8, after: u64, field: &str,
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_and_webhooks_survive_the_loss_of_the_leader() {
-    let (listener, receiver) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Receiver::default()));
+    let receiver = Receiver::start();
+    let chat = Receiver::start();
     let secret_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret_file, format!("{SECRET}\n")).unwrap();
-    let webhook =
-        json!({"url": format!("http://{}/token", listener.local_addr().unwrap()), "secret_file": secret_file.path()});
-    let serving = Arc::clone(&receiver);
-    // A killed leader may leave a request unfinished.
-    std::thread::spawn(move || {
-        listener
-            .incoming()
-            .flatten()
-            .for_each(|stream| drop(serving.serve(&stream)))
-    });
+    let webhook = json!({"url": receiver.url("token"), "secret_file": secret_file.path()});
+    let chat_webhook = json!({"url": chat.url(""), "format": "slack", "authorization_file": secret_file.path()});
     let mut config = database_only();
     config.insert(
         "status_api".into(),
-        json!({"allowed_origins": [ORIGIN], "webhooks": [webhook]}),
+        json!({"allowed_origins": [ORIGIN], "webhooks": [webhook, chat_webhook]}),
     );
     let test = TestCluster::three_with(config).await;
 
@@ -163,7 +95,7 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     let leader = test.leader(1).await.unwrap();
     let (witness, last) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let seen = wait_for_event(&test, leader, 0, "text", "node3 joined the cluster").await;
-    receiver.is_failing.store(true, Ordering::Relaxed);
+    receiver.respond_with(500);
     test.cluster.kill(leader);
     let expected = [
         r#""kind":"leader_elected""#,
@@ -207,7 +139,8 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     for number in [witness, last] {
         test.cluster.kill(number);
     }
-    receiver.is_failing.store(false, Ordering::Relaxed);
+    let all_down = conclave_runtime::clock::now();
+    receiver.respond_with(204);
     for number in 1..=3 {
         wait_for("a killed manager to exit", TIMEOUT, || async {
             test.cluster.manager(number).is_none().then_some(())
@@ -219,14 +152,40 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     let up = wait_for_event(&test, leader, seen, "kind", "node_up").await;
     assert!(history(&test, leader).await.starts_with(&before));
     wait_for("the delivery of the missed events", TIMEOUT, || async {
-        receiver.event_ids().contains(&up).then_some(())
+        event_ids(&receiver).contains(&up).then_some(())
     })
     .await;
-    let mut ids = receiver.event_ids();
+    let mut ids = event_ids(&receiver);
     ids.dedup();
     assert!(
         ids[0] <= seen + 1 && ids.windows(2).all(|pair| pair[1] == pair[0] + 1),
         "{ids:?}"
     );
-    receiver.accepted.lock().unwrap().iter().for_each(assert_signed);
+    for delivery in receiver.accepted() {
+        delivery.assert_signed(SECRET);
+    }
+    let message = chat.wait_for(&format!("node{leader} is down")).await;
+    assert!(
+        message.json()["text"].as_str().unwrap().starts_with("```"),
+        "{message:?}"
+    );
+    assert_eq!(message.headers["authorization"], SECRET);
+
+    // The time in which no node ran is an outage.
+    let outage = wait_for("the outage", TIMEOUT, || async {
+        let record = consul.json("/v1/cluster/availability").await?;
+        record["outages"]
+            .as_array()?
+            .iter()
+            .rfind(|outage| outage["cause"] == "nodes_down")
+            .cloned()
+    })
+    .await;
+    let time = |field: &str| outage[field].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
+    let tolerance = jiff::SignedDuration::from_millis(250);
+    assert!(
+        time("start") <= all_down + tolerance && time("end") > all_down && outage["planned"] == false,
+        "{outage}"
+    );
+    assert_matches_schema(&test, leader, "/v1/cluster/availability", "/v1/cluster/availability").await;
 }

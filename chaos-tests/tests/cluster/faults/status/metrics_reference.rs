@@ -29,6 +29,9 @@ async fn table(test: &TestCluster) -> Option<String> {
         "conclave_postgres_lag_bytes",
         "conclave_replication_lag_bytes",
         "conclave_backup_verification_passed",
+        "conclave_availability_ratio",
+        "conclave_executions_queued",
+        "conclave_drill_passed",
     ];
     let is_complete = late.iter().all(|name| rows.contains_key(*name));
     is_complete.then(|| rows.into_values().collect())
@@ -43,6 +46,13 @@ async fn metrics_reference_is_up_to_date() {
         backups.section(json!({"schedule": "0 0 29 2 *", "verify_schedule": "0 0 29 2 *"})),
     );
     let test = TestCluster::three_with(config).await;
+    let mut drill = test.cluster.command(1);
+    drill.args(["drill", "--yes", "--max-pause", "60", "switchover:standby", "--config"]);
+    drill.arg(test.cluster.layout().node(1).config_file());
+    // A drill is refused until the first backup exists.
+    let run_drill = std::cell::RefCell::new(drill);
+    let has_passed = || async { run_drill.borrow_mut().output().unwrap().status.success().then_some(()) };
+    wait_for("a drill", Duration::from_secs(120), has_passed).await;
     let table = wait_for("the metrics of all nodes", Duration::from_secs(120), || table(&test)).await;
     let path = package_dir().join("../docs/reference/prometheus.md");
     let page = std::fs::read_to_string(&path).unwrap();

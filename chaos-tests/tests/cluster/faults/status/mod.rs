@@ -1,6 +1,7 @@
 //! The status API, metrics and alerts during faults.
 
 mod alerts;
+mod availability;
 pub(crate) mod contract;
 mod liveness;
 mod metrics_reference;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_model::Execution;
 use http::Method;
 use maud::{Markup, html};
 use serde_json::json;
@@ -35,20 +36,57 @@ pub(super) fn confirm_button(
     warning: &str,
     request: ApiRequest,
 ) -> Markup {
-    let id = format!("sure-{}-{}", encode(caption), encode(target));
-    html! {
-        button.danger type="button" popovertarget=(id) { (caption) }
-        form.sure id=(id) popover method="post" {
+    let confirmation = Confirmation {
+        caption,
+        action: caption,
+        url: None,
+        target,
+        name,
+        warning,
+        request,
+    };
+    html! { (confirmation.button()) (confirmation.dialog(visitor)) }
+}
+
+/// A destructive action. Its dialog says what is lost, and makes the user type `name`.
+pub(super) struct Confirmation<'a> {
+    caption: &'a str,
+    /// The values of the fields `action` and `of`.
+    action: &'a str,
+    target: &'a str,
+    /// The page that receives the form, if that is not the current one.
+    url: Option<String>,
+    name: &'a str,
+    warning: &'a str,
+    request: ApiRequest,
+}
+
+impl Confirmation<'_> {
+    fn id(&self) -> String {
+        format!("sure-{}-{}", encode(self.caption), encode(self.target))
+    }
+
+    pub(super) fn button(&self) -> Markup {
+        html! { button.danger type="button" popovertarget=(self.id()) { (self.caption) } }
+    }
+
+    /// The dialog must not be inside a menu, which closes.
+    pub(super) fn dialog(&self, visitor: &Visitor) -> Markup {
+        let Self { caption, name, .. } = self;
+        html! { form.sure id=(self.id()) popover method="post" action=[&self.url] {
             h2 { (caption) " " (name) "?" }
-            p { (warning) }
-            input type="hidden" name="of" value=(target);
-            label.field { "Type " (name) " to confirm" input required autofocus autocomplete="off" pattern=(name.escape_unicode()); }
-            div.row {
-                button.main.danger name="action" value=(caption) { (caption) }
-                button type="button" popovertarget=(id) popovertargetaction="hide" { "Cancel" }
+            p { (self.warning) }
+            input type="hidden" name="of" value=(self.target);
+            label.field {
+                "Type " (name) " to confirm"
+                input required autofocus autocomplete="off" pattern=(name.escape_unicode());
             }
-            (render_commands(visitor, &[request]))
-        }
+            div.row {
+                button.main.danger name="action" value=(self.action) { (caption) }
+                button type="button" popovertarget=(self.id()) popovertargetaction="hide" { "Cancel" }
+            }
+            (render_commands(visitor, std::slice::from_ref(&self.request)))
+        } }
     }
 }
 
@@ -61,24 +99,41 @@ fn delete_request(visitor: &Visitor, kind: &str, is_forced: bool) -> ApiRequest 
 }
 
 /// Renders the button for [`delete`].
-pub(super) fn delete_button(visitor: &Visitor, kind: &str, warning: &str, is_forced: bool) -> Markup {
-    let (caption, target) = if is_forced {
-        ("Force delete", "force")
-    } else {
-        ("Delete", "")
-    };
+pub(super) fn delete_button(visitor: &Visitor, kind: &str, warning: &str) -> Markup {
     confirm_button(
         visitor,
-        caption,
-        target,
+        "Delete",
+        "",
         &visitor.id,
         warning,
-        delete_request(visitor, kind, is_forced),
+        delete_request(visitor, kind, false),
     )
+}
+
+/// Returns the action that deletes a deployment without uninstalling it.
+pub(super) fn force_delete<'a>(visitor: &'a Visitor, warning: &'a str) -> Confirmation<'a> {
+    let request = delete_request(visitor, "deployments", true);
+    let caption = "Force delete";
+    Confirmation {
+        caption,
+        action: caption,
+        target: "force",
+        url: None,
+        name: &visitor.id,
+        warning,
+        request,
+    }
 }
 
 /// Deletes the blueprint or deployment that the page shows.
 pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str, fields: FormData) -> Response {
+    if !["Delete", "Force delete"].contains(&fields.get("action")) {
+        return error_response(
+            &visitor,
+            &ApiError::new(http::StatusCode::BAD_REQUEST, "Unknown action."),
+        )
+        .await;
+    }
     let result = visitor
         .api
         .execute(delete_request(&visitor, kind, fields.get("of") == "force"))
@@ -86,18 +141,38 @@ pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str, fields: FormData) 
     redirect_or_error(&visitor, result.map(|()| visitor.page_url(&format!("/{kind}")))).await
 }
 
-/// Renders a button that resumes an execution from any page.
-pub(super) fn resume_button(
-    visitor: &Visitor,
-    execution: conclave_model::ExecutionId,
-    caption: &str,
-    is_main: bool,
-) -> Markup {
-    html! {
-        form method="post" action=(visitor.resource_url("executions", &execution.to_string())) {
+/// Renders a button that resumes an execution from any page. One that deletes instances needs a confirmation.
+pub(super) fn resume_button(visitor: &Visitor, execution: &Execution, is_main: bool) -> Markup {
+    let id = execution.id.to_string();
+    let url = visitor.resource_url("executions", &id);
+    let caption = format!("Resume {}", execution.workflow_id);
+    let Some(deployment) = execution
+        .deployment_id
+        .as_ref()
+        .filter(|_| deletes_instances(execution))
+    else {
+        return html! { form method="post" action=(url) {
             button.main[is_main] name="action" value="resume" { (caption) }
-        }
-    }
+        } };
+    };
+    let confirmation = Confirmation {
+        caption: &caption,
+        action: "resume",
+        target: &id,
+        url: Some(url),
+        name: deployment,
+        warning: "The workflow continues to delete instances of this deployment, with their data.",
+        request: (
+            Method::POST,
+            resource_path("executions", &id),
+            json!({"action": "resume"}),
+        ),
+    };
+    html! { (confirmation.button()) (confirmation.dialog(visitor)) }
+}
+
+fn deletes_instances(execution: &Execution) -> bool {
+    !execution.is_dry_run && super::loss::is_destructive(&execution.workflow_id, &execution.parameters)
 }
 
 /// Cancels or resumes an execution.

@@ -60,7 +60,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             div.row {
                 @if is_usable && permissions.allows("deployment_create") { a.button.main href={(url) "/deploy"} { "Create deployment" } }
                 @if is_usable && permissions.allows("blueprint_download") { a.button href={(url) "/archive"} download { "Download" } }
-                @if permissions.allows("blueprint_delete") { (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted.", false)) }
+                @if permissions.allows("blueprint_delete") {
+                    (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted."))
+                }
             }
         }
         @if is_usable {

@@ -5,18 +5,20 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use conclave_model::{ExecutionGroup, HealthReport, Workflow};
-use http::Method;
+use http::{Method, StatusCode};
 use maud::html;
 use serde_json::json;
 
 use super::actions::redirect_or_error;
-use super::commands::render_commands;
+use super::commands::{is_derivation, render_form_commands};
 use super::deployments;
+use super::loss::is_destructive;
 use crate::api::{ApiError, ApiRequest, total};
-use crate::components::confirmation_field;
+use crate::components::{confirmation_field, is_confirmed, loss_confirmation};
 use crate::form_data::FormData;
 use crate::formatting::{format_number, pluralize};
 use crate::layout::{Page, Tab};
+use crate::live::{error_response, page_response};
 use crate::visitor::Visitor;
 
 /// Prefix of the field names that hold deployment IDs. The ID is in the name because a live update replaces field names
@@ -58,15 +60,19 @@ fn selection(fields: &[(String, String)]) -> Vec<&str> {
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let selected = selection(&visitor.query);
+    Ok(render(&visitor, selection(&visitor.query), "").await?.0)
+}
+
+/// Returns the form with this workflow selected, and what the workflow deletes.
+async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Result<(Page, Option<String>), ApiError> {
     if selected.is_empty() && visitor.param("all").is_empty() {
         let main = html! {
             (visitor.breadcrumbs("deployments", None))
             div.head { div { h1 { "Run workflow" } p.dim { "No deployments are selected. Select some in the list first." } } }
         };
-        return Ok(Page::new("Run workflow", Tab::Deployments, main));
+        return Ok((Page::new("Run workflow", Tab::Deployments, main), None));
     }
-    let mut query = deployments::list_query(&visitor);
+    let mut query = deployments::list_query(visitor);
     query.extend([
         ("_search", visitor.param("search")),
         ("tenant_name", &visitor.tenant),
@@ -99,7 +105,18 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .map(Workflows::without_required_parameters)
         .reduce(|all, next| &all & &next)
         .unwrap_or_default();
-    let instances = found.iter().map(|health| health.deployment.instances.total).sum();
+    let instances: usize = found.iter().map(|health| health.deployment.instances.total).sum();
+    let absent: usize = found.iter().map(|health| health.deployment.instances.absent).sum();
+    let count = found.len().to_string();
+    let loss = is_destructive(workflow, &json!({})).then(|| {
+        let existing = pluralize(instances - absent, "instance");
+        format!(
+            "{existing} of {}, with their data",
+            pluralize(found.len(), "deployment")
+        )
+    });
+    let ids: Vec<&str> = found.iter().map(|health| health.deployment.id.as_str()).collect();
+    let current_request = (!workflow.is_empty()).then(|| request(workflow, &ids));
     let main = html! {
         (visitor.breadcrumbs("deployments", None))
         div.head { div {
@@ -110,24 +127,36 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             }
         } }
         div.stack {
-            (deployments::render_links(&visitor, found))
+            (deployments::render_links(visitor, found))
             form.form method="post" {
                 div.field {
                     label for="workflow" { "Workflow" }
-                    select #workflow name="workflow" required { option value="" { "Select a workflow" } @for name in workflows { option { (name) } } }
+                    select #workflow name="workflow" required {
+                        option value="" { "Select a workflow" }
+                        @for name in workflows { option selected[name == workflow] { (name) } }
+                    }
                 }
-                (confirmation_field(&found.len().to_string()))
+                (loss_confirmation(loss.as_deref(), &count))
+                div #count data-derived { @if loss.is_none() { (confirmation_field(&count)) } }
                 div.row { button.main { "Run on " (pluralize(found.len(), "deployment")) } a.button href=(visitor.page_url("/deployments")) { "Cancel" } }
-                (render_commands(&visitor, &[request("WORKFLOW", &["DEPLOYMENT"])]))
+                (render_form_commands(visitor, current_request.as_slice()))
                 @for health in found { input type="hidden" name={(SELECTION_PREFIX) (health.deployment.id)}; }
             }
         }
     };
-    Ok(Page::new("Run workflow", Tab::Deployments, main))
+    Ok((Page::new("Run workflow", Tab::Deployments, main), loss))
 }
 
 /// Starts the workflow on the deployments that the page listed, and redirects to their executions.
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let (page, loss) = match render(&visitor, selection(&fields.0), fields.get("workflow")).await {
+        Ok(rendered) => rendered,
+        Err(error) => return error_response(&visitor, &error).await,
+    };
+    let count = selection(&fields.0).len().to_string();
+    if is_derivation(&fields) || loss.is_some_and(|loss| !is_confirmed(&fields, &loss, &count)) {
+        return page_response(&visitor, StatusCode::OK, page).await;
+    }
     let group = visitor
         .api
         .send::<ExecutionGroup>(request(fields.get("workflow"), &selection(&fields.0)))

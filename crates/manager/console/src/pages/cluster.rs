@@ -7,11 +7,12 @@ use conclave_runtime::clock;
 use conclave_status::{CauseCode, ClusterStatus, ComponentHealth, Health, NodeReport, NodeStatus};
 use maud::{Markup, html};
 
-use super::{charts, cluster_actions, failover_history};
+use super::{availability, charts, cluster_actions, failover_history};
 use crate::api::ApiError;
-use crate::components::status_line;
-use crate::formatting::{capitalize, format_bytes, format_duration, pluralize, render_time};
+use crate::components::{render_with_code, status_line};
+use crate::formatting::{capitalize, format_bytes, format_duration, pluralize, render_time, truncate};
 use crate::layout::{Page, Tab};
+use crate::runbook;
 use crate::status_icons::{StatusIcon, node_status};
 use crate::visitor::Visitor;
 
@@ -59,17 +60,28 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let is_restarting = restart
         .as_ref()
         .is_some_and(|restart| restart.status == RestartStatus::Running);
+    let record = availability::load(&visitor).await?;
+    let last_switchover = switches
+        .iter()
+        .flat_map(|list| &list.items)
+        .find(|switch| switch.is_planned);
+    let last_pause = last_switchover.map(|switch| failover_history::format_pause(switch, &record.outages));
     let buttons = |node: &NodeStatus, is_active: bool| {
         let (is_up, is_drained) = (node.report.is_some(), is_drained(node));
         html! {
             @if may("cluster_config_update") && is_up && !is_active && !is_drained {
-                (cluster_actions::switchover_button(&node.name, switches.iter().flat_map(|list| &list.items).find(|switch| switch.is_planned)))
+                (cluster_actions::switchover_button(&node.name, last_pause.as_deref()))
             }
             @if may("cluster_node_config_update") && is_up && status.nodes.len() > 1 { (cluster_actions::drain_button(&node.name, is_drained)) }
-            @if may("cluster_node_remove") && !is_active { (cluster_actions::remove_node_button(&visitor, &node.name)) }
+            @if may("cluster_node_remove") && !is_active {
+                @if is_up && status.failure_tolerance == 0 {
+                    button disabled title="The cluster needs this node to accept writes or to fail over" { "Remove" }
+                } @else { (cluster_actions::remove_node_button(&visitor, &node.name)) }
+            }
         }
     };
-    let records = failover_history::render_records(&visitor, switches.as_ref(), may("snapshot_list")).await?;
+    let records =
+        failover_history::render_records(&visitor, &status, &record, switches.as_ref(), may("snapshot_list")).await?;
     let main = html! {
         div.head {
             div {
@@ -125,9 +137,23 @@ pub(crate) fn render_status(status: &ClusterStatus) -> Markup {
     let verb = if down.len() == 1 { " is down" } else { " are down" };
     status_line(
         icon,
-        html! { (headline) @if !down.is_empty() { ": " (down.join(", ")) (verb) } "." },
+        html! {
+            (headline)
+            @if !down.is_empty() { ": " (down.join(", ")) (verb) }
+            @else if let Some(cause) = status.causes.first().filter(|_| status.status != Health::Healthy) {
+                ": " (cause.what) ", " (truncate(&short_cause(&cause.why).replace('`', ""), 80))
+            }
+            "."
+        },
         tolerance,
     )
+}
+
+/// Returns the first message of a chain of errors.
+fn short_cause(cause: &str) -> &str {
+    let is_outside_code = |(index, _): &(usize, &str)| cause[..*index].matches('`').count().is_multiple_of(2);
+    let end = cause.match_indices(": ").find(is_outside_code);
+    end.map_or(cause, |(index, _)| &cause[..index])
 }
 
 /// Renders each problem with its remedy.
@@ -137,9 +163,17 @@ pub(crate) fn render_causes(status: &ClusterStatus) -> Markup {
         ul.todo { @for cause in &status.causes {
             @let is_down = status.nodes.iter().any(|node| node.name == cause.what && node.report.is_none());
             li {
-                h3 { @if is_down { (cause.what) " is down" } @else { (cause.what) ": " (cause.why) } }
-                p { (cause.remedy) }
-                p.dim.small { code { (cause.runbook) } @if let Some(since) = cause.since { " · Since " (render_time(since)) } }
+                h3 {
+                    (cause.what) @if is_down { " is down" } @else { ": " (render_with_code(short_cause(&cause.why))) }
+                }
+                p { (render_with_code(&cause.remedy)) }
+                @if is_down || short_cause(&cause.why) != cause.why {
+                    details.fold { summary { "Details" } p { (render_with_code(&cause.why)) } }
+                }
+                p.dim.small {
+                    a href=(runbook::url(cause.code)) { "Runbook: " (cause.code.as_str()) }
+                    @if let Some(since) = cause.since { " · Since " (render_time(since)) }
+                }
             }
         } }
     } } }
@@ -243,6 +277,8 @@ fn render_component(status: &ClusterStatus, report: &NodeReport, name: &str, com
     match summary {
         Some(summary) => html! { (summary) },
         None if component.healthy => html! { "OK" },
-        None => html! { span.retry { (component.cause.as_deref().unwrap_or_default()) } },
+        None => {
+            html! { span.retry { (render_with_code(short_cause(component.cause.as_deref().unwrap_or_default()))) } }
+        }
     }
 }

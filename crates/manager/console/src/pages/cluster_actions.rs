@@ -3,13 +3,11 @@
 use std::sync::Arc;
 
 use axum::response::Response;
-use conclave_model::Switch;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::json;
 
 use super::actions::{confirm_button, redirect_or_error};
-use super::failover_history::format_pause;
 use crate::api::{ApiError, ApiRequest, resource_path};
 use crate::components::copy_button;
 use crate::form_data::FormData;
@@ -56,9 +54,12 @@ fn dialog_button(id: &str, action: &str, node: &str, explanation: &Markup, comma
 }
 
 /// The script highlights the current step.
-pub(super) fn switchover_button(node: &str, last: Option<&Switch>) -> Markup {
+pub(super) fn switchover_button(node: &str, last: Option<&str>) -> Markup {
     let explanation = html! {
-        p { "Writes will pause briefly" @if let Some(last) = last { " (last switchover: " (format_pause(last)) ")" } ". No data is lost, and running executions continue." }
+        p {
+            "Writes will pause briefly" @if let Some(last) = last { " (last switchover: " (last) ")" }
+            ". No data is lost, and running executions continue."
+        }
         ol.steps { li { "Stop writes and wait for " (node) " to catch up" } li { "Promote " (node) " to primary and reconnect the standbys" } }
     };
     dialog_button(

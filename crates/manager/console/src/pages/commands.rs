@@ -2,18 +2,22 @@
 
 use maud::{Markup, html};
 use percent_encoding::percent_decode_str;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::api::ApiRequest;
 use crate::components::copy_button;
+use crate::form_data::FormData;
 use crate::visitor::Visitor;
 
+const DERIVE: &str = "derive";
+
 /// Request patterns and their `cfy` commands. The first match wins. `*` is a path segment, `key=value` is a condition
-/// on the body, and `$key` is a body field.
+/// on the body, and `$key` is a body field. `-OPTION=key` is an option that is present only if that field is set.
 const CFY_COMMANDS: &[(&str, &str)] = &[
     (
         "POST /executions",
-        "executions start $workflow_id -d $deployment_id -p $parameters",
+        "executions start $workflow_id -d $deployment_id -p=parameters --dry-run=dry_run --queue=queue --force=force \
+         --schedule=scheduled_time",
     ),
     ("PATCH /secrets/*", "secrets update * -s $value"),
     ("POST /users/*", "users set-password * -p $password"),
@@ -28,13 +32,12 @@ const CFY_COMMANDS: &[(&str, &str)] = &[
         "tenants remove-user-group $group_name -t $tenant_name",
     ),
     ("DELETE /deployments/* force=true", "deployments delete * --force"),
-    ("POST /executions", "executions start $workflow_id -d $deployment_id"),
     ("POST /executions/* action=force-cancel", "executions cancel * --force"),
     ("POST /executions/* action=kill", "executions cancel * --kill"),
     ("POST /executions/*", "executions $action *"),
     (
         "PUT /deployments/*",
-        "deployments create * -b $blueprint_id -i inputs.yaml",
+        "deployments create * -b $blueprint_id -i=inputs -n=display_name",
     ),
     ("GET /secrets/*", "secrets get *"),
     ("PUT /secrets/*", "secrets create * -s $value"),
@@ -84,10 +87,31 @@ const CFY_COMMANDS: &[(&str, &str)] = &[
     ("POST /tenants/*", "tenants create *"),
     (
         "POST /deployment-updates/*/update/initiate",
-        "deployments update * -b $blueprint_id -i $inputs",
+        "deployments update * -b $blueprint_id -i=inputs -r=reinstall_list --skip-install=skip_install \
+         --skip-uninstall=skip_uninstall --skip-reinstall=skip_reinstall --force-reinstall=force_reinstall \
+         --skip-drift-check=skip_drift_check --skip-heal=skip_heal --install-first=install_first \
+         --ignore-failure=ignore_failure --force=force --dont-update-plugins=!update_plugins",
     ),
     ("DELETE /*/*", "* delete *"),
 ];
+
+/// The commands that act in a tenant.
+const IN_TENANT: [&str; 6] = ["blueprints", "deployments", "executions", "plugins", "secrets", "sites"];
+
+/// Returns the words for an option whose value is a field of the body. `!key` negates a boolean field.
+fn option_words(option: &str, key: &str, body: &Value) -> Vec<String> {
+    let with_value = |value: &Value| {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        [option.to_owned(), shell_quote(&text)]
+    };
+    match &body[key.trim_start_matches('!')] {
+        Value::Bool(is_set) if *is_set != key.starts_with('!') => vec![option.to_owned()],
+        Value::Null | Value::Bool(_) => Vec::new(),
+        Value::Array(items) => items.iter().flat_map(with_value).collect(),
+        value if *value == "" || value.as_object().is_some_and(Map::is_empty) => Vec::new(),
+        value => with_value(value).into(),
+    }
+}
 
 /// Quotes a string as a single shell word.
 fn shell_quote(text: &str) -> String {
@@ -99,8 +123,12 @@ fn shell_quote(text: &str) -> String {
     }
 }
 
-fn cfy((method, address, body): &ApiRequest) -> Option<String> {
+fn cfy(tenant: &str, (method, address, body): &ApiRequest) -> Option<String> {
     let (path, query) = address.split_once('?').unwrap_or((address, ""));
+    // Cloudify has no webhooks.
+    if path.starts_with("/webhooks/") {
+        return None;
+    }
     let query: Vec<(String, String)> = serde_urlencoded::from_str(query).ok()?;
     let field = |name: &str| match &body[name] {
         Value::Null => query
@@ -123,15 +151,22 @@ fn cfy((method, address, body): &ApiRequest) -> Option<String> {
         let mut names = parts
             .filter(|(part, _)| *part == "*")
             .map(|(_, name)| percent_decode_str(name).decode_utf8_lossy());
-        let words = command.split(' ').map(|word| match word.strip_prefix('$') {
-            Some(name) => field(name).map(|value| shell_quote(&value)),
-            None if word == "*" => names.next().map(|name| shell_quote(&name)),
-            None => Some(word.to_owned()),
-        });
-        Some(format!(
-            "cfy {}",
-            is_match.then_some(words)?.collect::<Option<Vec<_>>>()?.join(" ")
-        ))
+        if !is_match {
+            return None;
+        }
+        let mut words = Vec::new();
+        for word in command.split(' ') {
+            match (word.strip_prefix('$'), word.split_once('=')) {
+                (Some(name), _) => words.push(shell_quote(&field(name)?)),
+                (_, Some((option, key))) => words.extend(option_words(option, key, body)),
+                _ if word == "*" => words.push(shell_quote(&names.next()?)),
+                _ => words.push(word.to_owned()),
+            }
+        }
+        if IN_TENANT.contains(&words.first()?.as_str()) {
+            words.extend(["-t".to_owned(), shell_quote(tenant)]);
+        }
+        Some(format!("cfy {}", words.join(" ")))
     })
 }
 
@@ -150,17 +185,35 @@ pub(super) fn curl(tenant: &str, (method, path, body): &ApiRequest) -> String {
     )
 }
 
-/// Renders the commands in a collapsed section. They never include form input, so they cannot reveal a secret.
+fn render_lines(visitor: &Visitor, requests: &[ApiRequest]) -> Markup {
+    let cfy_lines = requests.iter().filter_map(|request| cfy(&visitor.tenant, request));
+    let curl_lines = requests.iter().map(|request| curl(&visitor.tenant, request));
+    html! { @for line in cfy_lines.chain(curl_lines) { div.cmd { code { (line) } (copy_button()) } } }
+}
+
+/// Renders the commands of buttons in a collapsed section.
 pub(super) fn render_commands(visitor: &Visitor, requests: &[ApiRequest]) -> Markup {
-    let lines = requests
-        .iter()
-        .filter_map(cfy)
-        .chain(requests.iter().map(|request| curl(&visitor.tenant, request)));
-    html! {
-        @if !requests.is_empty() {
-            details.fold.commands { summary { "CLI equivalent" } @for line in lines { div.cmd { code { (line) } (copy_button()) } } }
+    html! { @if !requests.is_empty() {
+        details.fold.commands { summary { "CLI equivalent" } (render_lines(visitor, requests)) }
+    } }
+}
+
+/// Renders the commands for the requests that a form would send with its current values, or none if it is invalid. The
+/// script refreshes them after each change. Without the script, a button does.
+pub(super) fn render_form_commands(visitor: &Visitor, requests: &[ApiRequest]) -> Markup {
+    html! { details.fold.commands {
+        summary { "CLI equivalent" }
+        div #commands data-derived {
+            @if requests.is_empty() { p.dim { "Complete the form to see the commands." } }
+            (render_lines(visitor, requests))
         }
-    }
+        noscript { button name="then" value=(DERIVE) formnovalidate { "Show the commands for the current values" } }
+    } }
+}
+
+/// Returns whether a form was submitted only to refresh what is derived from its fields.
+pub(super) fn is_derivation(fields: &FormData) -> bool {
+    fields.get("then") == DERIVE
 }
 
 #[cfg(test)]
@@ -172,14 +225,14 @@ mod tests {
 
     #[test]
     fn cfy_commands_quote_their_arguments() {
-        let command = |method, path: &str, body| cfy(&(method, path.into(), body)).unwrap();
+        let command = |method, path: &str, body| cfy("t", &(method, path.into(), body)).unwrap();
         assert_eq!(
             command(Method::DELETE, "/sites/a%27%3Bb", json!({})),
-            r"cfy sites delete 'a'\'';b'"
+            r"cfy sites delete 'a'\'';b' -t t"
         );
         assert_eq!(
             command(Method::POST, "/executions/7", json!({"action": "kill"})),
-            "cfy executions cancel 7 --kill"
+            "cfy executions cancel 7 --kill -t t"
         );
         assert_eq!(
             command(
@@ -187,7 +240,20 @@ mod tests {
                 "/execution-schedules/s?deployment_id=d",
                 json!({"enabled": false})
             ),
-            "cfy deployments schedule disable d s"
+            "cfy deployments schedule disable d s -t t"
+        );
+        let run = json!({
+            "workflow_id": "uninstall", "deployment_id": "d", "parameters": {"node_ids": ["a"]},
+            "dry_run": true, "force": false,
+        });
+        assert_eq!(
+            command(Method::POST, "/executions", run),
+            r#"cfy executions start uninstall -d d -p '{"node_ids":["a"]}' --dry-run -t t"#
+        );
+        let update = json!({"blueprint_id": "b", "inputs": {}, "reinstall_list": ["x", "y"], "update_plugins": false});
+        assert_eq!(
+            command(Method::POST, "/deployment-updates/d/update/initiate", update),
+            "cfy deployments update d -b b -r x -r y --dont-update-plugins -t t"
         );
     }
 }

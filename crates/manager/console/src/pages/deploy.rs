@@ -9,9 +9,9 @@ use http::{Method, StatusCode};
 use maud::html;
 use serde_json::{Value, json};
 
-use super::commands::render_commands;
+use super::commands::{is_derivation, render_form_commands};
 use super::inputs::{Form, parse_structured};
-use crate::api::{ApiError, atomically, resource_path};
+use crate::api::{ApiError, ApiRequest, atomically, resource_path};
 use crate::components::alert;
 use crate::form_data::FormData;
 use crate::formatting::{capitalize, pluralize};
@@ -31,10 +31,14 @@ async fn input_form(visitor: &Visitor) -> Result<Form, ApiError> {
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let mut form = input_form(&visitor).await?;
     form.load_suggestions(&visitor).await?;
-    Ok(render(&visitor, &form, &FormData::default(), None))
+    let fields = FormData::default();
+    let request = form
+        .default_values()
+        .map(|inputs| create_request(&visitor, &visitor.id, inputs, &fields));
+    Ok(render(&visitor, &form, &fields, request, None))
 }
 
-fn render(visitor: &Visitor, form: &Form, fields: &FormData, error: Option<&str>) -> Page {
+fn render(visitor: &Visitor, form: &Form, fields: &FormData, request: Option<ApiRequest>, error: Option<&str>) -> Page {
     let is_yaml = visitor.param("show") == "yaml";
     let main = html! {
         (visitor.breadcrumbs("blueprints", Some(&visitor.id)))
@@ -51,7 +55,7 @@ fn render(visitor: &Visitor, form: &Form, fields: &FormData, error: Option<&str>
                 label.field { "Inputs as YAML" textarea.mono #yaml name="yaml" rows="12" { (fields.get("yaml")) } }
             } @else { (form.html()) }
             div.row { button.main name="then" value="install" { "Create and install" } button name="then" value="" { "Create" } }
-            (render_commands(visitor, &[(Method::PUT, "/deployments/NAME".into(), json!({"blueprint_id": visitor.id, "inputs": {}}))]))
+            (render_form_commands(visitor, request.as_slice()))
         }
     };
     Page::new("Create deployment", Tab::Blueprints, main)
@@ -68,6 +72,18 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
         Some(yaml) => parse_structured(yaml).map_err(|message| Some(ApiError::new(StatusCode::BAD_REQUEST, message))),
         None => form.parse(&fields).ok_or(None),
     };
+    let request = inputs
+        .as_ref()
+        .ok()
+        .map(|inputs| create_request(&visitor, id, inputs.clone(), &fields));
+    if is_derivation(&fields) {
+        return page_response(
+            &visitor,
+            StatusCode::OK,
+            render(&visitor, &form, &fields, request, None),
+        )
+        .await;
+    }
     let error = match inputs {
         Err(error) => error,
         Ok(inputs) => match atomically(deploy(&visitor, id, inputs, &fields)).await {
@@ -79,7 +95,12 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
         Some(error) if yaml.is_some() => (error.status, Some(error.to_string())),
         error => form.prepare_redisplay(&visitor, error).await,
     };
-    page_response(&visitor, status, render(&visitor, &form, &fields, message.as_deref())).await
+    page_response(
+        &visitor,
+        status,
+        render(&visitor, &form, &fields, request, message.as_deref()),
+    )
+    .await
 }
 
 /// Creates the deployment and installs it if the user chose that. Returns the URL of the next page.
@@ -91,12 +112,16 @@ async fn deploy(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -
     Ok(visitor.resource_url("deployments", id))
 }
 
+fn create_request(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> ApiRequest {
+    let body = json!({"blueprint_id": visitor.id, "inputs": inputs, "display_name": fields.get("display_name").trim()});
+    (Method::PUT, resource_path("deployments", id), body)
+}
+
 /// Creates the deployment. If a retried submission conflicts with the deployment that its first attempt created, it
 /// succeeds.
 async fn create(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> Result<(), ApiError> {
     let path = resource_path("deployments", id);
-    let body = json!({"blueprint_id": visitor.id, "inputs": inputs, "display_name": fields.get("display_name").trim()});
-    match visitor.api.execute((Method::PUT, path.clone(), body)).await {
+    match visitor.api.execute(create_request(visitor, id, inputs, fields)).await {
         Err(error) if fields.is_checked("again") && error.status == StatusCode::CONFLICT => {
             let existing: Deployment = visitor.api.get(&path, &[]).await?;
             let is_new = clock::now().duration_since(existing.created_at.0).as_secs() < 30;

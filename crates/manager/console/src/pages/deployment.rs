@@ -10,7 +10,7 @@ use conclave_runtime::clock;
 use http::StatusCode;
 use maud::{Markup, html};
 
-use super::actions::{delete_button, resume_button};
+use super::actions::{delete_button, force_delete, resume_button};
 use super::deployments::{render_labels, render_links};
 use super::{executions, instances, log};
 use crate::api::{ApiError, encode, resource_path};
@@ -152,7 +152,7 @@ fn render_actions(
     );
     html! { div.row.actions {
         @if let Some(failed) = health.deployment.last_change.as_ref().filter(|_| health.can_resume && permissions.allows("execution_cancel")) {
-            (resume_button(visitor, failed.id, &format!("Resume {}", failed.workflow_id), true))
+            (resume_button(visitor, failed, true))
         }
         @if permissions.allows("execution_start") {
             @if health.status == HealthStatus::NotInstalled && workflows.contains(&"install") {
@@ -166,7 +166,19 @@ fn render_actions(
         @if permissions.allows("deployment_update_create") { a.button href={(url) "/update"} { "Update" } }
         @if permissions.allows("deployment_update") { a.button href={(url) "/edit"} { "Edit" } }
         @if permissions.allows("deployment_delete") && !is_protected(deployment) {
-            (delete_button(visitor, "deployments", &warning, live.is_some()))
+            @if live.is_none() { (delete_button(visitor, "deployments", &warning)) } @else {
+                @let forced = force_delete(visitor, &warning);
+                details.drop name="menu" {
+                    summary.button { "More" }
+                    div.menu.end {
+                        @if permissions.allows("execution_start") {
+                            a href={(url) "/run?workflow=uninstall"} { "Uninstall" }
+                        }
+                        (forced.button())
+                    }
+                }
+                (forced.dialog(visitor))
+            }
         }
     } }
 }

@@ -12,7 +12,7 @@ use crate::api::{ApiError, encode};
 use crate::components::status_line;
 use crate::formatting::{capitalize, format_number, pluralize, render_time, truncate};
 use crate::layout::{Page, Tab};
-use crate::status_icons::{StatusIcon, health_status};
+use crate::status_icons::{StatusIcon, execution_status, health_status};
 use crate::visitor::Visitor;
 
 /// The URL parameters that filter the list, with their captions.
@@ -161,12 +161,14 @@ fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_
 
 fn render_row(visitor: &Visitor, health: &DeploymentHealth, is_selectable: bool) -> Markup {
     let ((icon, caption), deployment) = (health_status(health.status), &health.deployment);
-    html! { tr {
+    html! { tr id={"row-" (encode(&deployment.tenant_name)) "/" (encode(&deployment.id))} {
         @if is_selectable { td.tickcol { input type="checkbox" name={(SELECTION_PREFIX) (deployment.id)} aria-label={"Select " (deployment.display_name)}; } }
         td.name { a href=(visitor.resource_url("deployments", &deployment.id)) { (deployment.display_name) } }
         @if is_shown(visitor, "status") { td.why { span.state { (icon.decorative()) span { (caption) @if !health.reason.is_empty() { span.dim.wideonly { ": " (truncate(&health.reason, 90)) } } } } } }
         @if is_shown(visitor, "instances") { td.wideonly { (render_instances(deployment.instances, health.status)) } }
         @if is_shown(visitor, "execution") { td.wideonly { @if let Some(execution) = &deployment.execution {
+            @let (icon, caption) = execution_status(execution);
+            (icon.with_aria_label(caption)) " "
             a.plain href=(visitor.resource_url("executions", &execution.id.to_string())) { (truncate(&execution.workflow_id.replace("_deployment_environment", ""), 18)) } " " span.dim { (render_time(execution.created_at.0)) }
         } } }
         @if is_shown(visitor, "site_name") { td.wideonly { (deployment.site_name.as_deref().unwrap_or_default()) } }
@@ -189,11 +191,14 @@ fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
         total,
         started,
         absent,
+        stopped,
+        interrupted,
         unavailable,
         drifted,
     } = counts;
+    let running = started - stopped - interrupted;
     let parts = [
-        ("bad", unavailable),
+        ("bad", unavailable + interrupted),
         (
             match status {
                 HealthStatus::Failed => "bad",
@@ -202,8 +207,8 @@ fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
             },
             total - started - absent,
         ),
-        ("late", drifted.min(started - unavailable)),
-        ("good", (started - unavailable).saturating_sub(drifted)),
+        ("late", drifted.min(running - unavailable)),
+        ("good", (running - unavailable).saturating_sub(drifted)),
     ];
     let percent = |count: usize| format!("{:.1}%", count as f64 * 100.0 / total.max(1) as f64);
     html! { span.instances {
@@ -213,7 +218,7 @@ fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
                 rect class=(class) x=(percent(parts[..at].iter().map(|part| part.1).sum())) width=(percent(*count)) height="6" {}
             }
         }
-        @if started < total { (format_number(started)) " of " } (format_number(total))
+        @if running < total { (format_number(running)) " of " } (format_number(total))
     } }
 }
 

@@ -13,7 +13,7 @@ use super::executions::{progress, render_progress_bar, target_name};
 use super::log;
 use super::timeline::{MAX_ROWS, attempts, load_critical_path, render_timeline};
 use crate::api::{ApiError, resource_path};
-use crate::components::{copy_button, render_pairs, status_line};
+use crate::components::{copy_button, render_pairs, render_terminal_text, status_line};
 use crate::formatting::{ago, format_duration, format_number, render_time};
 use crate::layout::{Page, Tab};
 use crate::status_icons::execution_status;
@@ -95,8 +95,12 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 }
                 (render_status(&details, now))
             }
-            @if !offered.is_empty() {
-                form.row method="post" { @for (action, caption) in offered { button.main[*action == "resume"] name="action" value=(action) { (caption) } } }
+            @if matches!(offered, [("resume", _)]) {
+                div.row { (super::actions::resume_button(&visitor, execution, true)) }
+            } @else if !offered.is_empty() {
+                form.row method="post" {
+                    @for (action, caption) in offered { button name="action" value=(action) { (caption) } }
+                }
             }
         }
         div.split.halves {
@@ -174,6 +178,8 @@ fn render_status(details: &ExecutionDetails, now: Timestamp) -> Markup {
     };
     html! {
         (status_line(icon, html! { (caption) @if !cause.is_empty() { ": " (cause.trim_end_matches('.')) } "." }, details))
-        @if !execution.error.is_empty() && execution.error != cause { details.fold { summary { "Error details" } pre { (execution.error) } } }
+        @if !execution.error.is_empty() && execution.error != cause {
+            details.fold { summary { "Error details" } pre { (render_terminal_text(&execution.error)) } }
+        }
     }
 }

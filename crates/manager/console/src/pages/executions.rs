@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::lists::ListPage;
-use crate::api::ApiError;
-use crate::formatting::{capitalize, format_duration, format_number, pluralize, render_time};
+use crate::api::{ApiError, total};
+use crate::formatting::{capitalize, format_duration, format_number, parse_local_time, pluralize, render_time};
 use crate::layout::{Page, Tab};
 use crate::status_icons::execution_status;
 use crate::visitor::Visitor;
@@ -24,7 +24,7 @@ pub(super) const RUNNING: Query = &[
     ("status", "kill_cancelling"),
 ];
 /// The status filters: their value in the URL, their caption and their API parameters.
-const FILTERS: [(&str, &str, Query); 5] = [
+const FILTERS: [(&str, &str, Query); 7] = [
     ("", "All", &[]),
     ("running", "Running", RUNNING),
     (
@@ -32,7 +32,9 @@ const FILTERS: [(&str, &str, Query); 5] = [
         "Retrying",
         &[("status", "started"), ("is_retrying", "true")],
     ),
+    ("succeeded", "Succeeded", &[("status", "terminated")]),
     ("failed", "Failed", &[("status", "failed")]),
+    ("cancelled", "Cancelled", &[("status", "cancelled")]),
     ("waiting", "Waiting", &[("status", "queued"), ("status", "scheduled")]),
 ];
 
@@ -42,14 +44,27 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .iter()
         .find(|(name, ..)| *name == selected)
         .map_or(&[][..], |(.., query)| query);
-    let query = [filter, &[("_sort", "-created_at"), ("execution_group_id", group)]].concat();
+    let range = time_range(&visitor);
+    let others = [
+        ("_sort", "-created_at"),
+        ("execution_group_id", group),
+        ("workflow_id", visitor.param("workflow")),
+        ("_range", &range),
+    ];
+    let query = [filter, &others].concat();
     let list = ListPage::load(&visitor, "/executions", &query).await?;
+    let queue_query = [("status", "queued"), ("_sort", "created_at"), ("_size", "1")];
+    let queue = visitor.api.list::<Execution>("/executions", &queue_query).await?;
     let main = html! {
         div.head { div { h1 { "Executions" } p.dim { (capitalize(&pluralize(list.total, "execution"))) @if !group.is_empty() { " in this group" } } } }
+        @if let Some(oldest) = queue.items.first() { p #queue {
+            a href=(visitor.page_url("/executions?status=waiting")) { (pluralize(total(&queue), "queued execution")) }
+            ". The oldest has waited since " (render_time(oldest.scheduled_for.unwrap_or(oldest.created_at).0)) "."
+        } }
         nav.tabs aria-label="Filter by status" {
             @for (name, caption, _) in FILTERS { a href=(visitor.with_param("status", name)) aria-current=[(name == selected).then_some("true")] { (caption) } }
         }
-        (list.search(&visitor, "Search by ID"))
+        @if list.total > 0 || !visitor.query.is_empty() { (render_filters(&visitor)) }
         @if list.items.is_empty() {
             (list.empty_state(&visitor, &html! { h2 { "No executions yet" } p.dim { "Run a workflow on a deployment to start an execution." } }))
         } @else {
@@ -58,6 +73,33 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         }
     };
     Ok(Page::new("Executions", Tab::Executions, main))
+}
+
+/// Returns the API's `_range` for the times in the URL, or an empty string.
+fn time_range(visitor: &Visitor) -> String {
+    let time = |name: &str| parse_local_time(visitor.param(name), visitor.param(&format!("{name}_offset")));
+    let [since, until] = ["since", "until"].map(|name| time(name).map(|at| at.to_string()).unwrap_or_default());
+    if since.is_empty() && until.is_empty() {
+        String::new()
+    } else {
+        format!("created_at,{since},{until}")
+    }
+}
+
+fn render_filters(visitor: &Visitor) -> Markup {
+    html! { form.find method="get" {
+        @for name in ["status", "group"] { input type="hidden" name=(name) value=(visitor.param(name)); }
+        input type="search" name="search" value=(visitor.param("search")) placeholder="Search by ID"
+            aria-label="Search by ID" aria-keyshortcuts="/";
+        input name="workflow" value=(visitor.param("workflow")) placeholder="Workflow" aria-label="Workflow";
+        @for (name, caption) in [("since", "From"), ("until", "To")] { label.row.dim {
+            (caption)
+            input type="datetime-local" name=(name) value=(visitor.param(name));
+            // The script fills in the browser's offset from UTC on that date.
+            input type="hidden" name={(name) "_offset"};
+        } }
+        button { "Search" }
+    } }
 }
 
 /// Renders a table of executions with their progress.
@@ -76,7 +118,7 @@ pub(super) fn table(visitor: &Visitor, executions: &[Execution], now: Timestamp)
 fn row(visitor: &Visitor, execution: &Execution, now: Timestamp) -> Markup {
     let (icon, caption) = execution_status(execution);
     html! {
-        tr {
+        tr id={"execution-" (execution.id)} {
             td.name { a href=(visitor.resource_url("executions", &execution.id.to_string())) { (target_name(execution)) } }
             td { (icon.with_label(caption)) }
             td { (execution.workflow_id) @if execution.is_dry_run { span.dim { " (dry run)" } } }

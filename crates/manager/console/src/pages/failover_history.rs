@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use conclave_model::{Backup, List, Switch};
-use conclave_status::{DrillReport, Severity};
+use conclave_status::{ClusterStatus, DrillReport, Outage, Severity};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::actions::response_or_error;
+use super::availability::{self, format_seconds};
 use crate::api::{ApiError, encode, total};
 use crate::formatting::{capitalize, format_bytes, pluralize, render_time};
 use crate::status_icons::StatusIcon;
@@ -17,6 +18,8 @@ use crate::visitor::Visitor;
 
 /// The events of a failover are those within this time of the change of the primary.
 const FAILOVER_WINDOW: SignedDuration = SignedDuration::from_secs(60);
+/// A change of the primary and its outage end with the first commits of the same node.
+const MAX_END_DIFFERENCE_MS: i64 = 5000;
 
 #[derive(Deserialize)]
 struct History {
@@ -41,8 +44,21 @@ impl HistoryEvent {
     }
 }
 
-pub(super) fn format_pause(switch: &Switch) -> String {
-    format!("{:.2} s", switch.pause_ms as f64 / 1000.0)
+/// Returns the write pause of a change of the primary. A failover from before the record of outages has only a
+/// lower bound.
+pub(super) fn format_pause(switch: &Switch, outages: &[Outage]) -> String {
+    let is_same_change = |outage: &&Outage| outage.primary_after == switch.node && outage.count == 1;
+    let distance =
+        |outage: &Outage| (outage.end.as_millisecond() - switch.at.0.as_millisecond() - switch.pause_ms).abs();
+    let nearest = outages
+        .iter()
+        .filter(is_same_change)
+        .min_by_key(|outage| distance(outage));
+    match nearest.filter(|outage| distance(outage) < MAX_END_DIFFERENCE_MS) {
+        Some(outage) => format_seconds(outage.seconds),
+        None if switch.is_planned => format_seconds(switch.pause_ms as f64 / 1000.0),
+        None => format!("at least {}", format_seconds(switch.pause_ms as f64 / 1000.0)),
+    }
 }
 
 fn render_events<'e>(events: impl Iterator<Item = &'e HistoryEvent>) -> Markup {
@@ -62,6 +78,8 @@ pub(super) async fn render_cluster_events(visitor: &Visitor) -> Result<Markup, A
 
 pub(super) async fn render_records(
     visitor: &Visitor,
+    status: &ClusterStatus,
+    record: &conclave_status::Availability,
     switches: Option<&List<Switch>>,
     shows_backups: bool,
 ) -> Result<Markup, ApiError> {
@@ -75,6 +93,7 @@ pub(super) async fn render_records(
         None
     };
     Ok(html! {
+        (availability::render_availability(record))
         section #history {
             div.title {
                 h2 #active { "Failover history" }
@@ -83,9 +102,10 @@ pub(super) async fn render_records(
                     a href=(visitor.page_url("/events?level=cluster")) { "All cluster events" }
                 }
             }
+            (availability::render_primary_chart(record, status))
             @match switches.map(|list| &list.items[..]) {
                 Some([]) => p.dim { "No failovers yet." },
-                Some(switches) => (render_switches(switches, &history.items)),
+                Some(switches) => (render_switches(switches, &history.items, &record.outages)),
                 None => (render_events(history.items.iter().rev().take(20))),
             }
         }
@@ -101,6 +121,7 @@ pub(super) async fn render_records(
             }
             @if let Some(backups) = backups { section #backups aria-labelledby="backups-title" {
                 h2 #backups-title { "Backups" }
+                @if let Some(point) = status.recovery_point { p { "Recovery point: " (render_time(point)) } }
                 @match backups.as_ref().map(|list| &list.items[..]) {
                     Err(error) => p.dim { "Failed to list the backups: " (error.message) },
                     Ok([]) => p.dim { "No backups yet. Set " code { "backup.target" } " on each node." },
@@ -116,7 +137,7 @@ pub(super) async fn render_records(
 }
 
 /// Renders the changes of the primary, newest first. Each one has the events that are closer to it than to any other.
-fn render_switches(switches: &[Switch], events: &[HistoryEvent]) -> Markup {
+fn render_switches(switches: &[Switch], events: &[HistoryEvent], outages: &[Outage]) -> Markup {
     let nearest = |event: &HistoryEvent| {
         let distances = switches
             .iter()
@@ -133,7 +154,7 @@ fn render_switches(switches: &[Switch], events: &[HistoryEvent]) -> Markup {
                 strong { (switch.former) " → " (switch.node) }
                 @if !switch.is_planned { span { (switch.former) " was unreachable or could not commit" } }
             }
-            span.dim { "Write pause: " @if !switch.is_planned { "detection time + " } (format_pause(switch)) " · " (render_time(switch.at.0)) }
+            span.dim { "Write pause: " (format_pause(switch, outages)) " · " (render_time(switch.at.0)) }
         }
         details.fold { summary { "Timeline" } (render_events(events.iter().filter(|event| nearest(event) == Some(switch.epoch)))) }
     } } } }

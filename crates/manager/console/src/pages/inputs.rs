@@ -8,10 +8,10 @@ use conclave_blueprint::deployment::check_value;
 use conclave_blueprint::{ErrorClass, Map as PlanMap, Value as PlanValue};
 use http::StatusCode;
 use maud::{Markup, html};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use self::field_kind::{FieldKind, describe_constraints};
-use crate::api::{ApiError, text};
+use crate::api::{ApiError, encode, text};
 use crate::form_data::FormData;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
@@ -20,6 +20,8 @@ use crate::visitor::Visitor;
 const PREFIX: &str = "input.";
 /// The key of a declaration that maps valid values to captions. Only the console's own forms use it.
 pub(super) const CHOICE_LABELS: &str = "(labels)";
+/// A list with more possible items is entered as text.
+const MAX_CHECKBOXES: usize = 60;
 
 struct Field {
     name: String,
@@ -28,6 +30,8 @@ struct Field {
     schema: Value,
     kind: FieldKind,
     is_required: bool,
+    /// The possible items of a list, if they are shown as checkboxes.
+    options: Vec<String>,
     /// The submitted value, or `None` before the form is submitted.
     submitted: Option<String>,
     error: Option<String>,
@@ -61,6 +65,7 @@ impl Form {
             kind: FieldKind::from_schema(&schema),
             is_required: schema["required"] != false && lacks_default(&schema),
             schema,
+            options: Vec::new(),
             submitted: None,
             error: None,
         };
@@ -110,16 +115,23 @@ impl Form {
         self
     }
 
-    /// Returns the fields that the CLI equivalent shows: placeholders for required values, and simple defaults.
-    pub(super) fn example(&self) -> Value {
-        let value = |field: &Field| match field.default() {
-            _ if field.is_required => Some(field.name.to_uppercase().into()),
-            default => (default.is_number() || default.is_boolean()).then(|| default.clone()),
-        };
-        self.fields
-            .iter()
-            .filter_map(|field| Some((field.name.as_str(), value(field)?)))
-            .collect()
+    /// Offers these names in the fields of this type, and as checkboxes in the lists of it.
+    pub(super) fn offer(&mut self, kind: &'static str, names: Vec<String>) {
+        for field in &mut self.fields {
+            let defaults = field.default().as_array().into_iter().flatten();
+            let has_defaults = defaults.into_iter().all(|name| names.iter().any(|known| name == known));
+            if text(&field.schema, "item_type") == kind && names.len() <= MAX_CHECKBOXES && has_defaults {
+                field.options.clone_from(&names);
+            }
+        }
+        if self.fields.iter().any(|field| text(&field.schema, "type") == kind) {
+            self.suggestions.push((kind, names));
+        }
+    }
+
+    /// Returns the values of a form in which the user has changed nothing, unless a required one is missing.
+    pub(super) fn default_values(&self) -> Option<Value> {
+        (self.required_count() == 0).then(|| Map::new().into())
     }
 
     /// Prefills the fields from URL query parameters.
@@ -159,7 +171,8 @@ impl Form {
         for field in &mut self.fields {
             // A one-click button submits no fields, so missing fields take their defaults.
             let submitted = form_data.get_optional(&format!("{PREFIX}{}", field.name));
-            let submitted = submitted.map_or_else(
+            let checked = field.checked_items(form_data);
+            let submitted = submitted.or(checked.as_deref()).map_or_else(
                 || field.kind.format_value(field.default()),
                 |submitted| submitted.replace("\r\n", "\n"),
             );
@@ -227,6 +240,44 @@ impl Field {
         &self.schema["default"]
     }
 
+    fn checkbox_name(&self) -> String {
+        format!("{PREFIX}{}[]", self.name)
+    }
+
+    /// Returns the checked items as a list in JSON, if the form had checkboxes for this field.
+    fn checked_items(&self, form_data: &FormData) -> Option<String> {
+        let name = self.checkbox_name();
+        form_data.get_optional(&name)?;
+        let checked = form_data
+            .0
+            .iter()
+            .filter(|(key, value)| *key == name && !value.is_empty());
+        let items: Vec<&str> = checked.map(|(_, value)| value.as_str()).collect();
+        let is_unset = items.is_empty() && !self.default().is_array();
+        Some(if is_unset {
+            String::new()
+        } else {
+            self.kind.format_value(&items.into())
+        })
+    }
+
+    fn render_checkboxes(&self, value: &str) -> Markup {
+        let name = self.checkbox_name();
+        let checked: Vec<String> = serde_json::from_str(value).unwrap_or_default();
+        html! { fieldset.field {
+            legend { (self.label()) }
+            // Without this field, a form with no checked item would not differ from one that lacks the list.
+            input type="hidden" name=(name) value="";
+            div.options { @for option in &self.options { label.tick {
+                input type="checkbox" id={(name) (encode(option))} name=(name) value=(option)
+                    checked[checked.contains(option)];
+                (option)
+            } } }
+            @if let Some(error) = &self.error { p.say.ill { (StatusIcon::Failed.decorative()) span { (error) } } }
+            @else { small { (text(&self.schema, "description").trim()) } }
+        } }
+    }
+
     /// Parses and validates a submitted value. Returns `None` if the default applies.
     fn read(&self, submitted: &str) -> Result<Option<Value>, String> {
         if self.is_required && submitted.trim().is_empty() {
@@ -240,7 +291,7 @@ impl Field {
         }
         let value = self.kind.parse(&self.schema, submitted)?;
         // The manager validates references to other resources.
-        if !self.kind.is_name() {
+        if !self.kind.is_name() && !FieldKind::from_schema(&json!({"type": self.schema["item_type"]})).is_name() {
             let schema = PlanValue::from(&self.schema);
             let schema = schema.as_map().cloned().unwrap_or_else(PlanMap::new);
             check_value(&self.name, &schema, &PlanValue::from(&value), None).map_err(|error| {
@@ -263,6 +314,9 @@ impl Field {
         let hint_id = format!("{id}.why");
         let default_text = self.kind.format_value(self.default());
         let value = self.submitted.as_deref().unwrap_or(&default_text);
+        if !self.options.is_empty() {
+            return self.render_checkboxes(value);
+        }
         let error = self.error.as_deref();
         let hint = [
             text(&self.schema, "description").trim().to_owned(),

@@ -61,6 +61,8 @@ impl InstanceState {
             .and_then(|execution| execution.retry.as_ref());
         match instance_icon(&self.state, is_busy(health)) {
             _ if retry.is_some_and(|retry| retry.node_instance_id.as_ref() == Some(&self.id)) => StatusIcon::Retrying,
+            StatusIcon::Active if self.system_properties["service_state"] == "stopped" => StatusIcon::Stopped,
+            StatusIcon::Active if self.system_properties["service_state"] == "failed" => StatusIcon::Failed,
             StatusIcon::Active if self.system_properties["status"]["ok"] == false => StatusIcon::Failed,
             StatusIcon::Active if self.has_configuration_drift => StatusIcon::Warning,
             icon => icon,

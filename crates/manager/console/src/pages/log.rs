@@ -11,7 +11,7 @@ use maud::{Markup, html};
 
 use super::actions::{attachment, response_or_error};
 use crate::api::{ApiError, query_string, text, total};
-use crate::components::time_field;
+use crate::components::{render_terminal_text, time_field};
 use crate::formatting::{format_number, parse_local_time, render_time};
 use crate::status_icons::{StatusIcon, event_status};
 use crate::visitor::Visitor;
@@ -87,12 +87,13 @@ fn render_entry(line: &Event, visitor: Option<&Visitor>) -> Markup {
             span {
                 @if let Some(instance) = &line.node_instance_id { span.dim { (instance) " " } }
                 @let summary = line.failure_summary().filter(|summary| *summary != line.message);
-                (summary.as_ref().unwrap_or(&line.message))
+                (render_terminal_text(summary.as_ref().unwrap_or(&line.message)))
                 @if summary.is_some() || !causes.is_empty() { details.fold {
                     summary { "Error details" }
-                    ul.because { @if causes.is_empty() { li { (line.message) } } @for cause in causes {
-                        li { (text(cause, "type")) ": " (text(cause, "message")) }
-                        @for frame in text(cause, "traceback").lines() { li { (frame) } }
+                    ul.because { @if causes.is_empty() { li { (render_terminal_text(&line.message)) } }
+                    @for cause in causes {
+                        li { (text(cause, "type")) ": " (render_terminal_text(text(cause, "message"))) }
+                        @for frame in text(cause, "traceback").lines() { li { (render_terminal_text(frame)) } }
                     } }
                 } }
             }
@@ -136,7 +137,8 @@ async fn download_page(
         let _ = writeln!(
             text,
             "{:.3} {kind} {deployment} {instance} {}",
-            line.reported_timestamp.0, line.message
+            line.reported_timestamp.0,
+            conclave_model::without_escape_codes(&line.message)
         );
     }
     Ok(Some((

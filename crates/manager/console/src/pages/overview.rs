@@ -10,7 +10,7 @@ use maud::{Markup, html};
 
 use super::actions::resume_button;
 use super::{cluster, deployments, executions, get_started};
-use crate::api::{ApiError, total};
+use crate::api::{ApiError, encode, total};
 use crate::formatting::{ago, capitalize, format_number};
 use crate::layout::{Page, Tab};
 use crate::status_icons::{StatusIcon, health_status};
@@ -106,7 +106,7 @@ fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<b
         .iter()
         .chain(&deployment.last_change)
         .find(|execution| Some(execution.id) == health.execution_id);
-    html! { li {
+    html! { li id={"problem-" (encode(&deployment.tenant_name)) "/" (encode(&deployment.id))} {
         (icon.with_aria_label(caption))
         div {
             h3 { a.plain href=(url) { (deployment.display_name) } }
@@ -121,7 +121,9 @@ fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<b
             } }
         }
         div.row {
-            @if let Some((execution, is_main)) = execution.filter(|_| health.can_resume).zip(resume) { (resume_button(visitor, execution.id, "Resume", is_main)) }
+            @if let Some((execution, is_main)) = execution.filter(|_| health.can_resume).zip(resume) {
+                (resume_button(visitor, execution, is_main))
+            }
             a.button href=(execution.map_or(url.clone(), |execution| visitor.resource_url("executions", &execution.id.to_string()))) { "View" }
         }
     } }

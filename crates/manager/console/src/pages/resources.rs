@@ -5,6 +5,7 @@ mod access;
 mod admin;
 mod role_matrix;
 mod tenant_resources;
+mod webhooks;
 
 use std::sync::Arc;
 
@@ -180,7 +181,7 @@ struct Outcome {
 }
 
 fn resource_pages() -> impl Iterator<Item = &'static dyn ResourcePage> {
-    [tenant_resources::PAGES, admin::PAGES, access::PAGES]
+    [tenant_resources::PAGES, webhooks::PAGES, admin::PAGES, access::PAGES]
         .into_iter()
         .flatten()
         .copied()

@@ -59,6 +59,8 @@ struct Preview {
     nodes: Vec<Node>,
     /// Identifies the request and its effect, so that only what the user has seen is applied.
     fingerprint: String,
+    /// The request that applies the update.
+    request: ApiRequest,
 }
 
 impl Preview {
@@ -146,15 +148,12 @@ impl UpdateForm {
             update,
             nodes,
             fingerprint,
+            request: self.request(fields, inputs, false),
         })
     }
 
     fn render(&self, visitor: &Visitor, fields: &FormData, preview: Option<&Preview>, error: Option<&str>) -> Page {
-        let example = (
-            Method::POST,
-            self.request(fields, &json!({}), false).1,
-            json!({"blueprint_id": self.blueprint, "inputs": {}}),
-        );
+        let request = preview.map(|preview| preview.request.clone());
         let main = html! {
             (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
             div.head { div {
@@ -175,7 +174,10 @@ impl UpdateForm {
                         div.cols { (self.inputs.html()) }
                         div.row { button.main[preview.is_none()] name="then" value="preview" formnovalidate { "Preview" } }
                     }
-                    @if let Some(preview) = preview { (render_affected(preview)) (render_changes(preview)) }
+                    @if let Some(preview) = preview {
+                        (render_affected(preview))
+                        (render_changes(preview, &self.deployment))
+                    }
                 }
                 aside.area.stack aria-label="Options" {
                     fieldset.field { legend { "Changed instances" } @for (value, caption) in REINSTALL_MODES {
@@ -186,7 +188,7 @@ impl UpdateForm {
                         legend { "Workflow steps" }
                         @for (name, caption) in OPTIONS.into_iter().chain([("keep_plugins", "Keep the current plugins")]) { (checkbox(name, caption, fields.is_checked(name))) }
                     }
-                    (render_commands(visitor, &[example]))
+                    (render_commands(visitor, request.as_slice()))
                     @if let Some(preview) = preview { (render_confirmation(visitor, preview)) }
                 }
             }
@@ -216,12 +218,7 @@ async fn preview_or_apply(visitor: &Visitor, fields: &FormData) -> Result<Respon
         }
         if let Some(preview) = preview.as_ref().filter(|_| fields.get("then") == "apply") {
             let result = match preview.fingerprint == fields.get("previewed") {
-                true => {
-                    visitor
-                        .api
-                        .send::<DeploymentUpdate>(form.request(fields, &inputs, false))
-                        .await
-                }
+                true => visitor.api.send::<DeploymentUpdate>(preview.request.clone()).await,
                 false => Err(ApiError::new(
                     StatusCode::CONFLICT,
                     "The preview has changed. Review it, and confirm again.",
@@ -296,7 +293,7 @@ fn render_node(group: &AffectedInstances) -> Markup {
 }
 
 /// Renders the differences of the inputs and of the plan.
-fn render_changes(preview: &Preview) -> Markup {
+fn render_changes(preview: &Preview, deployment: &Deployment) -> Markup {
     let update = &preview.update;
     let old_nodes: Value = preview.nodes.iter().map(|node| (&*node.id, json!(node))).collect();
     let new_nodes: Value = update.deployment_plan["nodes"]
@@ -305,6 +302,15 @@ fn render_changes(preview: &Preview) -> Markup {
         .flatten()
         .map(|node| (text(node, "id"), node.clone()))
         .collect();
+    let plan = &update.deployment_plan;
+    let old = json!({
+        "nodes": old_nodes, "outputs": deployment.outputs, "capabilities": deployment.capabilities,
+        "description": deployment.description, "groups": deployment.groups,
+    });
+    let new = json!({
+        "nodes": new_nodes, "outputs": plan["outputs"], "capabilities": plan["capabilities"],
+        "description": plan["description"], "groups": plan["groups"],
+    });
     let names: std::collections::BTreeSet<_> = [&update.old_inputs, &update.new_inputs]
         .into_iter()
         .filter_map(Value::as_object)
@@ -335,11 +341,11 @@ fn render_changes(preview: &Preview) -> Markup {
             .map(|part| part.as_str().map_or_else(|| part.to_string(), str::to_owned))
             .collect::<Vec<_>>()
             .join(".");
-        let [old, new] = [("add", &old_nodes), ("remove", &new_nodes)].map(|(absent, nodes)| {
+        let [old, new] = [("add", &old), ("remove", &new)].map(|(absent, sections)| {
             if step["action"] == absent {
                 &Value::Null
             } else {
-                value_at(nodes, path)
+                value_at(sections, path)
             }
         });
         (text(step, "action"), name, old, new)
@@ -367,8 +373,9 @@ fn render_changes(preview: &Preview) -> Markup {
     } }
 }
 
-/// Returns the part of a node that a step refers to. A whole node, relationship or operation is represented by one field.
-fn value_at<'n>(nodes: &'n Value, path: &[Value]) -> &'n Value {
+/// Returns the part of a plan that a step refers to. A whole node, relationship or operation is represented by one
+/// field.
+fn value_at<'n>(sections: &'n Value, path: &[Value]) -> &'n Value {
     let [section, path @ ..] = path else {
         return &Value::Null;
     };
@@ -378,9 +385,10 @@ fn value_at<'n>(nodes: &'n Value, path: &[Value]) -> &'n Value {
             |index| &value[index as usize],
         )
     };
-    let value = path
-        .iter()
-        .fold(if section == "nodes" { nodes } else { &Value::Null }, step);
+    let value = path.iter().fold(step(sections, section), step);
+    if section != "nodes" {
+        return value.get("value").unwrap_or(value);
+    }
     match path.get(1).and_then(Value::as_str) {
         None => &value["type"],
         Some("relationships") => &value["target_id"],

@@ -19,6 +19,7 @@ mod plugins;
 mod searches;
 mod secrets;
 mod snapshots;
+mod webhooks;
 
 use conclave_runtime::compute;
 use conclave_services::Result;
@@ -51,6 +52,7 @@ pub(crate) fn api() -> Vec<Route> {
         without_transaction(searches::routes()),
         secrets::routes(),
         snapshots::routes(),
+        webhooks::routes(),
     ]
     .into_iter()
     .flatten()

@@ -8,6 +8,8 @@ use crate::{JsonText, Store, StoreError};
 /// Built-in workflows that leave the states of instances unchanged.
 const CHECKS: &str =
     "'check_status', 'check_drift', 'execute_operation', 'validate_agents', 'create_deployment_environment'";
+/// The trigger `service_states` maintains this property.
+const SERVICE_STATE: &str = "system_properties ->> 'service_state'";
 
 impl Store {
     /// Returns a [`DeploymentSummary`] of every deployment that matches the query's conditions.
@@ -33,9 +35,15 @@ impl Store {
                 'blueprint_id', chosen.blueprint_id, 'site_name', d.site_name, 'labels', d.labels, 'created_at', api_time(d.created_at),
                 'instances', (SELECT json_build_object('total', count(*), 'started', count(*) FILTER (WHERE state = 'started'),
                         'absent', count(*) FILTER (WHERE state IN ('uninitialized', 'deleted')),
-                        'unavailable', count(*) FILTER (WHERE state = 'started' AND is_unavailable(system_properties)),
+                        'stopped', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} = 'stopped'),
+                        'interrupted', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} = 'failed'),
+                        'unavailable', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} IS NULL
+                            AND is_unavailable(system_properties)),
                         'drifted', count(*) FILTER (WHERE state = 'started' AND has_drifted(system_properties)))
                     FROM node_instances WHERE deployment_row_id = d.row_id),
+                'components', ARRAY(SELECT DISTINCT target_id FROM inter_deployment_dependencies
+                    WHERE source_row_id = d.row_id AND dependency_creator LIKE 'component.%'
+                        AND target_id IS NOT NULL AND external_target IS NULL),
                 'execution', (SELECT object FROM api_executions WHERE id_uuid = coalesce({running}, {queued}, {ended})),
                 'last_change', (SELECT object FROM api_executions WHERE id_uuid = {last_change}))
             FROM (SELECT tenant_name, id, blueprint_id FROM api_deployments{}) chosen JOIN deployments d USING (tenant_name, id)",

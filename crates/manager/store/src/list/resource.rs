@@ -84,6 +84,7 @@ views! {
     Token TOKENS TokenId,
     User USERS Username,
     UserGroup USER_GROUPS GroupName,
+    Webhook WEBHOOKS WebhookName,
 }
 
 macro_rules! resource {
@@ -287,6 +288,12 @@ impl Resource {
         /// Sites, the locations of deployments.
         SITES, "Site", "api_sites", search "name", order "created_at, tenant_name, name", seen by VisibilitySource::Itself,
         ["name", "tenant_name", "created_at", "visibility", "created_by", "latitude", "longitude"]
+    );
+    resource!(
+        /// Webhooks, without their URLs and secrets.
+        WEBHOOKS, "Webhook", "api_webhooks", search "name", order "created_at, tenant_name, name",
+        seen by VisibilitySource::Itself,
+        ["name", "tenant_name", "created_at", "created_by"]
     );
     resource!(
         /// Snapshots of the manager.

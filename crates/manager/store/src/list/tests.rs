@@ -225,6 +225,7 @@ async fn check_list_costs(rows: u32) {
         Resource::USERS_WITH_DATA,
         Resource::USER_GROUPS_WITH_DATA,
         Resource::DEPLOYMENTS_FILTERS,
+        Resource::WEBHOOKS,
     ] {
         objects_match_their_type(&store, resource).await;
     }

@@ -9,6 +9,7 @@ pub(super) struct SingleNode {
     identity: NodeIdentity,
     address: String,
     broker_port: u16,
+    rest_port: u16,
 }
 
 impl SingleNode {
@@ -17,6 +18,7 @@ impl SingleNode {
             identity: identity.clone(),
             address: config.node.address.to_string(),
             broker_port: config.ports.broker,
+            rest_port: config.ports.rest,
         }
     }
 }
@@ -54,6 +56,10 @@ impl ClusterView for SingleNode {
 
     fn ca_certificate(&self) -> String {
         self.identity.ca_bundle.pem().to_string()
+    }
+
+    fn rest_url(&self) -> String {
+        format!("https://{}", conclave_net::host_port(&self.address, self.rest_port))
     }
 
     fn is_leader(&self) -> bool {

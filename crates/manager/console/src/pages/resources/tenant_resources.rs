@@ -240,6 +240,8 @@ fn secret_fields() -> Value {
 fn new_secret_fields() -> Value {
     let mut fields = secret_fields();
     fields["is_hidden_value"] = json!({"type": "boolean", "default": false, "display_label": "Hide the value from other users, except managers"});
+    fields["is_hidden_value"]["description"] =
+        "Otherwise every member of the tenant can read it, even a viewer.".into();
     fields
 }
 
@@ -254,7 +256,8 @@ fn schedule_fields() -> Value {
     json!({
         "id": {"type": "string", "display_label": "Name"},
         "deployment_id": {"type": "deployment_id", "display_label": "Deployment"},
-        "workflow_id": {"type": "string", "display_label": "Workflow"},
+        "workflow_id": {"type": "string", "display_label": "Workflow",
+            "description": "It runs without a confirmation, even if it deletes instances, as uninstall does."},
         "since": {"type": "string", "display_label": "Start time", "description": "For example, 2027-01-31 22:00 (UTC) or +2h"},
         "recurrence": {"type": "string", "required": false, "display_label": "Repeat every", "description": "For example, 15 minutes or 1 day. Leave empty to run once."},
     })

@@ -62,6 +62,9 @@ INSERT INTO sites (tenant_name, name, created_by, created_at) SELECT tenant, 'x'
 INSERT INTO snapshots (id, tenant_name, visibility, created_by, created_at, status) SELECT 'x' || n, tenant, 'tenant', 'ada', at, 'created' FROM each;
 INSERT INTO blueprints_filters (tenant_name, id, created_by, created_at, rules) SELECT tenant, 'x' || n, 7, at, '[]' FROM each;
 INSERT INTO deployments_filters (tenant_name, id, created_by, created_at, rules) SELECT tenant, 'x' || n, 7, at, '[]' FROM each LIMIT 1;
+INSERT INTO webhooks (tenant_name, name, host, receiver, format, events, workflows, labels, created_by)
+SELECT tenant, 'x', 'x', '', 'json', '{execution.failed}', '{}', '{}', 7 FROM each WHERE n = 1;
+SELECT queue_webhook_event(tenant, 'dep1', '{"type": "execution.failed"}') FROM each WHERE n = 1;
 INSERT INTO switches SELECT at, 250, 'node1', 'node2', false, n FROM each;
 INSERT INTO tenants (name, created_at) SELECT 'x' || n, at FROM each;
 INSERT INTO users (id, username, password_hash, role, created_at) SELECT n + 10, 'x' || n, '-', 'default', at FROM each;

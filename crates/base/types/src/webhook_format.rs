@@ -1,0 +1,15 @@
+//! The formats in which webhooks send events.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// `json` sends the event as an object. `slack` sends a message for the incoming webhooks of Slack and similar
+/// chats.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum WebhookFormat {
+    #[default]
+    Json,
+    Slack,
+}

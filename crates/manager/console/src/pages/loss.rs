@@ -1,0 +1,180 @@
+//! Names what a built-in workflow would delete with the given parameters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use conclave_model::Deployment;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::api::text;
+use crate::formatting::pluralize;
+use crate::status_icons::{StatusIcon, instance_icon};
+
+const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
+const MAX_NAMED_NODES: usize = 8;
+
+/// The fields of a node that the Run form needs.
+#[derive(Deserialize)]
+pub(super) struct NodeOutline {
+    pub(super) id: String,
+    pub(super) type_hierarchy: Vec<String>,
+    pub(super) host_id: Option<String>,
+    pub(super) relationships: Vec<Value>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct InstanceOutline {
+    pub(super) id: String,
+    pub(super) node_id: String,
+    pub(super) state: String,
+}
+
+pub(super) struct Outline {
+    pub(super) nodes: Vec<NodeOutline>,
+    pub(super) instances: Vec<InstanceOutline>,
+}
+
+/// Returns whether a workflow deletes instances whatever their condition is.
+pub(super) fn is_destructive(workflow: &str, parameters: &Value) -> bool {
+    match workflow {
+        "uninstall" | "reinstall" => true,
+        "scale" => delta(parameters) < 0 || parameters["abort_started"] == true,
+        "heal" => parameters["force_reinstall"] == true,
+        "rollback" => parameters["full_rollback"] == true,
+        _ => false,
+    }
+}
+
+/// Adds the defaults that a blueprint declares, because a form omits the values that equal them.
+pub(super) fn with_defaults(parameters: &Value, declared: &Value) -> Value {
+    let declared = declared.as_object().into_iter().flatten();
+    declared
+        .map(|(name, schema)| (name, parameters.get(name).unwrap_or(&schema["default"]).clone()))
+        .collect()
+}
+
+/// `cfy` sends the number as a string.
+fn delta(parameters: &Value) -> i64 {
+    let delta = &parameters["delta"];
+    delta.as_i64().or_else(|| delta.as_str()?.parse().ok()).unwrap_or(1)
+}
+
+fn names(value: &Value) -> Vec<&str> {
+    value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect()
+}
+
+impl Outline {
+    /// Returns the number of instances of a node, or of a scaling group.
+    pub(super) fn size(&self, deployment: &Deployment, name: &str) -> usize {
+        let of_group = deployment.scaling_groups[name]["properties"]["current_instances"].as_u64();
+        let of_node = self.instances.iter().filter(|instance| instance.node_id == name);
+        of_group.map_or_else(|| of_node.count(), |count| count as usize)
+    }
+
+    /// Returns what the workflow deletes, as the object of "This deletes".
+    pub(super) fn loss(&self, deployment: &Deployment, workflow: &str, parameters: &Value) -> Option<String> {
+        let declared = deployment.workflow(workflow).map(|workflow| &workflow.parameters);
+        let parameters = &with_defaults(parameters, declared.unwrap_or(&Value::Null));
+        if !is_destructive(workflow, parameters) {
+            return None;
+        }
+        if workflow == "scale" && delta(parameters) >= 0 {
+            return Some("the instances that an unfinished scaling has added, with their data".into());
+        }
+        if workflow == "scale" {
+            return Some(self.scaling_loss(deployment, parameters));
+        }
+        if let Some(instance) = parameters["node_instance_id"].as_str() {
+            return Some(format!(
+                "{instance}, its host and everything on that host, with their data"
+            ));
+        }
+        let own = self.selected_instances(parameters);
+        let has_children = parameters["recursive"] == true && deployment.has_sub_deployments;
+        let children = has_children.then(|| "the instances of all child deployments".to_owned());
+        let parts: Vec<String> = own.into_iter().chain(children).collect();
+        (!parts.is_empty()).then(|| format!("{}, with their data", parts.join(" and ")))
+    }
+
+    /// Names the existing instances that match all selectors, such as `3 instances (2 of web, 1 of db)`.
+    fn selected_instances(&self, parameters: &Value) -> Option<String> {
+        let is_selected = |selector: &str, candidates: &[String]| {
+            let selected = names(&parameters[selector]);
+            selected.is_empty()
+                || candidates
+                    .iter()
+                    .any(|candidate| selected.contains(&candidate.as_str()))
+        };
+        let nodes = self.nodes.iter().filter(|node| {
+            is_selected("node_ids", std::slice::from_ref(&node.id)) && is_selected("type_names", &node.type_hierarchy)
+        });
+        let nodes: BTreeSet<&String> = nodes.map(|node| &node.id).collect();
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for instance in self
+            .instances
+            .iter()
+            .filter(|instance| nodes.contains(&instance.node_id))
+        {
+            let exists = instance_icon(&instance.state, false) != StatusIcon::NotCreated;
+            if exists && is_selected("node_instance_ids", std::slice::from_ref(&instance.id)) {
+                *counts.entry(&instance.node_id).or_default() += 1;
+            }
+        }
+        let total = counts.values().sum();
+        let parts = counts.iter().map(|(node, count)| format!("{count} of {node}"));
+        (total > 0).then(|| format!("{} ({})", pluralize(total, "instance"), abbreviated(parts.collect())))
+    }
+
+    fn scaling_loss(&self, deployment: &Deployment, parameters: &Value) -> String {
+        let requested = text(parameters, "scalable_entity_name");
+        let node = self.nodes.iter().find(|node| node.id == requested);
+        let host = node.and_then(|node| node.host_id.as_deref());
+        let name = host
+            .filter(|_| parameters["scale_compute"] == true)
+            .unwrap_or(requested);
+        let size = self.size(deployment, name);
+        let removed = size.min(delta(parameters).unsigned_abs() as usize);
+        let count = match removed {
+            1 if size == 1 => "the only instance".to_owned(),
+            _ => format!("{removed} of {}", pluralize(size, "instance")),
+        };
+        match self.contents(deployment, name) {
+            contents if contents.is_empty() => format!("{count} of {name}, with the data"),
+            contents => format!(
+                "{count} of {name}, including {}, with their data",
+                abbreviated(contents)
+            ),
+        }
+    }
+
+    /// Returns the members of a group, and the nodes that are contained in them or in a node, at any depth.
+    fn contents(&self, deployment: &Deployment, name: &str) -> Vec<String> {
+        let mut found = BTreeSet::new();
+        let mut pending = vec![name];
+        while let Some(container) = pending.pop() {
+            let is_inside =
+                |link: &Value| link["target_id"] == container && names(&link["type_hierarchy"]).contains(&CONTAINED_IN);
+            let contained = self
+                .nodes
+                .iter()
+                .filter(|node| node.relationships.iter().any(is_inside));
+            let mut inner = names(&deployment.scaling_groups[container]["members"]);
+            inner.extend(contained.map(|node| node.id.as_str()));
+            pending.extend(inner.into_iter().filter(|name| found.insert(*name)));
+        }
+        found.into_iter().map(str::to_owned).collect()
+    }
+}
+
+fn abbreviated(mut parts: Vec<String>) -> String {
+    if parts.len() > MAX_NAMED_NODES {
+        parts.truncate(MAX_NAMED_NODES);
+        parts.push("and more".into());
+    }
+    parts.join(", ")
+}

@@ -1,0 +1,102 @@
+//! Delivers the queued events of tenants' webhooks. Each webhook with a due event gets a task of its own, so a slow
+//! receiver delays only its own events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_net::{WebhookFailure, WebhookReceiver};
+use conclave_runtime::{Tasks, progress};
+use conclave_services::Services;
+use conclave_store::{AttemptResult, ClaimedDelivery, StoreError, retry_on_unavailable};
+use tokio::time::Instant;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The time after which another manager repeats an attempt that has no result.
+const LEASE: Duration = ATTEMPT_TIMEOUT.saturating_add(Duration::from_secs(2));
+/// It also covers the decryption of the settings and the lookups for the egress filter.
+const ATTEMPT_TIMEOUT: Duration = WebhookReceiver::TIMEOUT.saturating_add(Duration::from_secs(5));
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+
+pub(crate) async fn run(services: Arc<Services>, tasks: Tasks) {
+    let mut next_expiry = Instant::now() + EXPIRY_INTERVAL;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !services.cluster.is_leader() {
+            progress::record_success();
+        } else if let Err(error) = progress::record(poll(&services, &tasks, &mut next_expiry).await) {
+            tracing::debug!(%error, "failed to poll for webhook deliveries; retrying");
+        }
+    }
+}
+
+async fn poll(services: &Arc<Services>, tasks: &Tasks, next_expiry: &mut Instant) -> Result<(), StoreError> {
+    for delivery in services.store.deliveries_claim(None, LEASE).await? {
+        let services = Arc::clone(services);
+        let delivering = async move {
+            if let Err(error) = deliver_from(&services, delivery).await {
+                tracing::warn!(%error, "failed to continue the deliveries of a webhook; retrying later");
+            }
+        };
+        tasks.spawn("webhook delivery", tasks.until_shutdown(delivering));
+    }
+    if Instant::now() >= *next_expiry {
+        services.store.deliveries_expire().await?;
+        *next_expiry = Instant::now() + EXPIRY_INTERVAL;
+    }
+    Ok(())
+}
+
+/// Attempts a delivery, and then the next ones of its webhook for as long as they are due.
+async fn deliver_from(services: &Services, first: ClaimedDelivery) -> Result<(), StoreError> {
+    let mut next = Some(first);
+    while let Some(delivery) = next {
+        let sending = services.webhook_send(&delivery.webhook, delivery.id, &delivery.event);
+        let timed_out = |_| Err(WebhookFailure::Request("the attempt timed out".into()));
+        let sent = tokio::time::timeout(ATTEMPT_TIMEOUT, sending)
+            .await
+            .unwrap_or_else(timed_out);
+        let result = judge(sent, delivery.attempt);
+        retry_on_unavailable(|| services.store.delivery_finish(&delivery, &result)).await?;
+        next = services
+            .store
+            .deliveries_claim(Some(delivery.webhook.row_id), LEASE)
+            .await?
+            .pop();
+    }
+    Ok(())
+}
+
+fn judge(sent: Result<(), WebhookFailure>, attempt: i32) -> AttemptResult {
+    match sent {
+        Ok(()) => AttemptResult::Delivered,
+        Err(failure) if failure.is_permanent() => AttemptResult::Rejected {
+            error: failure.to_string(),
+        },
+        Err(failure) => AttemptResult::Retry {
+            error: failure.to_string(),
+            delay: Duration::from_secs(1 << (attempt - 1).clamp(0, 10)).min(MAX_RETRY_DELAY),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_event_that_the_receiver_rejects_is_not_retried() {
+        let delay = |status, attempt| match judge(Err(WebhookFailure::Status(status)), attempt) {
+            AttemptResult::Retry { delay, .. } => Some(delay.as_secs()),
+            AttemptResult::Delivered | AttemptResult::Rejected { .. } => None,
+        };
+        assert_eq!(
+            [1, 2, 5, 900].map(|attempt| delay(503, attempt)),
+            [1, 2, 16, 300].map(Some)
+        );
+        assert_eq!(
+            [401, 404, 429, 413].map(|status| delay(status, 1)),
+            [Some(1), Some(1), Some(1), None]
+        );
+    }
+}

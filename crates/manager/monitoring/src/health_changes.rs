@@ -1,0 +1,125 @@
+//! Assesses the health of all deployments on the leader, and records the changes.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_model::{DeploymentHealth, DeploymentId, HealthStatus, TenantName};
+use conclave_runtime::progress;
+use conclave_services::{Result, Services};
+use conclave_store::{HealthChange, HealthRecord};
+use tokio::time::Instant;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+/// The delay after a round is this multiple of its duration, because the duration grows with the deployments.
+const DELAY_FACTOR: u32 = 20;
+
+pub(crate) async fn run(services: Arc<Services>) {
+    let mut assessed_revision = None;
+    let mut delay = MIN_INTERVAL;
+    loop {
+        tokio::time::sleep(delay).await;
+        if !services.cluster.is_leader() {
+            progress::record_success();
+            continue;
+        }
+        let started = Instant::now();
+        let round = progress::allow(progress::MAX_AGE, assess(&services, assessed_revision)).await;
+        assessed_revision = progress::record(round).ok();
+        delay = match assessed_revision {
+            Some(_) => (started.elapsed() * DELAY_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL),
+            None => MIN_INTERVAL,
+        };
+    }
+}
+
+/// Returns the revision of the database that is assessed. Nothing is read if it is still `previous`.
+async fn assess(services: &Services, previous: Option<i64>) -> Result<i64> {
+    let store = &services.store;
+    let revision = store.revision().await?;
+    if previous == Some(revision) {
+        return Ok(revision);
+    }
+    // The records are read first, so that a change from an outdated assessment is skipped.
+    let records = store.health_records().await?;
+    let with_key = |record: HealthRecord| ((record.tenant_name.clone(), record.id.clone()), record);
+    let records: HashMap<_, _> = records.into_iter().map(with_key).collect();
+    let all = services.health_of_all_deployments().await?;
+    let with_work = with_working_components(&all);
+    let mut changes = Vec::new();
+    for health in all {
+        let key = key_of(&health);
+        changes.extend(change(records.get(&key), health, with_work.contains(&key)));
+    }
+    store.health_records_update(&changes).await?;
+    store.execution_results_merge().await?;
+    Ok(revision)
+}
+
+type Key = (TenantName, DeploymentId);
+
+fn key_of(health: &DeploymentHealth) -> Key {
+    (health.deployment.tenant_name.clone(), health.deployment.id.clone())
+}
+
+fn is_working(status: HealthStatus) -> bool {
+    [HealthStatus::Retrying, HealthStatus::InProgress, HealthStatus::Queued].contains(&status)
+}
+
+/// Returns the deployments that have an execution running in a component, at any depth.
+fn with_working_components(all: &[DeploymentHealth]) -> HashSet<Key> {
+    let mut parents: HashMap<Key, Vec<Key>> = HashMap::new();
+    for health in all {
+        for component in &health.deployment.components {
+            let component = (health.deployment.tenant_name.clone(), component.clone());
+            parents.entry(component).or_default().push(key_of(health));
+        }
+    }
+    let mut pending: Vec<Key> = all
+        .iter()
+        .filter(|health| is_working(health.status))
+        .map(key_of)
+        .collect();
+    let mut found = HashSet::new();
+    while let Some(key) = pending.pop() {
+        for parent in parents.remove(&key).unwrap_or_default() {
+            found.insert(parent.clone());
+            pending.push(parent);
+        }
+    }
+    found
+}
+
+fn change(
+    previous: Option<&HealthRecord>,
+    health: DeploymentHealth,
+    has_working_component: bool,
+) -> Option<HealthChange> {
+    let previous_settled = previous.map_or(HealthStatus::NotInstalled, |record| record.settled);
+    // A failed component that runs a check has not recovered, and so neither has its parent.
+    let is_undecided = has_working_component && previous_settled == HealthStatus::Failed;
+    let record = HealthRecord {
+        tenant_name: health.deployment.tenant_name,
+        id: health.deployment.id,
+        status: health.status,
+        settled: if is_working(health.status) || is_undecided {
+            previous_settled
+        } else {
+            health.status
+        },
+        is_restored: false,
+    };
+    (previous != Some(&record)).then(|| HealthChange {
+        is_reported: record.settled != previous_settled && !previous.is_some_and(|previous| previous.is_restored),
+        record,
+        previous_status: previous.map(|record| record.status),
+        previous_settled,
+        reason: if health.status.needs_attention() {
+            health.reason
+        } else {
+            String::new()
+        },
+        execution_id: health.execution_id,
+    })
+}

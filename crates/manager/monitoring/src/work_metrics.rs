@@ -1,0 +1,117 @@
+//! The metrics of executions, deployments and webhooks. They count all tenants together and are the same on every node.
+
+use std::time::Duration;
+
+use conclave_model::{ExecutionStatus, HealthStatus};
+use conclave_runtime::progress;
+use conclave_store::{ExecutionResults, Store, WorkStatistics};
+use conclave_telemetry::metrics::{Samples, register_sampler};
+use prometheus::Registry;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Older figures are omitted, so that they never look current while the database is down.
+const MAX_AGE: Duration = Duration::from_secs(60);
+const RESULTS: [(ExecutionStatus, &str); 3] = [
+    (ExecutionStatus::Terminated, "succeeded"),
+    (ExecutionStatus::Failed, "failed"),
+    (ExecutionStatus::Cancelled, "cancelled"),
+];
+
+/// The latest figures, with the time at which they were read. A scrape never waits for the database.
+pub(crate) type Latest = watch::Sender<Option<(Instant, WorkStatistics)>>;
+
+pub(crate) fn register(registry: &Registry) -> prometheus::Result<Latest> {
+    let latest = Latest::default();
+    let reader = latest.subscribe();
+    register_sampler(registry, "work", move |samples| {
+        if let Some((_, statistics)) = reader.borrow().as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE) {
+            sample_results(samples, &statistics.results);
+            sample_gauges(samples, statistics);
+        }
+    })?;
+    Ok(latest)
+}
+
+pub(crate) async fn refresh(store: Store, latest: Latest) {
+    loop {
+        if let Ok(statistics) = progress::record(store.work_statistics().await) {
+            latest.send_replace(Some((Instant::now(), statistics)));
+        }
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+fn sample_results(samples: &mut Samples, results: &[ExecutionResults]) {
+    for workflow in ExecutionResults::WORKFLOWS {
+        let rows = || results.iter().filter(|row| row.workflow == workflow);
+        let count = |is_counted: &dyn Fn(&ExecutionResults) -> bool| -> u64 {
+            rows().filter(|row| is_counted(row)).map(|row| row.count).sum()
+        };
+        // A counter that starts at 0 lets `increase` see the first failure.
+        for (status, result) in RESULTS {
+            let help = "Executions that have ended, by `workflow` and `result`. Custom workflows count as `other`.";
+            let labels = [("workflow", workflow), ("result", result)];
+            samples.counter(
+                "conclave_executions_total",
+                help,
+                &labels,
+                count(&|row| row.status == status) as f64,
+            );
+        }
+        let buckets = ExecutionResults::DURATIONS.map(|bound| (f64::from(bound), count(&|row| row.duration <= bound)));
+        let total = (rows().fold(0.0, |sum, row| sum + row.seconds), count(&|_| true));
+        let help = "Time from the start of an execution to its end, by `workflow`.";
+        samples.histogram(
+            "conclave_execution_duration_seconds",
+            help,
+            &[("workflow", workflow)],
+            &buckets,
+            total,
+        );
+    }
+}
+
+fn sample_gauges(samples: &mut Samples, statistics: &WorkStatistics) {
+    let gauges = [
+        (
+            "conclave_executions_running",
+            "Number of running executions in the cluster.",
+            statistics.running,
+        ),
+        (
+            "conclave_executions_queued",
+            "Number of executions that are due but have not started.",
+            statistics.queued,
+        ),
+        (
+            "conclave_execution_queue_age_seconds",
+            "Time for which the oldest queued execution has waited, or 0.",
+            statistics.queue_age_seconds,
+        ),
+        (
+            "conclave_webhook_deliveries_pending",
+            "Number of events that tenants' webhooks have not received yet.",
+            statistics.pending_deliveries,
+        ),
+        (
+            "conclave_webhook_queue_age_seconds",
+            "Age of the oldest event that a tenant's webhook has not received, or 0.",
+            statistics.delivery_age_seconds,
+        ),
+    ];
+    for (name, help, value) in gauges {
+        samples.gauge(name, help, &[], value as f64);
+    }
+    for health in HealthStatus::ALL {
+        let count = statistics.deployments.get(&health).copied().unwrap_or_default();
+        let labels = [("health", health.as_str())];
+        samples.gauge(
+            "conclave_deployments",
+            "Number of deployments, by `health`.",
+            &labels,
+            count as f64,
+        );
+    }
+}

@@ -1,0 +1,24 @@
+//! Routes for the webhooks of a tenant (docs/webhooks.md).
+
+use conclave_model::Webhook;
+use conclave_services::Session;
+
+use crate::list::list;
+use crate::route_table::Route;
+
+pub(super) fn routes() -> Vec<Route> {
+    routes! {
+        /// Lists webhooks, without their URLs and secrets.
+        GET "/webhooks", WebhookList => list<Webhook>(selection: Raw);
+        /// Returns a webhook, without its URL and secret.
+        GET "/webhooks/{name}", WebhookList => Session::get<Webhook>(name: Path);
+        /// Creates a webhook or replaces its settings. The response has the secret for the signature.
+        PUT "/webhooks/{name}", WebhookCreate => Session::webhook_put(name: Path, request: SecretBody);
+        /// Deletes a webhook and its pending deliveries.
+        DELETE "/webhooks/{name}", WebhookDelete => Session::webhook_delete(name: Path);
+        /// Lists the last 1,000 deliveries of a webhook, newest first.
+        GET "/webhooks/{name}/deliveries", WebhookList => Session::webhook_deliveries(name: Path);
+        /// Sends a test event, and returns the result.
+        POST "/webhooks/{name}/test", WebhookCreate => Session::webhook_test(name: Path).expensive();
+    }
+}

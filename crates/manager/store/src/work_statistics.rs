@@ -1,0 +1,98 @@
+//! The cluster's figures about executions, deployments and webhooks. They contain no name that a user has chosen.
+
+use std::collections::BTreeMap;
+
+use conclave_model::HealthStatus;
+use conclave_types::ExecutionStatus;
+use serde::Deserialize;
+
+use crate::authority::Bookkeeping;
+use crate::connection::decode;
+use crate::{Store, StoreError};
+
+const STATISTICS_SQL: &str = "
+    WITH active AS (
+        SELECT status, greatest(created_at, scheduled_for, resumed_at) AS since,
+            status IN ('queued', 'pending') OR status = 'scheduled' AND scheduled_for <= now() AS is_queued
+        FROM executions WHERE status NOT IN ('terminated', 'failed', 'cancelled')),
+    pending AS (SELECT created_at FROM health.webhook_deliveries WHERE state = 'pending')
+    SELECT jsonb_build_object(
+        'results', ARRAY(SELECT to_jsonb(r) FROM (
+            SELECT workflow, status, duration, sum(count) AS count, sum(seconds) AS seconds
+            FROM health.execution_results GROUP BY 1, 2, 3) r),
+        'running', (SELECT count(*) FROM active WHERE NOT is_queued AND status <> 'scheduled'),
+        'queued', (SELECT count(*) FROM active WHERE is_queued),
+        'queue_age_seconds', (SELECT greatest(extract(epoch FROM now() - min(since)), 0)::bigint FROM active
+            WHERE is_queued),
+        'deployments', (SELECT coalesce(jsonb_object_agg(status, count), '{}')
+            FROM (SELECT status, count(*) FROM health.deployments GROUP BY 1) d),
+        'pending_deliveries', (SELECT count(*) FROM pending),
+        'delivery_age_seconds',
+            (SELECT greatest(extract(epoch FROM now() - min(created_at)), 0)::bigint FROM pending))";
+
+/// The executions of one workflow that ended with one status, and took up to `duration` seconds.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct ExecutionResults {
+    /// One of [`Self::WORKFLOWS`].
+    pub workflow: String,
+    pub status: ExecutionStatus,
+    /// The smallest of [`Self::DURATIONS`] that applies, or a greater number.
+    pub duration: u32,
+    pub count: u64,
+    pub seconds: f64,
+}
+
+impl ExecutionResults {
+    /// The workflows and the durations that the trigger `count_results` distinguishes.
+    pub const WORKFLOWS: [&str; 13] = [
+        "install",
+        "uninstall",
+        "update",
+        "scale",
+        "heal",
+        "start",
+        "stop",
+        "restart",
+        "execute_operation",
+        "check_status",
+        "check_drift",
+        "system",
+        "other",
+    ];
+    pub const DURATIONS: [u32; 5] = [10, 60, 300, 1800, 7200];
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct WorkStatistics {
+    /// All executions that have ended, including those that were deleted since.
+    pub results: Vec<ExecutionResults>,
+    pub running: u64,
+    /// The executions that are due but have not started.
+    pub queued: u64,
+    pub queue_age_seconds: u64,
+    pub deployments: BTreeMap<HealthStatus, u64>,
+    pub pending_deliveries: u64,
+    pub delivery_age_seconds: u64,
+}
+
+impl Store {
+    /// Returns the figures of all tenants together.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn work_statistics(&self) -> Result<WorkStatistics, StoreError> {
+        decode(&self.client().await?.read_one(STATISTICS_SQL, &[]).await?)
+    }
+
+    /// Replaces the results of single executions with their sums.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn execution_results_merge(&self) -> Result<(), StoreError> {
+        let sql = "WITH removed AS (DELETE FROM health.execution_results
+                WHERE EXISTS (SELECT FROM health.execution_results WHERE NOT is_merged) RETURNING *)
+            INSERT INTO health.execution_results
+            SELECT workflow, status, duration, sum(count), sum(seconds), true FROM removed GROUP BY 1, 2, 3";
+        self.writer(&Bookkeeping).await?.write(sql, &[]).await.map(drop)
+    }
+}
