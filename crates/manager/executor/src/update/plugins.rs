@@ -233,7 +233,7 @@ mod tests {
         let action =
             |status: ExecutionStatus, parts: &[DeploymentPluginsState]| match next_action(&update(status, parts)) {
                 PluginsUpdateAction::Begin(all) => {
-                    format!("Begin({:?})", Vec::from_iter(all.iter().map(|one| &one.id)))
+                    format!("Begin({:?})", Vec::from_iter(all.iter().map(|one| one.id.as_str())))
                 }
                 other => format!("{other:?}"),
             };
