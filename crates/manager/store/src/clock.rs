@@ -22,6 +22,8 @@ const REWRITE_TIMES: &str = "
             future WHERE future.id = e.id;
     UPDATE executions SET started_at = now() WHERE started_at > now();
     UPDATE executions SET ended_at = now() WHERE ended_at > now();
+    UPDATE executions SET resumed_at = now() WHERE resumed_at > now();
+    UPDATE health.webhook_deliveries SET created_at = now() WHERE created_at > now();
     UPDATE tokens SET expires_at = expires_at - (created_at - now()), created_at = now() WHERE created_at > now();
     UPDATE log_bundles SET created_at = now() WHERE created_at > now();
     UPDATE changes SET at = now() WHERE at > now();

@@ -11,13 +11,14 @@ const REPAIRED: &str = "agents.last_seen change_feed.until changes.at directorie
     execution_schedules.next_occurrence execution_takeovers.at executions.created_at executions.ended_at
     executions.occurrence executions.started_at log_bundles.created_at login_attempts.forgotten_at
     policy_firings.fired_at requests.file_cleanups.due_at requests.idempotency_keys.expires_at tokens.created_at
-    tokens.expires_at health.clock.latest";
+    tokens.expires_at health.clock.latest executions.resumed_at health.webhook_deliveries.created_at";
 /// The times that a user has chosen, or whose readers allow for the future.
 const TOLERATED: &str = "execution_schedules.since execution_schedules.until executions.scheduled_for
-    directories.state.collected_at health.clock.horizon health.clock.probed_at users.locked_until";
+    directories.state.collected_at health.clock.horizon health.clock.probed_at users.locked_until
+    health.webhook_deliveries.next_attempt_at";
 /// The names of the columns that only record history.
 const HISTORY: &str = "created_at updated_at uploaded_at started_at ended_at timestamp reported_timestamp at
-    last_used_at first_login_at last_login_at requested_at activated_at";
+    last_used_at first_login_at last_login_at requested_at activated_at last_attempt_at";
 
 pub(super) async fn connect(server: &TestDatabase) -> Client {
     let (client, connection) = tokio_postgres::connect(&server.connection_string(), tokio_postgres::NoTls)
