@@ -158,7 +158,7 @@ fn render_bars(line: &TimelineRow<'_>, is_critical: bool, started: Timestamp, en
                     }
                 }
             }
-            @if !error.is_empty() { title { (error) } }
+            @if !error.is_empty() { title { (conclave_model::without_escape_codes(error)) } }
         }
     }
 }
