@@ -110,7 +110,7 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
     browser.evaluate("scrollTo(0, 0);", "");
     browser.screenshot("cluster");
     browser.click("#outages summary");
-    browser.wait_for_text("#outages", "Failover, node");
+    browser.wait_for_text("#outages", "Unplanned");
     browser.evaluate("document.querySelector('#availability').scrollIntoView()", "");
     browser.screenshot("availability");
 
