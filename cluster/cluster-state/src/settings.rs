@@ -51,7 +51,7 @@ pub const SECRETS_ROTATION: Setting<uuid::Uuid> = Setting::new("secrets.rotation
 pub const ROLLING_RESTART_CANCELLED: Setting<String> = Setting::new("rolling_restart.cancelled");
 /// The last history event that each webhook has received, by a digest of its URL.
 pub const WEBHOOK_POSITION: SettingFamily<u64> = SettingFamily::new("history.webhook.");
-/// The time from which the record of outages is complete.
+/// The time from which the outage history is complete.
 pub const OUTAGES_SINCE: Setting<jiff::Timestamp> = Setting::new("history.outages_since");
 /// The ID of the latest drill, and whether it passed.
 pub const LATEST_DRILL: Setting<(u64, bool)> = Setting::new("drill.latest");

@@ -100,7 +100,7 @@ impl Availability {
     /// Computes the availability of the recorded part of a period.
     ///
     /// # Errors
-    /// Fails if the record cannot be decoded.
+    /// Fails if the outage history cannot be decoded.
     pub fn compute(
         state: &ClusterState,
         period: Period,

@@ -1,4 +1,4 @@
-//! The record of write outages (docs/operations/availability.md). It is kept in cluster settings, so every node serves
+//! The outage history (docs/operations/availability.md). It is kept in cluster settings, so every node serves
 //! it, also while the database is down.
 
 use std::collections::BTreeMap;
@@ -62,7 +62,7 @@ impl Outage {
     /// Returns the recorded outages that ended at or after `from`, oldest first.
     ///
     /// # Errors
-    /// Fails if the record cannot be decoded.
+    /// Fails if the outage history cannot be decoded.
     pub fn ended_since(state: &ClusterState, from: Timestamp) -> Result<Vec<Self>, SettingError> {
         let first_day = utc_date(from);
         let mut outages = Vec::new();
@@ -73,11 +73,11 @@ impl Outage {
         Ok(outages)
     }
 
-    /// Returns the commands that record this outage and remove the oldest day if the record is full. They omit the part
-    /// that is already recorded, so a node may record an outage again after a crash.
+    /// Returns the commands that record this outage and remove the oldest day if the history is full. They omit the
+    /// part that is already recorded, so a node may record an outage again after a crash.
     ///
     /// # Errors
-    /// Fails if the record cannot be decoded.
+    /// Fails if the outage history cannot be decoded.
     pub fn record_commands(&self, state: &ClusterState) -> Result<Vec<Command>, SettingError> {
         let mut changed: BTreeMap<Date, Vec<Self>> = BTreeMap::new();
         for part in self.unrecorded_parts(&Self::ended_since(state, self.start)?) {

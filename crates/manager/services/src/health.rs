@@ -110,7 +110,7 @@ fn component_keys(health: &DeploymentHealth) -> impl Iterator<Item = DeploymentK
         .map(|id| (deployment.tenant_name.clone(), id.clone()))
 }
 
-/// Returns the nearest component that has failed by itself.
+/// Returns the nearest component whose own instances have failed.
 fn failed_component<'a>(
     parent: &DeploymentHealth,
     known: &'a HashMap<DeploymentKey, DeploymentHealth>,

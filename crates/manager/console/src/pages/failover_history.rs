@@ -44,7 +44,7 @@ impl HistoryEvent {
     }
 }
 
-/// Returns the write pause of a change of the primary. A failover from before the record of outages has only a
+/// Returns the write pause of a change of the primary. A failover from before the outage history has only a
 /// lower bound.
 pub(super) fn format_pause(switch: &Switch, outages: &[Outage]) -> String {
     let is_same_change = |outage: &&Outage| outage.primary_after == switch.node && outage.count == 1;
