@@ -11,6 +11,7 @@ pub mod clock;
 mod compute;
 mod detached;
 mod disk;
+pub mod durable;
 mod failure_timeout;
 pub mod isolation;
 mod poll_monitor;

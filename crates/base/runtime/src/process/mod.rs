@@ -23,6 +23,7 @@
 //! ```
 
 mod activity;
+mod memory;
 mod proc;
 mod progress;
 mod start_monitor;
@@ -40,6 +41,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
+pub use memory::machine_memory;
 pub use nix::sys::signal::Signal;
 pub use progress::Stalled;
 pub use start_monitor::{StartGuard, StartMonitor, StartStatus};
@@ -83,9 +85,10 @@ pub fn set_inherited_fds_cloexec() {
     close_fds::set_fds_cloexec(3, &[]);
 }
 
-/// Returns the size of the machine's memory in bytes.
-pub fn machine_memory() -> u64 {
-    nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total())
+/// Sets the umask that the manager's files rely on. Tenants' accounts must be able to read some of them, and the private
+/// ones get explicit permissions. Call it at startup.
+pub fn set_standard_umask() {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
 }
 
 /// Returns this process's limit on open files, which includes sockets.
@@ -197,7 +200,15 @@ impl Process {
 
     /// Sends a signal, unless the process has exited.
     pub fn signal(&self, signal: Signal) {
-        let Ok(Some(handle)) = self.open_pidfd() else { return };
+        let handle = match self.open_pidfd() {
+            Ok(Some(handle)) => handle,
+            Ok(None) => return,
+            // Kernels before 5.10 cannot open this kind of descriptor. The process was running just now.
+            Err(_unsupported) => {
+                let _already_exited = nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.pid), signal);
+                return;
+            }
+        };
         let Some(signal) = rustix::process::Signal::from_named_raw(signal as i32) else {
             return;
         };
