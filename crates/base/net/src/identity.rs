@@ -1,6 +1,5 @@
 //! A node's identity, as stored on disk and as presented in certificates.
 
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
@@ -179,25 +178,8 @@ impl NodeIdentity {
 
 /// Replaces a file atomically: it always has either the old or the new content.
 pub(crate) fn write(dir: &Path, name: &str, mode: u32, content: &[u8]) -> Result<(), NetError> {
-    use std::io::Write;
     let path = dir.join(name);
-    let write_and_rename = || {
-        let temporary = dir.join(format!("{name}.new"));
-        let mut file = std::fs::OpenOptions::new()
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, &path)?;
-        std::fs::File::open(dir)?.sync_all()
-    };
-    write_and_rename().map_err(|source| NetError::File {
-        path: path.clone(),
-        source,
-    })
+    conclave_runtime::durable::write(&path, content, mode).map_err(|source| NetError::File { path, source })
 }
 
 impl PeerIdentity {

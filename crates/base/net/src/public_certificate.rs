@@ -1,7 +1,7 @@
 //! The operator's own certificate for the ports that users connect to.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use rustls::pki_types::pem::PemObject;
@@ -28,7 +28,9 @@ struct Loaded {
     certified: Arc<CertifiedKey>,
     validity: Validity,
     /// The last certificate of the chain.
-    authority_pem: String,
+    last_pem: String,
+    /// The self-signed certificate that ends the chain or has signed its end. It is looked up on first use.
+    root_pem: OnceLock<Option<String>>,
 }
 
 impl PublicCertificate {
@@ -48,22 +50,63 @@ impl PublicCertificate {
     /// # Errors
     /// The same as [`Self::load`]. The previous certificate then stays in use.
     pub fn reload(&self) -> Result<bool, NetError> {
-        let next = Arc::new(read(&self.files.0, &self.files.1)?);
-        Ok(self.loaded.swap(Arc::clone(&next)).certified.cert != next.certified.cert)
+        let next = read(&self.files.0, &self.files.1)?;
+        let has_changed = self.loaded.load().certified.cert != next.certified.cert;
+        if has_changed {
+            self.loaded.store(Arc::new(next));
+        }
+        Ok(has_changed)
     }
 
     pub fn validity(&self) -> Validity {
         self.loaded.load().validity
     }
 
-    /// Returns the last certificate of the chain, which clients can trust.
+    /// Returns the certificates that clients must trust: the last one of the chain, and its root. OpenSSL does not accept
+    /// an intermediate certificate without its root.
     pub fn authority_pem(&self) -> String {
-        self.loaded.load().authority_pem.clone()
+        let loaded = self.loaded.load();
+        let other_root = loaded.root_pem().filter(|root| *root != loaded.last_pem);
+        format!("{}{}", loaded.last_pem, other_root.unwrap_or_default())
+    }
+
+    /// Returns whether the chain or the system's CA bundle contains the root.
+    pub fn has_root(&self) -> bool {
+        self.loaded.load().root_pem().is_some()
     }
 
     pub(crate) fn certified(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.loaded.load().certified)
     }
+}
+
+impl Loaded {
+    fn root_pem(&self) -> Option<&str> {
+        let find = || find_root(&self.last_pem, &crate::tls::system_bundle_pem());
+        self.root_pem.get_or_init(find).as_deref()
+    }
+}
+
+/// Returns each certificate in a PEM text. The text may also contain a private key, which is left out.
+fn certificates(pem: &str) -> impl Iterator<Item = String> {
+    let bodies = pem.split(CERTIFICATE_START).skip(1);
+    let bodies = bodies.filter_map(|rest| Some(rest.split_once(CERTIFICATE_END)?.0));
+    bodies.map(|body| format!("{CERTIFICATE_START}{body}{CERTIFICATE_END}\n"))
+}
+
+/// Returns the certificate whose subject is the issuer of `last`: `last` itself, or one from the bundle.
+fn find_root(last: &str, bundle: &str) -> Option<String> {
+    let names = |pem: &str| {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+        Some((
+            certificate.subject().as_raw().to_vec(),
+            certificate.issuer().as_raw().to_vec(),
+        ))
+    };
+    let (_, issuer) = names(last)?;
+    let mut candidates = certificates(last).chain(certificates(bundle));
+    candidates.find(|candidate| names(candidate).is_some_and(|(subject, _)| subject == issuer))
 }
 
 fn read(certificate_file: &Path, key_file: &Path) -> Result<Loaded, NetError> {
@@ -94,13 +137,28 @@ fn read(certificate_file: &Path, key_file: &Path) -> Result<Loaded, NetError> {
             &format!("the key does not fit the first certificate ({error})"),
         )
     })?;
-    // The file may also contain the private key, so only the text of the certificate is kept.
-    let last = pem
-        .rsplit_once(CERTIFICATE_START)
-        .and_then(|(_, last)| last.split_once(CERTIFICATE_END));
     Ok(Loaded {
         certified: Arc::new(certified),
         validity,
-        authority_pem: format!("{CERTIFICATE_START}{}{CERTIFICATE_END}\n", last.unwrap_or_default().0),
+        last_pem: certificates(&pem).last().unwrap_or_default(),
+        root_pem: OnceLock::new(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::CertificateAuthority;
+
+    #[test]
+    fn the_root_of_an_intermediate_comes_from_the_bundle() {
+        let root = CertificateAuthority::create("root").unwrap();
+        let other = CertificateAuthority::create("other").unwrap();
+        let (_, intermediate) = root.create_successor("intermediate").unwrap();
+        let bundle = format!("{}{}", other.certificate_pem(), root.certificate_pem());
+        let expected = Some(root.certificate_pem().to_owned());
+        assert_eq!(find_root(&intermediate, &bundle), expected);
+        assert_eq!(find_root(root.certificate_pem(), ""), expected);
+        assert_eq!(find_root(&intermediate, other.certificate_pem()), None);
+    }
 }

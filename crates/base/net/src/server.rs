@@ -16,6 +16,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use crate::first_byte_timeout::FirstByteTimeout;
+use crate::tls::ClientAuth;
 use crate::{NetError, PeerIdentity, ServerTls, drain_body};
 
 /// Timeout for the TLS handshake. It is generous because an operation on a busy machine may need several seconds, and
@@ -94,7 +95,6 @@ async fn accept(
     shutdown: Shutdown,
     mut on_connection: impl FnMut(Established),
 ) {
-    let acceptor = TlsAcceptor::from(Arc::clone(&tls.config));
     let (sender, mut established) = tokio::sync::mpsc::channel(64);
     let handshakes = Tasks::new(name);
     // The limits are separate, so a client that holds all client permits cannot lock out a peer at the same address.
@@ -107,10 +107,10 @@ async fn accept(
                     // A socket that listens on all addresses reports IPv4 clients as IPv6 addresses.
                     let from = SocketAddr::new(from.ip().to_canonical(), from.port());
                     let Some(permit) = handshake_limiter.try_acquire(from.ip()) else { continue };
-                    let (acceptor, sender, client_limiter) = (acceptor.clone(), sender.clone(), client_limiter.clone());
+                    let (tls, sender, client_limiter) = (tls.clone(), sender.clone(), client_limiter.clone());
                     handshakes.spawn("tls handshake", async move {
                         let _handshake_permit = permit;
-                        if let Some(done) = handshake(acceptor, stream, from, name, &client_limiter).await {
+                        if let Some(done) = handshake(&tls, stream, from, name, &client_limiter).await {
                             // Sending only fails when the accept loop has exited because the process is stopping.
                             let _stopping = sender.send(done).await;
                         }
@@ -137,7 +137,7 @@ struct Established {
 }
 
 async fn handshake(
-    acceptor: TlsAcceptor,
+    tls: &ServerTls,
     stream: TcpStream,
     from: SocketAddr,
     name: &'static str,
@@ -147,7 +147,7 @@ async fn handshake(
         tracing::debug!(listener = name, %from, %error, "connection lost before the handshake");
         return None;
     }
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.upgrade(stream)).await {
         Ok(Ok(stream)) => stream,
         // Port probes close the connection this way.
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
@@ -167,6 +167,7 @@ async fn handshake(
         None => None,
         Some(certificate) => match PeerIdentity::from_certificate(certificate) {
             Ok(peer) => Some(peer),
+            Err(_) if tls.client_auth == ClientAuth::OptionalForUsers => None,
             Err(error) => {
                 tracing::warn!(listener = name, %from, %error, "connection refused");
                 return None;

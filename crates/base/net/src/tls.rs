@@ -24,14 +24,18 @@ pub fn install_crypto_provider() {
 #[derive(Clone)]
 pub struct ServerTls {
     pub(crate) config: Arc<ServerConfig>,
+    pub(crate) client_auth: ClientAuth,
 }
 
 /// Whether clients must authenticate with a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ClientAuth {
+pub(crate) enum ClientAuth {
     No,
     /// A certificate is verified if the client presents one. Handlers decide which requests are allowed without one.
     Optional,
+    /// Like `Optional`, but a certificate that claims no node's identity is ignored. A user's browser or proxy may present
+    /// the one that it has for other servers.
+    OptionalForUsers,
     Required,
 }
 
@@ -51,7 +55,7 @@ impl ServerTls {
     /// # Errors
     /// Fails if the identity's certificate or key is unusable.
     pub fn for_users_and_peers(identity: &NodeIdentity) -> Result<Self, NetError> {
-        Self::new(identity, ClientAuth::Optional, &[b"h2", b"http/1.1"])
+        Self::new(identity, ClientAuth::OptionalForUsers, &[b"h2", b"http/1.1"])
     }
 
     /// Returns the configuration for gRPC between peers, which also accepts joining nodes that have no certificate yet.
@@ -88,22 +92,23 @@ impl ServerTls {
         config.cert_resolver = Arc::new(resolver);
         Self {
             config: Arc::new(config),
+            client_auth: self.client_auth,
         }
     }
 
     fn new(identity: &NodeIdentity, client_auth: ClientAuth, protocols: &[&[u8]]) -> Result<Self, NetError> {
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-        let members = |is_required| Arc::new(MemberVerifier::new(identity.member_keys.clone(), is_required));
+        let members = Arc::new(MemberVerifier::new(identity.member_keys.clone(), client_auth));
         let builder = match client_auth {
             ClientAuth::No => builder.with_no_client_auth(),
-            ClientAuth::Optional => builder.with_client_cert_verifier(members(false)),
-            ClientAuth::Required => builder.with_client_cert_verifier(members(true)),
+            _ => builder.with_client_cert_verifier(members),
         };
         let mut config = builder.with_cert_resolver(Arc::new(CertificateResolver::new(identity)));
         config.session_storage = Arc::new(SessionCache::new(identity.member_keys.clone()));
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Ok(Self {
             config: Arc::new(config),
+            client_auth,
         })
     }
 }
@@ -145,6 +150,12 @@ const SYSTEM_BUNDLES: [&str; 3] = [
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/cert.pem",
 ];
+
+/// Returns the system's CA bundle, which is empty if the system has none.
+pub(crate) fn system_bundle_pem() -> String {
+    let mut bundles = SYSTEM_BUNDLES.into_iter().map(std::fs::read_to_string);
+    bundles.find_map(Result::ok).unwrap_or_default()
+}
 
 fn add_system_roots(roots: &mut RootCertStore) {
     let mut bundles = SYSTEM_BUNDLES

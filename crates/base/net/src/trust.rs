@@ -2,7 +2,7 @@
 //! CAs that it trusts.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
@@ -14,7 +14,8 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use crate::identity::is_identity_name;
 use crate::public_certificate::CLUSTER_CLIENT_PROTOCOL;
-use crate::{CaBundle, Credentials, MemberKeys, NodeIdentity, PublicCertificate};
+use crate::tls::ClientAuth;
+use crate::{CaBundle, Credentials, MemberKeys, NodeIdentity, PeerIdentity, PublicCertificate};
 
 /// Number of TLS sessions that a listener caches, so that returning clients can skip the full handshake.
 const SESSION_CACHE_SIZE: usize = 256;
@@ -89,16 +90,42 @@ pub(crate) struct DynamicServerVerifier<J>(pub(crate) J);
 #[derive(Debug)]
 pub(crate) struct MemberVerifier {
     member_keys: MemberKeys,
-    /// Whether clients must present a certificate.
-    is_required: bool,
+    client_auth: ClientAuth,
+    hints: OnceLock<Box<Hints>>,
+}
+
+/// The names of the trusted CAs for one version of the member keys. rustls borrows them, so those of each later version
+/// are appended instead of replacing them.
+#[derive(Debug)]
+struct Hints {
+    version: u64,
+    names: Vec<DistinguishedName>,
+    next: OnceLock<Box<Hints>>,
 }
 
 impl MemberVerifier {
-    pub(crate) fn new(member_keys: MemberKeys, is_required: bool) -> Self {
+    pub(crate) fn new(member_keys: MemberKeys, client_auth: ClientAuth) -> Self {
         Self {
             member_keys,
-            is_required,
+            client_auth,
+            hints: OnceLock::new(),
         }
+    }
+
+    fn current_hints(&self) -> &[DistinguishedName] {
+        let version = self.member_keys.version();
+        let create = || {
+            Box::new(Hints {
+                version,
+                names: self.member_keys.client_cert_verifier().root_hint_subjects().to_vec(),
+                next: OnceLock::new(),
+            })
+        };
+        let mut hints = self.hints.get_or_init(create);
+        while hints.version < version {
+            hints = hints.next.get_or_init(create);
+        }
+        &hints.names
     }
 }
 
@@ -140,13 +167,15 @@ impl<J: VerifierSource> ServerCertVerifier for DynamicServerVerifier<J> {
 
 impl ClientCertVerifier for MemberVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.is_required
+        self.client_auth == ClientAuth::Required
     }
 
-    /// Returns no hints, because the trusted CAs can change. Without hints, a client that has a certificate presents
-    /// it.
+    /// Names the CAs on a port for users. A browser would otherwise offer every certificate that it has.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+        match self.client_auth {
+            ClientAuth::OptionalForUsers => self.current_hints(),
+            _ => &[],
+        }
     }
 
     fn verify_client_cert(
@@ -155,6 +184,10 @@ impl ClientCertVerifier for MemberVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        // The server treats this client as anonymous, because its certificate has no identity.
+        if self.client_auth == ClientAuth::OptionalForUsers && PeerIdentity::from_certificate(end_entity).is_err() {
+            return Ok(ClientCertVerified::assertion());
+        }
         let verifier = self.member_keys.client_cert_verifier();
         verifier.verify_client_cert(end_entity, intermediates, now)
     }
