@@ -20,6 +20,7 @@ mod proposal;
 pub mod settings;
 mod state;
 mod tokens;
+mod versions;
 
 pub use condition::NodeCondition;
 pub use generations::{ClientFacingCa, MemberGeneration, report_generation, request_client_facing_ca};
@@ -28,3 +29,4 @@ pub use nodes::{NodeId, NodePorts, NodeRecord};
 pub use proposal::{Command, Proposal, Rejection, RequestId, Response};
 pub use state::{ClusterIdentity, ClusterState};
 pub use tokens::{JoinToken, TokenId};
+pub use versions::UNVERSIONED;

@@ -67,6 +67,12 @@ pub const BACKUP_VERIFICATION: Setting<BackupVerification> = Setting::new("backu
 pub const BACKUP_PRUNE_ERROR: Setting<String> = Setting::new("backup.status.prune_error");
 /// The hold of a restored cluster, until an operator releases it.
 pub const RESTORE_HOLD: Setting<RestoreHold> = Setting::new("restore.hold");
+/// The version whose formats the nodes may write.
+pub const CLUSTER_VERSION: Setting<u32> = Setting::new("version.cluster");
+/// The newest cluster version that each node supports.
+pub const NODE_VERSION: SettingFamily<u32> = SettingFamily::new("version.node.");
+/// Whether an operator keeps the next upgrade from being finalized.
+pub const UPGRADE_HELD: Setting<bool> = Setting::new("version.held");
 
 /// The encryption keys of secrets, by ID.
 pub const fn secrets_key<T>() -> SettingFamily<T> {
@@ -244,6 +250,8 @@ impl ClusterState {
             self.setting(&BACKUP_VERIFICATION).err(),
             self.setting(&BACKUP_PRUNE_ERROR).err(),
             self.setting(&RESTORE_HOLD).err(),
+            self.setting(&CLUSTER_VERSION).err(),
+            self.setting(&UPGRADE_HELD).err(),
         ];
         errors.extend(self.nodes().keys().flat_map(|node| self.node_setting_errors(*node)));
         let parameters = self
@@ -254,9 +262,10 @@ impl ClusterState {
         errors.into_iter().flatten().collect()
     }
 
-    fn node_setting_errors(&self, node: NodeId) -> [Option<SettingError>; 5] {
+    fn node_setting_errors(&self, node: NodeId) -> [Option<SettingError>; 6] {
         [
             self.setting(&NODE_GENERATION.of(node)).err(),
+            self.setting(&NODE_VERSION.of(node)).err(),
             self.setting(&NODE_MOVE.of(node)).err(),
             self.setting(&NODE_CONDITION.of(node)).err(),
             self.setting(&NODE_DRAINED.of(node)).err(),

@@ -215,6 +215,7 @@ impl ClusterState {
             Command::PutSetting { key, value } => {
                 match NodeMove::from_setting(&key, &value) {
                     Some(next) => self.move_node(index, &next),
+                    None if self.is_premature_finalization(&key, &value) => {}
                     None => drop(self.settings.insert(key, value)),
                 }
                 Ok(Response::Done)
@@ -328,7 +329,14 @@ impl ClusterState {
         Ok(())
     }
 
-    fn add_node(&mut self, index: u64, name: String, address: String, ports: NodePorts, at: jiff::Timestamp) -> NodeId {
+    pub(crate) fn add_node(
+        &mut self,
+        index: u64,
+        name: String,
+        address: String,
+        ports: NodePorts,
+        at: jiff::Timestamp,
+    ) -> NodeId {
         self.last_node_id += 1;
         let id = NodeId(self.last_node_id);
         let record = NodeRecord {

@@ -8,7 +8,7 @@ use conclave_cluster_state::{ClusterState, NodeRecord};
 use conclave_consensus::{Consensus, is_failover_paused};
 use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::clock_skew::skews;
-use conclave_status::{Assessment, CauseCode, ClusterStatus, Health, LeaderStatus, NodeStatus};
+use conclave_status::{Assessment, CauseCode, ClusterStatus, Health, LeaderStatus, NodeStatus, UpgradeStatus};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared, join_all};
 use tokio::sync::watch;
@@ -136,6 +136,7 @@ impl StatusCollector {
             recovery_point: state
                 .backup_progress()
                 .and_then(|progress| Some(progress.recovery_point?.time)),
+            upgrade: Some(UpgradeStatus::of(state)),
             leader: leader.and_then(|id| name_of(id).map(|name| LeaderStatus { id, name })),
             term: leadership.term,
             database: state.database().replication_config.clone(),

@@ -66,7 +66,8 @@ pub fn report(id: u64) -> NodeReport {
     NodeReport {
         node: NodeId(id),
         name: format!("node{id}"),
-        version: "0.3.0".into(),
+        version: "0.4.0".into(),
+        max_cluster_version: Some(4),
         pid: 4711,
         started_at: Some(Timestamp::UNIX_EPOCH),
         clock: Timestamp::UNIX_EPOCH,
@@ -94,6 +95,12 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         failover_paused: false,
         held: false,
         recovery_point: None,
+        upgrade: Some(crate::UpgradeStatus {
+            cluster_version: 4,
+            upgraded_nodes: Vec::new(),
+            held: false,
+            rollback_possible: false,
+        }),
         leader: Some(LeaderStatus {
             id: NodeId(1),
             name: "node1".into(),

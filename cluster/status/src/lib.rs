@@ -18,6 +18,7 @@ mod report;
 mod risks;
 pub mod rolling_restart;
 mod status;
+mod upgrade;
 
 pub use assess::Assessment;
 pub use availability::{Availability, FailoverTimes, Period};
@@ -26,3 +27,4 @@ pub use drills::{DrillReport, LatencySample, Objective, Phase, StepReport};
 pub use outages::{Outage, OutageCause};
 pub use report::{Component, ComponentHealth, Components, NodeReport, Problem};
 pub use status::{Cause, ClusterStatus, Health, LeaderStatus, NodeStatus};
+pub use upgrade::UpgradeStatus;

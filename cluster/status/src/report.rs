@@ -28,6 +28,9 @@ pub struct NodeReport {
     pub name: String,
     /// Version of the manager.
     pub version: String,
+    /// The newest cluster version that the manager supports. Releases 1 to 3 do not report it.
+    #[serde(default)]
+    pub max_cluster_version: Option<u32>,
     /// Process id of the manager.
     pub pid: u32,
     /// The time at which the manager started. A different value means that it has restarted.

@@ -141,7 +141,14 @@ async fn plant_credentials(admin: &Api) {
         "ldap_server": "ldap://127.0.0.1:1", "ldap_base_dn": "dc=a", "ldap_username": "a", "ldap_password": MARKER,
     });
     let import = json!({"secrets_list": [{"key": "a b", "value": MARKER}], "passphrase": MARKER});
-    for (request, body) in [("POST /ldap", ldap), ("POST /secrets/share/import", import)] {
+    let oidc = json!({
+        "issuer": "https://127.0.0.1:1", "client_id": "a", "client_secret": MARKER, "public_url": "https://127.0.0.1",
+    });
+    for (request, body) in [
+        ("POST /ldap", ldap),
+        ("PUT /oidc", oidc),
+        ("POST /secrets/share/import", import),
+    ] {
         let response = format!("{:?}", admin.try_send(request, body).await);
         assert!(!response.contains(MARKER), "{request}: {response}");
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 use conclave_chaos_tests::{TestCluster, python_program};
 
 /// Routes that would make the manager reject all other requests, never finish responding, or contact other machines.
-const EXCLUDED: &str = "/maintenance/activate|/snapshots/.*/restore|/cluster.*|/managers/.*|.*/stream|/ldap";
+const EXCLUDED: &str = "/maintenance/activate|/snapshots/.*/restore|/cluster.*|/managers/.*|.*/stream|/ldap|/oidc";
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,8 +2,7 @@
 //! driver responds to the coordinator.
 
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::ReplicationConfig;
@@ -151,14 +150,7 @@ impl EpochPromiseFile {
 
     /// Writes the promise and returns once it would survive a power failure.
     pub(crate) fn write(&self, promise: &EpochPromise) -> Result<(), DatabaseError> {
-        let write = || {
-            let temporary = self.0.with_extension("new");
-            let mut file = std::fs::File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(promise)?)?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, &self.0)?;
-            std::fs::File::open(self.0.parent().unwrap_or(Path::new("/")))?.sync_all()
-        };
+        let write = || conclave_runtime::durable::write(&self.0, &serde_json::to_vec(promise)?, 0o644);
         write().map_err(DatabaseError::file("write", &self.0))
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! A scheduled scan finds damage in pages that nobody reads, and the server's own counter reveals it in all others.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -119,13 +118,7 @@ impl Integrity {
     fn store(&self) -> Result<(), DatabaseError> {
         let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
         let record = self.record.borrow().clone();
-        let write = || {
-            let temporary = self.file.with_extension("new");
-            let mut file = std::fs::File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(&record)?)?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, &self.file)
-        };
+        let write = || conclave_runtime::durable::write(&self.file, &serde_json::to_vec(&record)?, 0o644);
         write().map_err(DatabaseError::file("write", &self.file))?;
         *stored = record;
         Ok(())

@@ -18,5 +18,6 @@ pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use monitoring::{DrillsSection, StatusApiSection, WebhookSection};
 pub use node::{
     Accounts, AgentsSection, ConsulSection, DatabaseSection, Election, ExternalDatabaseSection, LogFormat, NodeConfig,
-    NodeSection, OPTIONAL_PORTS, Operations, Ports, Retention, StatusContract, Testing, TlsSection, Uploads, Workflows,
+    NodeSection, OPTIONAL_PORTS, Operations, Ports, Retention, StatusContract, TestSuccessor, Testing, TlsSection,
+    Uploads, Workflows,
 };

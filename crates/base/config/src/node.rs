@@ -106,6 +106,11 @@ pub const OPTIONAL_PORTS: [&str; 4] = [
 ];
 
 impl NodeConfig {
+    /// Returns the newest cluster version that this node supports.
+    pub fn max_cluster_version(&self) -> u32 {
+        conclave_types::CLUSTER_VERSION + u32::from(self.testing.successor.is_some())
+    }
+
     /// Returns every TCP address that the node listens on, with its configuration key.
     pub fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let (ports, public, loopback) = (&self.ports, self.listen_address(), self.loopback());
@@ -493,6 +498,20 @@ pub struct AgentsSection {
 pub struct Testing {
     /// For test clusters only. Starts neither RabbitMQ nor InfluxDB, so agents, metrics and policies do not work.
     pub database_only: bool,
+    /// For test clusters only. Makes the node act as the next release. No real
+    /// release can start a cluster that has finalized this upgrade.
+    pub successor: Option<TestSuccessor>,
+}
+
+/// The migrations of an imaginary next release.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct TestSuccessor {
+    /// SQL that runs when the first such node starts.
+    pub migration: String,
+    /// SQL that runs when the upgrade is finalized.
+    pub final_migration: String,
 }
 
 /// Uploads by URL.
@@ -522,6 +541,15 @@ pub struct Retention {
     /// Days to keep logs and events after their execution ends; 0 keeps them forever. The shortest setting of all
     /// nodes applies.
     pub events_days: u16,
+    /// Days to keep executions after they end, with their task graphs, logs, groups, updates and modifications; 0 keeps
+    /// them forever. Those that health and resuming need are always kept.
+    pub executions_days: u16,
+    /// Days to keep the audit log, the list of failovers and expired tokens; 0 keeps them forever.
+    pub audit_days: u16,
+    /// Days to keep log bundles and quarantined files; 0 keeps them forever.
+    pub diagnostics_days: u16,
+    /// The size in MB at which the manager rotates the logs of PostgreSQL and InfluxDB; 0 leaves that to logrotate.
+    pub server_log_size: u16,
 }
 
 impl Default for Retention {
@@ -529,6 +557,10 @@ impl Default for Retention {
         Self {
             metrics_days: 30,
             events_days: 0,
+            executions_days: 0,
+            audit_days: 0,
+            diagnostics_days: 0,
+            server_log_size: 0,
         }
     }
 }

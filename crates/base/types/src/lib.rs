@@ -20,3 +20,7 @@ pub use install_token::InstallToken;
 pub use operation::{OperationState, UnknownOperationState};
 pub use plugin::{Package, Wagon};
 pub use webhook_format::WebhookFormat;
+
+/// The newest cluster version that this build supports (docs/operations/upgrades.md). Each release that stores anything
+/// new increases it.
+pub const CLUSTER_VERSION: u32 = 4;

@@ -90,7 +90,10 @@ impl DaemonConfig {
 
 /// Writes a file atomically and durably, so that a power failure cannot leave it incomplete.
 pub(crate) fn write_file(path: &Path, content: &[u8], mode: u32) -> Result<(), AgentError> {
-    conclave_worker::write_durably(path, content, mode).map_err(AgentError::file("write", path))
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory).map_err(AgentError::file("create", directory))?;
+    }
+    conclave_runtime::durable::write(path, content, mode).map_err(AgentError::file("write", path))
 }
 
 /// Lists the JSON files in a directory. A missing directory counts as empty.

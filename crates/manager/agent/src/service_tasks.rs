@@ -8,6 +8,7 @@ use conclave_messaging::{Delivery, Message};
 use conclave_net::CaBundle;
 use conclave_operations::ApiAccess;
 use conclave_runtime::clock;
+use conclave_runtime::durable::{self, Durability};
 use conclave_types::Wagon;
 use conclave_worker::{ManagerClient, ManagerRequest};
 use serde::Deserialize;
@@ -143,7 +144,7 @@ impl Agent {
             &format!("{} --version", shell_quote(&new_program.to_string_lossy())),
         )
         .await?;
-        std::fs::rename(&new_program, self.config.program())
+        durable::publish(&new_program, &self.config.program(), Durability::Synced)
             .map_err(AgentError::file("replace", &self.config.program()))
     }
 }

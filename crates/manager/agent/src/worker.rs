@@ -175,6 +175,7 @@ impl Agent {
             sandboxes: Arc::clone(&sandboxes),
             python: settings.python.clone(),
             interpreters: settings.system_python.iter().cloned().collect(),
+            wheels: None,
             node_name: settings.name.clone(),
         };
         let package_source = Arc::new(HostPackageSource::new(managers.clone(), settings));

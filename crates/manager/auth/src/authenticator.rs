@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_model::TenantName;
 use conclave_runtime::Tasks;
-use conclave_store::{Coalescer, Store, StoreError, TokenRow, UserRow};
+use conclave_store::{AccountSource, Coalescer, Store, StoreError, TokenRow, UserRow};
 use conclave_types::{Credential, ExecutionId};
 use http::HeaderMap;
 use moka::policy::EvictionPolicy;
@@ -150,7 +150,7 @@ impl Authenticator {
             .store
             .user_find(login)
             .await?
-            .is_some_and(|user| !Ldap::is_ldap_user(&user))
+            .is_some_and(|user| user.source() != AccountSource::Ldap)
         {
             return Ok(None);
         }
@@ -232,7 +232,8 @@ impl Authenticator {
     }
 
     async fn verify(&self, attempt: &LoginAttempt) -> Result<LoginResult, StoreError> {
-        if let Some(ldap) = self.ldap.as_ref().filter(|_| !attempt.is_local) {
+        let may_be_of_ldap = attempt.source.is_none_or(|source| source == AccountSource::Ldap);
+        if let Some(ldap) = self.ldap.as_ref().filter(|_| may_be_of_ldap) {
             match ldap.log_in(&attempt.username, attempt.password.expose()).await {
                 Ok(Some(id)) => return Ok(LoginResult::VerifiedByLdap(id)),
                 Ok(None) => {}
@@ -243,7 +244,10 @@ impl Authenticator {
                 }
             }
         }
-        let local = attempt.user.as_ref().filter(|_| attempt.is_local);
+        let local = attempt
+            .user
+            .as_ref()
+            .filter(|_| attempt.source == Some(AccountSource::Local));
         let matches_hash = self
             .matches_hash(attempt.password.expose(), local.map(|(_, hash)| hash.clone()))
             .await;
@@ -313,8 +317,8 @@ enum LoginResult {
 struct LoginAttempt {
     /// The user's row ID and stored hash, if the user exists.
     user: Option<(i32, String)>,
-    /// Whether the user exists and has a local password. Such users are never checked against LDAP.
-    is_local: bool,
+    /// The source of the account, if it exists. No other source may confirm a password for it.
+    source: Option<AccountSource>,
     username: String,
     password: Credential,
     from: IpAddr,
@@ -331,7 +335,7 @@ impl LoginAttempt {
         let id = user.map(|user| user.id);
         Self {
             user: user.map(|user| (user.id, user.password_hash.clone())),
-            is_local: user.is_some_and(|user| !Ldap::is_ldap_user(user)),
+            source: user.map(UserRow::source),
             username: username.to_owned(),
             password: password.into(),
             from,

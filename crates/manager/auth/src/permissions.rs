@@ -204,6 +204,7 @@ permissions! {
     NodeInstanceUpdate "node_instance_update" OPERATORS
     NodeList "node_list" VIEWERS
     NodeUpdate "node_update" OPERATORS
+    OidcSet "oidc_set" ADMINS
     Operations "operations" VIEWERS
     PluginDelete "plugin_delete" USERS
     PluginDownload "plugin_download" VIEWERS

@@ -136,6 +136,7 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
                         }
                     }
                     a href=(visitor.page_url("/password")) { "Change password" }
+                    a href=(visitor.page_url("/cli")) { "Command line" }
                     a href="/ca.pem" download { "Download CA certificate" }
                     a href=(visitor.page_url("/api")) { "REST API" }
                     button type="button" popovertarget="keys" { "Keyboard shortcuts" }

@@ -16,15 +16,18 @@ mod layout;
 mod live;
 mod login;
 mod pages;
+mod pending_login;
 mod permissions;
 mod render_budget;
 mod runbook;
+mod single_sign_on;
 mod status_icons;
 mod visitor;
 
 use axum::Router;
 use axum::response::Redirect;
 use axum::routing::get;
+use conclave_auth::Oidc;
 use conclave_net::{EncryptionKey, NetError};
 use conclave_runtime::Tasks;
 use conclave_store::Store;
@@ -34,6 +37,7 @@ use tokio::sync::watch;
 use crate::change_watcher::ChangeWatcher;
 use crate::cluster_status::ClusterStatusCache;
 use crate::failover_token::FailoverTokens;
+use crate::pending_login::PendingLoginCookies;
 use crate::render_budget::RenderBudget;
 
 /// Whether this node can currently serve writes.
@@ -53,13 +57,15 @@ pub enum WriteAvailability {
 pub struct ConsoleOptions {
     /// The REST API router, which serves `/api/v3.1`.
     pub rest: Router,
+    /// The client for single sign-on.
+    pub oidc: Oidc,
     /// The cluster status router, which serves `/v1/cluster/status`.
     pub status: Router,
     /// This node's write availability. Changes are sent to open pages immediately.
     pub write_availability: watch::Receiver<WriteAvailability>,
     /// The database, which is polled for changes.
     pub store: Store,
-    /// A secret that all nodes of the cluster share. The key for failover tokens is derived from it.
+    /// A secret that all nodes of the cluster share. The keys for failover tokens and pending logins are derived from it.
     pub secret: Credential,
 }
 
@@ -69,6 +75,8 @@ struct Console {
     cluster: ClusterStatusCache,
     changes: ChangeWatcher,
     failover_tokens: FailoverTokens,
+    oidc: Oidc,
+    pending_logins: PendingLoginCookies,
     budget: RenderBudget,
     write_availability: watch::Receiver<WriteAvailability>,
 }
@@ -79,6 +87,7 @@ struct Console {
 /// Fails if no key can be derived from the secret.
 pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError> {
     let key = blake3::derive_key("conclave console pass", options.secret.expose().as_bytes());
+    let login_key = blake3::derive_key("conclave pending login", options.secret.expose().as_bytes());
     let cluster = ClusterStatusCache::new(options.status);
     let console = Console {
         changes: ChangeWatcher::watch(options.store, cluster.clone(), tasks),
@@ -86,6 +95,8 @@ pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError>
         rest: options.rest,
         budget: RenderBudget::new(),
         write_availability: options.write_availability,
+        oidc: options.oidc,
+        pending_logins: PendingLoginCookies(EncryptionKey::from_bytes(&login_key)?),
         failover_tokens: FailoverTokens(EncryptionKey::from_bytes(&key)?),
     };
     let redirect_home = || get(|| async { Redirect::to(visitor::HOME) });
@@ -96,6 +107,7 @@ pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError>
         .merge(assets::routes())
         .merge(runbook::routes())
         .merge(login::routes())
+        .merge(single_sign_on::routes())
         .merge(pages::routes())
         .with_state(console);
     Ok(router)

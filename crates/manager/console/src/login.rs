@@ -1,6 +1,7 @@
 //! Login and logout. A session is an API token, so it is valid on every node and can be revoked.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Extension, RawQuery, State};
@@ -12,14 +13,18 @@ use maud::{Markup, html};
 use serde_json::json;
 
 use crate::Console;
-use crate::api::{Api, forwarded_for};
+use crate::api::{Api, encode, forwarded_for};
 use crate::form_data::FormData;
 use crate::layout::RenderedPage;
 use crate::live::document_response;
+use crate::single_sign_on::ENTRY_PATH;
 use crate::visitor::{COOKIE, HOME, TOKEN, is_same_origin, session};
 
 /// Session lifetime, in the API's format and in seconds for the cookie.
-const LIFETIME: (&str, u32) = ("+10h", 36_000);
+const SESSION_LIFETIME: &str = "+10h";
+pub(crate) const SESSION_SECONDS: u32 = 36_000;
+/// The login page must also appear during a database outage, which it explains.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size limit for the login form, which unauthenticated clients can submit.
 const FORM_BYTES_MAX: usize = 16 << 10;
 
@@ -35,13 +40,22 @@ pub(crate) fn routes() -> Router<Console> {
 }
 
 /// Returns the URL to open after login. Only console paths are accepted, to prevent open redirects.
-fn redirect_target(fields: &FormData) -> &str {
+pub(crate) fn redirect_target(fields: &FormData) -> &str {
     Some(fields.get("to"))
-        .filter(|to| to.starts_with("/console"))
+        .filter(|to| to.starts_with("/console") && !to.contains(char::is_control))
         .unwrap_or(HOME)
 }
 
-fn render_login_form(username: &str, to: &str, error: Option<&str>) -> Markup {
+pub(crate) fn query_fields(query: Option<String>) -> FormData {
+    FormData(serde_urlencoded::from_str(&query.unwrap_or_default()).unwrap_or_default())
+}
+
+async fn has_single_sign_on(console: &Console) -> bool {
+    let is_enabled = tokio::time::timeout(SETTINGS_TIMEOUT, console.oidc.is_enabled()).await;
+    matches!(is_enabled, Ok(Ok(true)))
+}
+
+fn render_login_form(username: &str, to: &str, error: Option<&str>, has_single_sign_on: bool) -> Markup {
     html! {
         main.alone {
             h1 { "Conclave" }
@@ -57,12 +71,16 @@ fn render_login_form(username: &str, to: &str, error: Option<&str>) -> Markup {
                 }
                 @if let Some(error) = error { p #fault .ill role="alert" { (error) } }
                 button.main { "Log in" }
+                // The content security policy would block the redirects of a form.
+                @if has_single_sign_on {
+                    a.button #sso href={(ENTRY_PATH) "?to=" (encode(to))} { "Log in with single sign-on" }
+                }
             }
         }
     }
 }
 
-fn page(html: Markup) -> RenderedPage {
+pub(crate) fn page(html: Markup) -> RenderedPage {
     RenderedPage {
         title: "Log in".to_owned(),
         html,
@@ -83,11 +101,10 @@ async fn render_outage(console: &Console) -> Markup {
 }
 
 async fn login_page(State(console): State<Console>, RawQuery(query): RawQuery) -> Response {
-    let fields = FormData(serde_urlencoded::from_str(&query.unwrap_or_default()).unwrap_or_default());
-    document_response(
-        StatusCode::OK,
-        page(html! { (render_login_form("", redirect_target(&fields), None)) (render_outage(&console).await) }),
-    )
+    let fields = query_fields(query);
+    let (has_single_sign_on, outage) = tokio::join!(has_single_sign_on(&console), render_outage(&console));
+    let form = render_login_form("", redirect_target(&fields), None, has_single_sign_on);
+    document_response(StatusCode::OK, page(html! { (form) (outage) }))
 }
 
 async fn log_in(
@@ -99,17 +116,16 @@ async fn log_in(
     let username = fields.get("username");
     let login = format!("{username}:{}", fields.get("password"));
     let login = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login));
-    let reject = |status, reason: &str| {
-        document_response(
-            status,
-            page(render_login_form(username, redirect_target(&fields), Some(reason))),
-        )
+    let reject = async |status, reason: &str| {
+        let has_single_sign_on = has_single_sign_on(&console).await;
+        let form = render_login_form(username, redirect_target(&fields), Some(reason), has_single_sign_on);
+        document_response(status, page(form))
     };
     if !is_same_origin(&headers) {
-        return reject(StatusCode::FORBIDDEN, "Cross-site login rejected. Log in on this page.");
+        return reject(StatusCode::FORBIDDEN, "Cross-site login rejected. Log in on this page.").await;
     }
     let Ok(credentials) = HeaderValue::try_from(login) else {
-        return reject(StatusCode::BAD_REQUEST, "Invalid username or password.");
+        return reject(StatusCode::BAD_REQUEST, "Invalid username or password.").await;
     };
     let api = Api {
         rest: console.rest.clone(),
@@ -118,24 +134,24 @@ async fn log_in(
         tenant: None,
         forwarded_for: forwarded_for(&headers),
     };
-    let body = json!({"description": conclave_store::CONSOLE_SESSION, "expiration_date": LIFETIME.0});
+    let body = json!({"description": conclave_store::CONSOLE_SESSION, "expiration_date": SESSION_LIFETIME});
     match api
         .send::<conclave_model::Token>((Method::POST, "/tokens".into(), body))
         .await
     {
         Ok(token) => {
-            let cookie = cookie(&token.value, LIFETIME.1);
+            let cookie = session_cookie(&token.value, SESSION_SECONDS);
             ([(header::SET_COOKIE, cookie)], Redirect::to(redirect_target(&fields))).into_response()
         }
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
-            let form = render_login_form(username, redirect_target(&fields), Some(&error.message));
+            let form = render_login_form(username, redirect_target(&fields), Some(&error.message), false);
             document_response(error.status, page(html! { (form) (render_outage(&console).await) }))
         }
-        Err(error) => reject(error.status, &error.message),
+        Err(error) => reject(error.status, &error.message).await,
     }
 }
 
-fn cookie(value: &str, seconds: u32) -> String {
+pub(crate) fn session_cookie(value: &str, seconds: u32) -> String {
     format!("{COOKIE}={value}; Path=/console; Max-Age={seconds}; HttpOnly; Secure; SameSite=Strict")
 }
 
@@ -160,5 +176,9 @@ async fn log_out(
             tracing::info!(%error, "failed to delete the session token on logout; it stays valid until it expires");
         }
     }
-    ([(header::SET_COOKIE, cookie("", 0))], Redirect::to("/console/login")).into_response()
+    (
+        [(header::SET_COOKIE, session_cookie("", 0))],
+        Redirect::to("/console/login"),
+    )
+        .into_response()
 }

@@ -11,12 +11,10 @@ mod database;
 mod parking;
 mod pipeline;
 mod posted;
-mod retention;
 mod sink;
 mod wire;
 
 pub use pipeline::{EventPipeline, PipelineOptions, PipelineStatus};
 pub use posted::{EventOrigin, parse_posted};
-pub use retention::run_retention;
 pub use sink::{EventSink, EventSinkStatus, LineFilter};
 pub use wire::{MalformedMessage, parse};

@@ -153,7 +153,11 @@ impl Metrics {
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
             .env("HOME", dir);
         // The log can contain tenants' queries.
-        let log = std::fs::File::create(dir.with_extension("log"))?;
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(dir.with_extension("log"))?;
+        log.set_len(0)?;
         log.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()
     }

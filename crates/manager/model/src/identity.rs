@@ -89,6 +89,8 @@ pub struct ActivateUser {
 pub struct UserGroup {
     pub name: GroupName,
     pub ldap_dn: Option<String>,
+    /// The group of the OpenID Connect provider whose members join this group when they log in.
+    pub oidc_group: Option<String>,
     pub role: String,
     pub tenants: CountOr<BTreeMap<String, String>>,
     pub users: CountOr<Vec<Username>>,
@@ -99,11 +101,15 @@ pub struct CreateUserGroup {
     pub group_name: New<GroupName>,
     pub role: Option<String>,
     pub ldap_group_dn: Option<String>,
+    pub oidc_group: Option<String>,
 }
 
+/// At least one field is required.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct UpdateUserGroup {
-    pub role: String,
+    pub role: Option<String>,
+    /// An empty string removes the mapping.
+    pub oidc_group: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

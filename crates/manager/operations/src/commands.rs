@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use conclave_runtime::account::Account;
+use conclave_runtime::durable::{self, Durability};
 
 use crate::directories::create_dir_with_mode;
 use crate::execution_environment::ExecutionEnvironmentError;
@@ -56,7 +57,7 @@ pub(crate) fn install(dir: &Path, program: &Path, account: &Account) -> Result<(
         }
         check_executable(&new, account).map_err(failed)?;
     }
-    std::fs::rename(&new, &ctx).map_err(failed)
+    durable::publish(&new, &ctx, Durability::Unsynced).map_err(failed)
 }
 
 fn check_executable(ctx: &Path, account: &Account) -> std::io::Result<()> {

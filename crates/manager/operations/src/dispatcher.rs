@@ -11,7 +11,7 @@ use crate::directories::{Directories, DirectoryName};
 use crate::disk_limit::DiskLimit;
 use crate::execution_environment::{ExecutionEnvironment, ExecutionEnvironmentError, ExecutionEnvironmentOptions};
 use crate::fetch::is_url;
-use crate::outcome::{OperationError, Outcome};
+use crate::outcome::{ErrorKind, OperationError, Outcome};
 use crate::python::{PythonOptions, PythonRunner, WorkflowChannels};
 use crate::script_language::{is_python, mentions_cloudify};
 use crate::scripts::ScriptRunner;
@@ -31,7 +31,7 @@ enum Runner {
 pub struct Dispatcher {
     scripts: ScriptRunner,
     python: PythonRunner,
-    directories: Arc<Directories>,
+    execution_environment: Arc<ExecutionEnvironment>,
     disk_limit: Option<Arc<DiskLimit>>,
 }
 
@@ -49,7 +49,7 @@ impl Dispatcher {
                 .sandboxes()
                 .limits()
                 .map(|limits| Arc::new(DiskLimit::new(root, limits.disk))),
-            directories: Arc::clone(execution_environment.directories()),
+            execution_environment: Arc::clone(&execution_environment),
             scripts: ScriptRunner::new(Arc::clone(&execution_environment), api),
             python: PythonRunner::new(execution_environment, python)?,
         })
@@ -57,20 +57,43 @@ impl Dispatcher {
 
     /// Returns the directories that operations run in.
     pub fn directories(&self) -> Arc<Directories> {
-        Arc::clone(&self.directories)
+        Arc::clone(self.execution_environment.directories())
     }
 
     /// Runs one attempt at an operation until it finishes, times out or is cancelled through `shutdown`.
     pub async fn run(&self, call: OperationCall, services: Arc<dyn OperationServices>, shutdown: Shutdown) -> Outcome {
         let name = DirectoryName::of_deployment(&call.context);
         let is_uninstall = call.context.is_uninstall();
-        self.run_with_disk_limit(name.tenant(), is_uninstall, &shutdown, |shutdown| {
+        self.run_with_limits(name.tenant(), is_uninstall, &shutdown, |shutdown| {
             self.dispatch(call, services, shutdown)
         })
         .await
     }
 
-    /// Loads the tenant's account and runs `work`. Stops the work if the tenant exceeds its disk limit.
+    /// Loads the tenant's account and runs `work`. If that fails while the tenant is out of memory, the error says so.
+    async fn run_with_limits<F: Future<Output = Outcome>>(
+        &self,
+        tenant: &str,
+        is_uninstall: bool,
+        shutdown: &Shutdown,
+        work: impl FnOnce(Shutdown) -> F,
+    ) -> Outcome {
+        let sandboxes = self.execution_environment.sandboxes();
+        let memory = match sandboxes.accounts().load(tenant).await {
+            Ok(account) => sandboxes.watch_memory(&account),
+            Err(error) => return Outcome::Failed(OperationError::recoverable(error.to_string())),
+        };
+        let mut outcome = self.run_with_disk_limit(tenant, is_uninstall, shutdown, work).await;
+        if let Outcome::Failed(error) = &mut outcome
+            && error.kind != ErrorKind::Retry
+            && let Some(explanation) = memory.and_then(|memory| memory.explanation())
+        {
+            error.append(&explanation);
+        }
+        outcome
+    }
+
+    /// Runs `work`, and stops it if the tenant exceeds its disk limit.
     async fn run_with_disk_limit<F: Future<Output = Outcome>>(
         &self,
         tenant: &str,
@@ -78,9 +101,6 @@ impl Dispatcher {
         shutdown: &Shutdown,
         work: impl FnOnce(Shutdown) -> F,
     ) -> Outcome {
-        if let Err(error) = self.directories.accounts().load(tenant).await {
-            return Outcome::Failed(OperationError::recoverable(error.to_string()));
-        }
         let Some(limit) = &self.disk_limit else {
             return work(shutdown.clone()).await;
         };
@@ -136,8 +156,7 @@ impl Dispatcher {
         let name = DirectoryName::of_deployment(&call.context);
         let is_uninstall = call.context.is_uninstall();
         let run = |shutdown| self.python.run_workflow(call, services, channels, shutdown);
-        self.run_with_disk_limit(name.tenant(), is_uninstall, &shutdown, run)
-            .await
+        self.run_with_limits(name.tenant(), is_uninstall, &shutdown, run).await
     }
 
     /// Selects the runner. Plugin functions and Python scripts that use Cloudify's library go to the Python runner.

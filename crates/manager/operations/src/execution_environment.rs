@@ -224,3 +224,18 @@ fn create_dirs(work_dir: &Path, is_in_use: bool) -> std::io::Result<()> {
     // In earlier releases, the account that ran operations owned this directory.
     std::os::unix::fs::chown(&scripts, Some(rustix::process::geteuid().as_raw()), None)
 }
+
+/// Checks that the file system of a directory lets programs run. This function blocks.
+///
+/// # Errors
+/// Fails if it is mounted with `noexec`, or cannot be queried.
+pub fn check_scripts_can_run(dir: &Path) -> std::io::Result<()> {
+    let flags = rustix::fs::statvfs(dir)?.f_flag;
+    if flags.contains(rustix::fs::StatVfsMountFlags::NOEXEC) {
+        return Err(std::io::Error::other(format!(
+            "{} is mounted with noexec, so scripts and plugins cannot run: mount it without that option",
+            dir.display()
+        )));
+    }
+    Ok(())
+}

@@ -61,9 +61,11 @@ pub use directories::{Area, Directories, DirectoryName, is_node_local};
 pub use dispatcher::{Dispatcher, SCRIPT_TASK};
 pub use download::{DownloadError, DownloadLimits, download, resolve_url};
 pub use environment::{Environment, Environments, PluginSpec};
-pub use execution_environment::{ExecutionEnvironmentError, ExecutionEnvironmentOptions};
+pub use execution_environment::{ExecutionEnvironmentError, ExecutionEnvironmentOptions, check_scripts_can_run};
 pub use outcome::{ErrorCause, ErrorKind, OperationError, Outcome};
 pub use python::{PythonOptions, SubmittedOperation, Worker, WorkflowChannels, WorkflowMessage};
-pub use sandbox::{HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TenantAccounts};
+pub use sandbox::{
+    HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TenantAccounts, cgroups_need_delegation,
+};
 pub use services::{OperationServices, Origin, ServiceError};
 pub use suspension::{OperationProcesses, Suspension, thread_states};

@@ -99,6 +99,14 @@ impl OperationError {
         }
     }
 
+    /// Adds a sentence to the message.
+    pub(crate) fn append(&mut self, sentence: &str) {
+        let own_cause = self.causes.last_mut().map(|cause| &mut cause.message);
+        for message in own_cause.into_iter().chain([&mut self.message]) {
+            *message = format!("{}. {sentence}", message.trim_end());
+        }
+    }
+
     /// Replaces NUL characters as in log lines, because the database cannot store them.
     pub fn replace_nul(&mut self) {
         let causes = self

@@ -1,7 +1,8 @@
-//! Ends the processes that a cancelled operation has started.
+//! Ends the processes that a cancelled operation has started, and recognizes those that a shutdown has ended.
 
 use std::time::Duration;
 
+use conclave_runtime::Shutdown;
 use conclave_runtime::process::Process;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
@@ -11,6 +12,16 @@ use crate::sandbox::with_signal_rights;
 use crate::suspension::{children_by_parent, process_tree};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The signals that all processes get at the end of a machine's shutdown.
+pub(crate) const SHUTDOWN_SIGNALS: [Signal; 2] = [Signal::SIGTERM, Signal::SIGHUP];
+/// How much later than an operation's process the worker may handle such a signal.
+const SIGNAL_DELAY: Duration = Duration::from_secs(3);
+
+/// Returns whether the signal that has ended an operation's process also stops this worker. The operation has then
+/// neither failed nor succeeded, and starts again without using a retry.
+pub(crate) async fn is_machine_shutting_down(shutdown: &Shutdown) -> bool {
+    tokio::time::timeout(SIGNAL_DELAY, shutdown.requested()).await.is_ok()
+}
 
 /// Waits until a process group is empty. A shell dies at once from `SIGTERM`, while its child may be saving its state.
 pub(crate) async fn wait_for_group(group: i32) {

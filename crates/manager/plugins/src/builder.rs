@@ -25,16 +25,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The oldest Python whose bundled pip knows the `manylinux2014` tags of today's wheels.
 const MIN_VERSION_FOR_BUNDLED_PIP: Version = Version(3, 8);
 const UPGRADED_PIP: &str = "pip>=21.3";
-/// The packages of the base environment. Plugins use `pkg_resources`, which later releases of setuptools lack, and run
-/// `virtualenv`. The library needs `legacy-cgi` from Python 3.13 on, and `async-timeout` before 3.11. They are always
-/// included, because hosts with another Python may get a copy of these packages.
-const BASE_PACKAGES: [&str; 5] = [
-    "cloudify-common[dispatcher]==7.0.5",
-    "setuptools<81",
-    "virtualenv",
-    "legacy-cgi",
-    "async-timeout",
-];
+const BASE_PACKAGES: &str = include_str!("base-packages.txt");
 /// The file name prefix of the wheels that provide `cloudify.dispatch`.
 const LIBRARY_WHEEL_PREFIX: &str = "cloudify_common-";
 
@@ -69,8 +60,8 @@ pub(crate) struct BaseEnvironment {
 #[derive(Debug, Clone)]
 pub(crate) struct BuiltEnvironment {
     pub(crate) python: PathBuf,
-    /// A human-readable summary of the interpreter and the build times.
-    pub(crate) summary: String,
+    /// A human-readable summary of the interpreter and the build times, unless the environment already existed.
+    pub(crate) summary: Option<String>,
 }
 
 fn installation_error(kind: ErrorKind, message: String) -> OperationError {
@@ -326,11 +317,30 @@ impl<'a> EnvironmentBuilder<'a> {
         copied.map(|_| true).map_err(classify_error)
     }
 
-    /// Installs Cloudify's library from the package index that this machine uses, or else from a manager.
-    pub(crate) async fn install_base(&mut self, package_source: &dyn PackageSource) -> Result<(), OperationError> {
-        let mut arguments = vec!["--retries=1".to_owned()];
-        arguments.extend(BASE_PACKAGES.map(str::to_owned));
-        if let Err(error) = self.pip(arguments, None).await {
+    /// Installs the base packages from the included wheels, or else from the package index that this machine uses.
+    async fn install_base_packages(&mut self, wheels: Option<&Path>) -> Result<(), ProgramError> {
+        let with_packages = |options: &[&str]| {
+            let packages = BASE_PACKAGES.lines().filter(|line| !line.starts_with('#'));
+            options.iter().copied().chain(packages).map(str::to_owned).collect()
+        };
+        if let Some(wheels) = wheels {
+            let wheels = wheels.to_string_lossy();
+            let offline = with_packages(&["--isolated", "--no-index", "--find-links", &wheels]);
+            match self.pip(offline, None).await {
+                Ok(()) => return Ok(()),
+                Err(error) => tracing::warn!(%error, "failed to install the included wheels; trying the package index"),
+            }
+        }
+        self.pip(with_packages(&["--retries=1"]), None).await
+    }
+
+    /// Installs Cloudify's library with pip, or else copies it from a manager.
+    pub(crate) async fn install_base(
+        &mut self,
+        wheels: Option<&Path>,
+        package_source: &dyn PackageSource,
+    ) -> Result<(), OperationError> {
+        if let Err(error) = self.install_base_packages(wheels).await {
             let failed = |advice: &str| recoverable(format!("failed to install Cloudify's library: {error}. {advice}"));
             match self.copy_base_from_manager(package_source).await {
                 Ok(true) => {
@@ -366,9 +376,20 @@ impl<'a> EnvironmentBuilder<'a> {
         let (total, pip_time) = (self.started.elapsed().as_secs_f64(), self.pip_time.as_secs_f64());
         Ok(BuiltEnvironment {
             python: self.python(),
-            summary: format!("Python {python} ({path}), {total:.1} s, of which {pip_time:.1} s in pip"),
+            summary: Some(format!(
+                "Python {python} ({path}), {total:.1} s, of which {pip_time:.1} s in pip"
+            )),
         })
     }
+}
+
+/// Returns the packages that [`LINK_BASE_SCRIPT`] has appended to an environment that has no manifest.
+pub(crate) fn linked_base(dir: &Path) -> Option<PathBuf> {
+    let versions = dir.join("lib").read_dir().ok()?.flatten();
+    let mut links = versions.map(|version| version.path().join("site-packages/conclave-base.pth"));
+    let link = links.find(|link| link.symlink_metadata().is_ok_and(|link| link.is_file()))?;
+    let text = std::fs::read_to_string(link).ok()?;
+    Some(text.split('\'').nth(1)?.into())
 }
 
 /// Returns whether a wagon brings its own copy of Cloudify's library.

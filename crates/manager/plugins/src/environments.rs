@@ -1,6 +1,8 @@
 //! Provides Python environments: resolves a plugin to its environment, and builds the environment once if it is
 //! missing.
 
+mod validation;
+
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,12 +12,13 @@ use conclave_blueprint::compare_versions;
 use conclave_operations::{
     Environment, Environments, OperationError, OperationServices, PluginSpec, Sandboxes, TenantAccounts,
 };
+use conclave_runtime::account::Account;
 use conclave_runtime::{Tasks, progress};
 use conclave_types::Wagon;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use serde_json::{Map, Value, json};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use crate::builder::{
@@ -24,10 +27,12 @@ use crate::builder::{
 };
 use crate::interpreter_selection::{DEFAULT_PYTHON_VERSION, Interpreter, Version};
 use crate::interpreters;
+use crate::manifest::{InterpreterStamp, Manifest};
 use crate::ownership::share;
 use crate::package_source::PackageSource;
-use crate::program::ProgramRunner;
+use crate::program::{ProgramError, ProgramRunner};
 use crate::store::{EnvironmentKey, EnvironmentStore, Origin, create_dir_with_mode};
+use validation::Validation;
 
 /// Maximum number of concurrent builds per tenant. Unpacking wheels uses a CPU and the disk, which the cluster also
 /// needs.
@@ -46,6 +51,8 @@ pub struct EnvironmentsOptions {
     pub python: Option<PathBuf>,
     /// Interpreters that take precedence over those on `PATH`.
     pub interpreters: Vec<PathBuf>,
+    /// A directory with the wheels of the base environment, which then needs no package index.
+    pub wheels: Option<PathBuf>,
     /// This manager's name.
     pub node_name: String,
 }
@@ -65,10 +72,12 @@ struct Inner {
     tasks: Tasks,
     builds: Mutex<HashMap<EnvironmentKey, SharedBuild>>,
     build_permits: Mutex<HashMap<String, Arc<Semaphore>>>,
-    configured: OnceCell<BaseEnvironment>,
-    default_version: OnceCell<Version>,
-    /// Cache of the base environments that were built on this node.
-    bases: Mutex<HashMap<Version, BaseEnvironment>>,
+    /// The last validation of each environment, by its directory.
+    validations: Mutex<HashMap<PathBuf, Validation>>,
+    /// The interpreter of the default version, which is selected again when it changes.
+    default_interpreter: Mutex<Option<(Interpreter, InterpreterStamp)>>,
+    /// Cache of the descriptions of base environments, by their interpreters. The lock lets one caller run each.
+    bases: tokio::sync::Mutex<HashMap<PathBuf, (BaseEnvironment, InterpreterStamp)>>,
     /// Cache of the upload that was selected for this machine from each list of candidates.
     selected_uploads: Mutex<HashMap<Vec<Uuid>, Uuid>>,
 }
@@ -110,9 +119,9 @@ impl PluginEnvironments {
             tasks: tasks.clone(),
             builds: Mutex::default(),
             build_permits: Mutex::default(),
-            configured: OnceCell::new(),
-            default_version: OnceCell::new(),
-            bases: Mutex::default(),
+            validations: Mutex::default(),
+            default_interpreter: Mutex::default(),
+            bases: tokio::sync::Mutex::default(),
             selected_uploads: Mutex::default(),
         });
         tasks.spawn_periodic(
@@ -226,11 +235,7 @@ impl Inner {
     /// Returns the sandbox for querying interpreters, which runs no tenant's code.
     async fn query_runner(&self) -> Result<ProgramRunner, OperationError> {
         let sandboxes = &self.options.sandboxes;
-        let account = sandboxes
-            .accounts()
-            .load(TenantAccounts::SHARED_CODE)
-            .await
-            .map_err(recoverable)?;
+        let account = self.account_of(None).await?;
         let home = self.options.root.join("home");
         create_dir_with_mode(&home, 0o700).map_err(recoverable)?;
         account.chown(&home).map_err(recoverable)?;
@@ -240,6 +245,23 @@ impl Inner {
                 .map_err(recoverable)?,
             home_dir: home,
         })
+    }
+
+    /// Returns the sandbox for querying an environment of this tenant, or one that all tenants share. The tenant has
+    /// chosen that environment's interpreter.
+    async fn runner_of(&self, tenant: Option<&str>) -> Result<ProgramRunner, OperationError> {
+        let account = self.account_of(tenant).await?;
+        let sandbox = self.options.sandboxes.sandbox(&account, Vec::new(), Vec::new());
+        Ok(ProgramRunner {
+            sandbox: sandbox.map_err(recoverable)?,
+            home_dir: "/".into(),
+        })
+    }
+
+    async fn account_of(&self, tenant: Option<&str>) -> Result<Account, OperationError> {
+        let tenant = tenant.unwrap_or(TenantAccounts::SHARED_CODE);
+        let account = self.options.sandboxes.accounts().load(tenant).await;
+        account.map_err(recoverable)
     }
 
     /// Resolves a plugin to a matching upload, or else to its source code. Returns `None` if the base environment is
@@ -350,8 +372,8 @@ impl Inner {
         mutex.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the interpreter of an environment, and builds the environment if it is missing. Concurrent callers share
-    /// one build.
+    /// Returns the interpreter of an environment, and builds the environment if it is missing or invalid. Concurrent
+    /// callers share one validation and one build.
     async fn get_or_build(
         self: &Arc<Self>,
         key: EnvironmentKey,
@@ -359,9 +381,10 @@ impl Inner {
         display_name: &str,
         services: Option<&dyn OperationServices>,
     ) -> Result<PathBuf, OperationError> {
-        if let Some(dir) = self.store.find(&key) {
-            return Ok(dir.join("bin/python"));
+        if let Some(python) = self.recently_validated(&key) {
+            return Ok(python);
         }
+        let is_installed = self.store.find(&key).is_some();
         let (build, is_first) = self.start_build(key, build_source);
         let send_event = async |text: String| {
             if let Some(services) = services {
@@ -374,10 +397,12 @@ impl Inner {
         } else {
             "Waiting for the installation of"
         };
-        send_event(format!("{action} {display_name} on {node_name}")).await;
+        if !is_installed {
+            send_event(format!("{action} {display_name} on {node_name}")).await;
+        }
         let built = build.await?;
-        if is_first {
-            send_event(format!("Installed {display_name} on {node_name}: {}", built.summary)).await;
+        if let Some(summary) = built.summary.filter(|_| is_first) {
+            send_event(format!("Installed {display_name} on {node_name}: {summary}")).await;
         }
         Ok(built.python)
     }
@@ -405,19 +430,14 @@ impl Inner {
         (outcome, true)
     }
 
-    /// Builds an environment and reports its installation state.
+    /// Builds an environment unless it is valid, and reports its installation state.
     async fn build(
         self: &Arc<Self>,
         key: &EnvironmentKey,
         build_source: BuildSource,
     ) -> Result<BuiltEnvironment, OperationError> {
-        // Another task may have finished the build since the caller checked.
-        if let Some(dir) = self.store.find(key) {
-            let python = dir.join("bin/python");
-            return Ok(BuiltEnvironment {
-                python,
-                summary: "already installed".into(),
-            });
+        if let Some(python) = self.find_valid(key).await? {
+            return Ok(BuiltEnvironment { python, summary: None });
         }
         let upload = match key {
             EnvironmentKey::Uploaded { id, .. } => Some(*id),
@@ -479,7 +499,7 @@ impl Inner {
         let _permit = build_permits.acquire().await.map_err(recoverable)?;
         let draft = self.store.begin(key).map_err(non_recoverable)?;
         let sandboxes = &self.options.sandboxes;
-        let account = sandboxes.accounts().load(build_tenant).await.map_err(recoverable)?;
+        let account = self.account_of(key.tenant()).await?;
         let mut environment_builder =
             EnvironmentBuilder::create(&draft, sandboxes, &account, &interpreter, base.as_ref()).await?;
         let packages = &*self.package_source;
@@ -488,12 +508,24 @@ impl Inner {
                 environment_builder.install_wagon(plugin, packages, arguments).await?
             }
             BuildSource::Source(source) => environment_builder.install_source(source, packages).await?,
-            BuildSource::Base => environment_builder.install_base(packages).await?,
+            BuildSource::Base => {
+                let wheels = self.options.wheels.as_deref();
+                environment_builder.install_base(wheels, packages).await?
+            }
         }
         let built = environment_builder
             .finish(key.tenant().and(account.ids()).map(|(_, group)| group))
             .await?;
-        self.store.publish(&draft, key).map_err(recoverable)?;
+        let store = self.store.clone();
+        let key = key.clone();
+        let Version(major, minor) = interpreter.version;
+        let base_packages = base.map(|base| base.packages);
+        let publish = move || {
+            let manifest = Manifest::create(&draft.dir, (major, minor), base_packages)?;
+            store.publish(&draft, &key, &manifest)
+        };
+        let published = tokio::task::spawn_blocking(publish).await.map_err(recoverable)?;
+        published.map_err(recoverable)?;
         Ok(built)
     }
 
@@ -518,14 +550,29 @@ impl Inner {
         let Some(python) = &self.options.python else {
             return Ok(None);
         };
-        let inspect = async || {
-            describe(python, &self.query_runner().await?).await.map_err(|error| {
-                non_recoverable(format!(
-                    "`operations.python` of this node's configuration can't dispatch operations under an unprivileged account: {error}"
-                ))
-            })
+        let unusable = |error| {
+            non_recoverable(format!(
+                "`operations.python` of this node's configuration can't dispatch operations under an unprivileged \
+                 account: {error}"
+            ))
         };
-        Ok(Some(self.configured.get_or_try_init(inspect).await?.clone()))
+        self.describe_base(python, unusable).await.map(Some)
+    }
+
+    /// Describes a base environment. The description is cached until the interpreter changes.
+    async fn describe_base(
+        &self,
+        python: &Path,
+        unusable: impl FnOnce(ProgramError) -> OperationError,
+    ) -> Result<BaseEnvironment, OperationError> {
+        let stamp = InterpreterStamp::of(python);
+        let mut bases = self.bases.lock().await;
+        if let Some((base, _)) = bases.get(python).filter(|(_, known)| *known == stamp) {
+            return Ok(base.clone());
+        }
+        let base = describe(python, &self.query_runner().await?).await.map_err(unusable)?;
+        bases.insert(python.to_owned(), (base.clone(), stamp));
+        Ok(base)
     }
 
     /// Returns an environment with Cloudify's library, for a specific Python version if `version` is set.
@@ -541,11 +588,8 @@ impl Inner {
         }
         let version = match version {
             Some(version) => version,
-            None => *self.default_version.get_or_try_init(|| self.default_version()).await?,
+            None => self.default_version().await?,
         };
-        if let Some(base) = self.lock(&self.bases).get(&version) {
-            return Ok(base.clone());
-        }
         let display_name = format!("Cloudify's library for Python {version}");
         // The future is boxed because it is recursive: building a plugin's environment may require this one.
         let base_build: BoxFuture<'_, _> = Box::pin(self.get_or_build(
@@ -555,27 +599,32 @@ impl Inner {
             services,
         ));
         let python = base_build.await?;
-        let base = describe(&python, &self.query_runner().await?)
-            .await
-            .map_err(recoverable)?;
-        self.lock(&self.bases).insert(version, base.clone());
-        Ok(base)
+        self.describe_base(&python, recoverable).await
     }
 
     /// Returns the Python version to use when none is requested.
     async fn default_version(&self) -> Result<Version, OperationError> {
+        let known = self.lock(&self.default_interpreter).clone();
+        if let Some((interpreter, stamp)) = known
+            && stamp == InterpreterStamp::of(&interpreter.path)
+        {
+            return Ok(interpreter.version);
+        }
         let available = interpreters::find(&self.options.interpreters, &self.query_runner().await?).await;
         let nearest = available
-            .iter()
-            .map(|candidate| candidate.version)
-            .min_by_key(|version| version.distance(DEFAULT_PYTHON_VERSION));
+            .into_iter()
+            .min_by_key(|candidate| candidate.version.distance(DEFAULT_PYTHON_VERSION));
         let missing = || {
             non_recoverable(
                 "this machine has no Python 3 that operations can use: install one, or add it to \
                  `operations.interpreters` in the node's configuration",
             )
         };
-        nearest.ok_or_else(missing)
+        let nearest = nearest.ok_or_else(missing)?;
+        let version = nearest.version;
+        let stamp = InterpreterStamp::of(&nearest.path);
+        *self.lock(&self.default_interpreter) = Some((nearest, stamp));
+        Ok(version)
     }
 
     /// Periodically removes the environments of deleted plugins and deployments.
@@ -611,6 +660,7 @@ impl Inner {
                 tracing::warn!(link = %link.display(), %error, "failed to remove an old plugin environment");
             }
         }
+        self.lock(&self.validations).retain(|dir, _| dir.exists());
         let store = self.store.clone();
         let removed = tokio::task::spawn_blocking(move || store.remove_unlinked()).await;
         if let Err(error) = progress::record(removed) {

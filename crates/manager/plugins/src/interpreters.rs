@@ -9,7 +9,7 @@ use conclave_types::Package;
 use futures::future::join_all;
 
 use crate::interpreter_selection::{Interpreter, Version, select_interpreter};
-use crate::program::ProgramRunner;
+use crate::program::{ProgramError, ProgramRunner};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 const PROBE_SCRIPT: &str = "import json, platform, sys; print(json.dumps([*sys.version_info[:2], platform.machine()]))";
@@ -61,6 +61,19 @@ pub(crate) async fn probe(path: PathBuf, runner: &ProgramRunner) -> Option<Inter
     parse_probe(path, &output)
 }
 
+/// Queries the version of an environment's interpreter, without running any of the environment's code.
+pub(crate) async fn version(python: &Path, runner: &ProgramRunner) -> Result<Version, ProgramError> {
+    let arguments = ["-I", "-S", "-c", PROBE_SCRIPT];
+    let output = runner.run(python, arguments, None, PROBE_TIMEOUT).await?;
+    let last_line = output.lines().next_back().unwrap_or_default();
+    let unexpected = || ProgramError::Start {
+        program: python.to_owned(),
+        source: std::io::Error::other(format!("unexpected output {output:?}")),
+    };
+    let interpreter = parse_probe(python.to_owned(), last_line).ok_or_else(unexpected)?;
+    Ok(interpreter.version)
+}
+
 fn parse_probe(path: PathBuf, output: &str) -> Option<Interpreter> {
     let (major, minor, machine): (u32, u32, String) = serde_json::from_str(output).ok()?;
     Some(Interpreter {
@@ -83,7 +96,8 @@ fn python_executables(dir: &Path) -> Vec<PathBuf> {
         .filter(|entry| entry.file_name().to_str().is_some_and(is_python))
         .map(|entry| entry.path())
         .collect();
-    found.sort();
+    // An environment that links to `python3` breaks when a system upgrade points that name at another version.
+    found.sort_by_key(|path| (path.ends_with("python3"), path.clone()));
     found
 }
 

@@ -10,16 +10,19 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use conclave_runtime::durable::{self, Durability, FileOptions};
 use conclave_runtime::remove_tree;
 use conclave_types::Wagon;
 use uuid::Uuid;
 
 use crate::interpreter_selection::Version;
+use crate::manifest::{self, Manifest};
 
 /// The directory that holds the environments, both complete and incomplete.
 const ENVIRONMENTS_DIR: &str = "made";
 /// The directory that holds the scratch directories of builds in progress.
 const SCRATCH_DIR: &str = "work";
+pub(crate) const ID_FILE: &str = "plugin.id";
 /// Marks the directory of a global plugin.
 const GLOBAL_MARKER: &str = "_global_";
 /// The top-level directories that hold symlinks, each with the depth of its symlinks.
@@ -211,23 +214,41 @@ impl EnvironmentStore {
         Ok(draft)
     }
 
-    /// Atomically points the symlink at a completed environment.
-    pub(crate) fn publish(&self, draft: &Draft, key: &EnvironmentKey) -> std::io::Result<()> {
+    /// Flushes a completed environment to disk, and atomically points the symlink at it. This function blocks.
+    pub(crate) fn publish(&self, draft: &Draft, key: &EnvironmentKey, manifest: &Manifest) -> std::io::Result<()> {
         let link = self.link(key)?;
         let depth = key.link().len() - 1;
         for (level, dir) in link.ancestors().skip(1).take(depth).enumerate() {
             // Cloudify's library lists the versions of a plugin.
             create_dir_with_mode(dir, if level == 0 { 0o755 } else { 0o711 })?;
         }
-        // Cloudify's library treats a directory without this file as incomplete. The build may have left a symlink with
-        // this name, which a rename does not follow.
-        let id = draft.work.join("plugin.id");
-        std::fs::write(&id, &draft.name)?;
-        std::fs::rename(id, draft.dir.join("plugin.id"))?;
+        // Cloudify's library treats a directory without `plugin.id` as incomplete. The build may have left symlinks with
+        // these names, which a replacement does not follow.
+        let unsynced = FileOptions::new(0o644, Durability::Unsynced);
+        durable::write_with(&draft.dir.join(ID_FILE), draft.name.as_bytes(), unsynced)?;
+        durable::write_with(
+            &draft.dir.join(manifest::FILE),
+            &serde_json::to_vec(manifest)?,
+            unsynced,
+        )?;
         let target = format!("{}{ENVIRONMENTS_DIR}/{}", "../".repeat(depth), draft.name);
         let new = draft.work.join("link");
         symlink(target, &new)?;
-        std::fs::rename(new, link)
+        durable::publish(&new, &link, Durability::Synced)
+    }
+
+    /// Returns the directory of the base environment that contains a path, if it is one that this store has built.
+    pub(crate) fn base_containing(&self, path: &Path) -> Option<PathBuf> {
+        let environments = self.root.join(ENVIRONMENTS_DIR);
+        let name = path.strip_prefix(&environments).ok()?.iter().next()?;
+        (Origin::of(name.to_str()?)? == Origin::Base).then(|| environments.join(name))
+    }
+
+    /// Returns whether a symlink points to this base environment, which keeps it from being removed.
+    pub(crate) fn is_linked(&self, base: &Path) -> bool {
+        let links = entries(&self.root.join("base"), 1);
+        let mut targets = links.iter().filter_map(|link| link.read_link().ok());
+        targets.any(|target| target.file_name() == base.file_name())
     }
 
     /// Returns the environments that belong to one tenant, with that tenant's name.
@@ -336,7 +357,8 @@ mod tests {
         assert_eq!(store.find(&key), None);
         store.remove_unlinked();
         assert!(draft.dir.join("x").exists(), "a build in progress is not removed");
-        store.publish(&draft, &key).unwrap();
+        let manifest = Manifest::create(&draft.dir, (3, 11), None).unwrap();
+        store.publish(&draft, &key, &manifest).unwrap();
         let built = draft.dir.clone();
         drop(draft);
         store.remove_unlinked();

@@ -54,6 +54,7 @@ mod secrets_providers;
 mod secrets_share;
 mod session;
 mod settings;
+mod single_sign_on;
 mod sites;
 mod snapshots;
 mod staging;
@@ -89,6 +90,7 @@ pub struct Services {
     pub agent_manager: Arc<conclave_agent_manager::AgentManager>,
     pub snapshots: conclave_snapshots::Snapshots,
     pub ldap: conclave_auth::Ldap,
+    pub oidc: conclave_auth::Oidc,
     /// Sink for the logs that operations post.
     pub logs: conclave_events::EventSink,
     pub cluster: Arc<dyn ClusterView>,

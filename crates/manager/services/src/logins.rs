@@ -4,7 +4,7 @@ use conclave_auth::Permission;
 use conclave_auth::{ApiToken, LdapError, LdapSettings};
 use conclave_model::{CreateToken, Ldap, Token, TokenId, non_empty};
 use conclave_runtime::clock;
-use conclave_store::{NewToken, StoreError};
+use conclave_store::{AccountSource, NewToken, StoreError};
 
 use crate::expiry::parse_expiry;
 use crate::{Error, Result, Session};
@@ -52,12 +52,14 @@ impl Session {
         Ok(self.store.token_revoke(&cluster, &id).await?)
     }
 
-    pub async fn identity_providers(&self) -> Result<&'static str> {
-        Ok(if self.ldap.is_enabled().await? {
-            "local,ldap"
-        } else {
-            "local"
-        })
+    pub async fn identity_providers(&self) -> Result<String> {
+        let sources = [
+            Some(AccountSource::Local),
+            self.ldap.is_enabled().await?.then_some(AccountSource::Ldap),
+            self.oidc.is_enabled().await?.then_some(AccountSource::Oidc),
+        ];
+        let names: Vec<&str> = sources.into_iter().flatten().map(AccountSource::name).collect();
+        Ok(names.join(","))
     }
 
     pub async fn ldap_status(&self) -> Result<&'static str> {

@@ -6,13 +6,13 @@ use conclave_model::{
     ActivateUser, Activation, CreateUser, CreateUserGroup, GetData, GroupMembership, GroupName, UpdateUser,
     UpdateUserGroup, User, UserGroup, Username, non_empty,
 };
-use conclave_store::{Resource, StoreError, TenantScope, UserChange, UserRow};
+use conclave_store::{AccountSource, Resource, StoreError, TenantScope, UserChange, UserRow};
 
 use crate::permissions::check_role;
 use crate::{Error, Result, Session};
 
 impl Session {
-    async fn user_row(&self, name: &str) -> Result<UserRow> {
+    pub(crate) async fn user_row(&self, name: &str) -> Result<UserRow> {
         Ok(self
             .store
             .user_find(name)
@@ -61,7 +61,12 @@ impl Session {
         };
         let user = self.user_row(&name).await?;
         match (request.password, request.role, request.show_getting_started) {
-            (Some(_), ..) if conclave_auth::Ldap::is_ldap_user(&user) => {
+            (Some(_), ..) if user.source() == AccountSource::Oidc => {
+                return Err(Error::illegal_action(format!(
+                    "`{name}` logs in with single sign-on, and cannot have a password"
+                )));
+            }
+            (Some(_), ..) if user.source() == AccountSource::Ldap => {
                 return Err(Error::illegal_action(format!(
                     "the password of `{name}` is managed by the LDAP server: change it there"
                 )));
@@ -139,16 +144,37 @@ impl Session {
                 non_empty(request.ldap_group_dn.as_deref()),
             )
             .await?;
+        self.map_group(&request.group_name, request.oidc_group).await?;
         self.read(&request.group_name).await
     }
 
     pub async fn user_group_update(&self, name: GroupName, request: UpdateUserGroup) -> Result<UserGroup> {
-        let role = check_role(&request.role, "system_role")?;
+        if request.role.is_none() && request.oidc_group.is_none() {
+            return Err(Error::bad_request("role or oidc_group is expected"));
+        }
+        let role = request
+            .role
+            .as_deref()
+            .map(|role| check_role(role, "system_role"))
+            .transpose()?;
         let name = self.store.user_group_name(&name).await?;
-        self.store
-            .user_group_update(&self.writable_cluster()?, &name, role)
-            .await?;
+        if let Some(role) = role {
+            self.store
+                .user_group_update(&self.writable_cluster()?, &name, role)
+                .await?;
+        }
+        self.map_group(&name, request.oidc_group).await?;
         self.read(&name).await
+    }
+
+    /// Sets the provider's group of a user group, if the request names one. An empty name removes the mapping.
+    async fn map_group(&self, name: &GroupName, oidc_group: Option<String>) -> Result<()> {
+        let Some(oidc_group) = oidc_group else { return Ok(()) };
+        let cluster = self.writable_cluster()?;
+        Ok(self
+            .store
+            .user_group_map(&cluster, name, non_empty(Some(oidc_group.as_str())))
+            .await?)
     }
 
     pub async fn user_group_delete(&self, name: GroupName) -> Result<UserGroup> {
@@ -174,7 +200,7 @@ impl Session {
 }
 
 /// Rejects an action on the bootstrap administrator, so that one user always has full permissions.
-fn reject_bootstrap_admin(user: &UserRow, action: &str) -> Result<()> {
+pub(crate) fn reject_bootstrap_admin(user: &UserRow, action: &str) -> Result<()> {
     if user.id == 0 {
         return Err(Error::bad_request(format!(
             "`{}`, the first administrator, can't {action}",

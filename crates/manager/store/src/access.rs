@@ -167,7 +167,7 @@ fn managed_tenants_sql(user: &str) -> String {
 }
 
 /// Returns SQL for the rows of a table that the user cannot see, even as a member of their tenant.
-fn hidden_rows_sql(table: &str, user: &str) -> String {
+pub(crate) fn hidden_rows_sql(table: &str, user: &str) -> String {
     format!(
         "(SELECT t.row_id, t.tenant_name, t.id FROM {table} t JOIN users o ON o.id = t.created_by
             WHERE t.visibility = 'private' AND o.username <> {user} AND t.tenant_name <> ALL{})",

@@ -5,9 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use conclave_model::AuditSubject;
 use conclave_types::ExecutionId;
-use tokio_postgres::types::Json;
+use tokio_postgres::types::{Json, ToSql};
 
 use crate::authority::Bookkeeping;
+use crate::connection::Transaction;
 use crate::list::classify_query_error;
 use crate::{Store, StoreError};
 
@@ -94,24 +95,39 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn audit_add(&self, record: &AuditRecord) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
-        let sql = "INSERT INTO audit_log (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source)
-            VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
-        let (execution, status) = (record.execution.map(|id| id.0), i32::from(record.status));
+        let values = record.values();
         client
-            .write(
-                sql,
-                &[
-                    &record.creator,
-                    &execution,
-                    &record.operation,
-                    &record.kind,
-                    &Json(&record.identifier),
-                    &record.request,
-                    &status,
-                    &record.source,
-                ],
-            )
+            .write(INSERT, &values.each_ref().map(|value| &**value as _))
             .await
             .map(drop)
     }
+}
+
+const INSERT: &str = "INSERT INTO audit_log
+        (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
+
+impl AuditRecord {
+    /// Returns the parameters of [`INSERT`].
+    fn values(&self) -> [Box<dyn ToSql + Send + Sync + '_>; 8] {
+        [
+            Box::new(&self.creator),
+            Box::new(self.execution.map(|id| id.0)),
+            Box::new(self.operation),
+            Box::new(&self.kind),
+            Box::new(Json(&self.identifier)),
+            Box::new(&self.request),
+            Box::new(i32::from(self.status)),
+            Box::new(self.source),
+        ]
+    }
+}
+
+/// Appends a record that is stored only together with the change that it describes.
+pub(crate) async fn insert_record(transaction: &Transaction<'_>, record: &AuditRecord) -> Result<(), StoreError> {
+    let values = record.values();
+    transaction
+        .write(INSERT, &values.each_ref().map(|value| &**value as _))
+        .await
+        .map(drop)
 }

@@ -25,6 +25,8 @@ const REWRITE_TIMES: &str = "
     UPDATE executions SET resumed_at = now() WHERE resumed_at > now();
     UPDATE health.webhook_deliveries SET created_at = now() WHERE created_at > now();
     UPDATE tokens SET expires_at = expires_at - (created_at - now()), created_at = now() WHERE created_at > now();
+    UPDATE external_identities SET valid_until = valid_until - (last_login_at - now()), last_login_at = now()
+        WHERE last_login_at > now();
     UPDATE log_bundles SET created_at = now() WHERE created_at > now();
     UPDATE changes SET at = now() WHERE at > now();
     UPDATE requests.idempotency_keys SET expires_at = now() + interval '24 hours'
@@ -47,6 +49,15 @@ pub enum ClockState {
 }
 
 impl Store {
+    /// Returns the time by which things may expire. It does not follow a jump of the clock until that has lasted.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn trusted_time(&self) -> Result<jiff::Timestamp, StoreError> {
+        let client = self.client().await?;
+        Ok(client.read_one("SELECT health.trusted_now()", &[]).await?.get(0))
+    }
+
     /// Compares the database's clock with the times that the probes have recorded.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The connection pool, schema migrations and retries.
+//! The connection pool and its retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,20 +12,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::{Config, NoTls};
 
-use crate::authority::Bookkeeping;
 use crate::connection::{self, Connection, Writer};
 use crate::list::TotalsCache;
 use crate::request_transaction::RequestTransaction;
 use crate::sessions::APPLICATION_NAME;
 use crate::{Authority, Coalescer, RequestPreconditions, StoreError};
 
-mod embedded {
-    refinery::embed_migrations!("migrations");
-}
-
-/// Advisory lock key that serializes the migrations of managers that start concurrently. The value is arbitrary but
-/// must not be used for any other lock.
-const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
 /// See [`Store::revision`]. It is the number of transactions that have ended, without the probe commits.
 pub(crate) const REVISION: &str = "(pg_snapshot_xmax(pg_current_snapshot())::text::bigint
     - (SELECT count(*) FROM pg_snapshot_xip(pg_current_snapshot()))
@@ -198,38 +190,6 @@ impl Store {
         let client = self.client().await?;
         let row = client.read_one(&format!("SELECT {REVISION}"), &[]).await?;
         Ok(row.get(0))
-    }
-
-    /// Migrates the schema and the views to this program's version. An advisory lock serializes managers that start concurrently.
-    ///
-    /// # Errors
-    /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] if a newer version of the program
-    /// has migrated the schema.
-    pub async fn migrate(&self) -> Result<(), StoreError> {
-        let mut client = self.pooled_client().await?;
-        client
-            .execute("SELECT pg_advisory_lock($1)", &[&MIGRATION_LOCK])
-            .await
-            .map_err(StoreError::from_read)?;
-        let outcome = embedded::migrations::runner().run_async(&mut **client).await;
-        let client = Connection::new(Arc::new(client), None).into_writer(&Bookkeeping);
-        let views = match outcome {
-            Ok(_) => crate::views::update(&client).await,
-            Err(_) => Ok(()),
-        };
-        client
-            .execute("SELECT pg_advisory_unlock($1)", &[&MIGRATION_LOCK])
-            .await
-            .map_err(StoreError::from_read)?;
-        views?;
-        outcome.map(drop).map_err(|error| match error.kind() {
-            refinery::error::Kind::MissingVersion(unknown) if unknown.applied_on().is_some() => {
-                StoreError::Illegal(format!(
-                    "the database was migrated by a newer conclave (unknown migration {unknown}): upgrade this node"
-                ))
-            }
-            _ => StoreError::Internal(format!("migration: {error}")),
-        })
     }
 
     /// Returns the settings for opening a dedicated connection outside the pool, for `LISTEN`.

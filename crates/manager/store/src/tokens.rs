@@ -5,6 +5,7 @@ use conclave_types::ExecutionId;
 use jiff::Timestamp;
 
 use crate::authority::Bookkeeping;
+use crate::connection::Transaction;
 use crate::users::{USER_COLUMNS, user_from_row};
 use crate::{Authority, Store, StoreError, UserRow, WritableAccount, WritableCluster};
 
@@ -32,6 +33,47 @@ pub struct NewToken {
     pub description: Option<String>,
     /// Expiry time, or `None` if the token never expires.
     pub expires_at: Option<Timestamp>,
+}
+
+/// Stores a token and deletes the user's expired tokens. A token of a user who logs in through a provider expires when
+/// that login does, unless it belongs to a hook.
+pub(crate) async fn insert_token(
+    transaction: &Transaction<'_>,
+    user: i32,
+    confinement: Option<(ExecutionId, &TenantName)>,
+    new: &NewToken,
+) -> Result<(), StoreError> {
+    let limit = "SELECT valid_until FROM external_identities WHERE user_id = $1 FOR SHARE";
+    let limit = transaction
+        .read_opt(limit, &[&user])
+        .await?
+        .filter(|_| confinement.is_none());
+    let limit: Option<Timestamp> = limit.map(|row| row.get(0));
+    let expires_at = new.expires_at.into_iter().chain(limit).min();
+    let expired = "DELETE FROM tokens WHERE user_id = $1 AND expires_at < health.trusted_now()";
+    transaction
+        .execute(expired, &[&user])
+        .await
+        .map_err(StoreError::from_read)?;
+    let insert = "INSERT INTO tokens (id, user_id, secret_hash, description, expires_at, execution_id, tenant_name)
+        VALUES ($1, $2, $3, $4, $5, $6, $7)";
+    let execution = confinement.map(|(id, _)| id.0);
+    let tenant = confinement.map(|(_, tenant)| tenant);
+    let inserted = transaction
+        .execute(
+            insert,
+            &[
+                &new.id,
+                &user,
+                &new.secret_hash,
+                &new.description,
+                &expires_at,
+                &execution,
+                &tenant,
+            ],
+        )
+        .await;
+    inserted.map(drop).map_err(StoreError::from_read)
 }
 
 impl Store {
@@ -92,32 +134,7 @@ impl Store {
         // The response is read in the same transaction, so that a failed read does not leave behind a token whose
         // secret was never returned.
         let transaction = client.transaction().await?;
-        transaction
-            .execute(
-                "DELETE FROM tokens WHERE user_id = $1 AND expires_at < health.trusted_now()",
-                &[&user],
-            )
-            .await
-            .map_err(StoreError::from_read)?;
-        let insert = "INSERT INTO tokens (id, user_id, secret_hash, description, expires_at, execution_id, tenant_name)
-            VALUES ($1, $2, $3, $4, $5, $6, $7)";
-        let execution = confinement.map(|(id, _)| id.0);
-        let tenant = confinement.map(|(_, tenant)| tenant);
-        transaction
-            .execute(
-                insert,
-                &[
-                    &new.id,
-                    &user,
-                    &new.secret_hash,
-                    &new.description,
-                    &new.expires_at,
-                    &execution,
-                    &tenant,
-                ],
-            )
-            .await
-            .map_err(StoreError::from_read)?;
+        insert_token(&transaction, user, confinement, new).await?;
         let row = transaction
             .read_one("SELECT object FROM api_tokens WHERE id = $1", &[&new.id])
             .await?;

@@ -53,6 +53,28 @@ impl Store {
         }
     }
 
+    /// Maps a group to a group of the OpenID Connect provider, or to none. If that changes the mapping, the provider's
+    /// users leave the group until they log in again.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn user_group_map(
+        &self,
+        cluster: &WritableCluster,
+        name: &GroupName,
+        oidc_group: Option<&str>,
+    ) -> Result<(), StoreError> {
+        let sql = "WITH changed AS (
+                UPDATE user_groups SET oidc_group = $2 WHERE name = $1 AND oidc_group IS DISTINCT FROM $2 RETURNING id)
+            DELETE FROM user_group_members m USING changed g, external_identities i
+            WHERE m.group_id = g.id AND m.user_id = i.user_id";
+        self.writer(cluster)
+            .await?
+            .write(sql, &[&name, &oidc_group])
+            .await
+            .map(drop)
+    }
+
     /// Deletes a group that has no members and is not in any tenant.
     ///
     /// # Errors

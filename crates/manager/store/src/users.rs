@@ -31,6 +31,35 @@ pub struct UserRow {
     pub permission_changes: serde_json::Value,
 }
 
+/// Who verifies the identity of a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccountSource {
+    /// The manager, by a stored password.
+    Local,
+    Ldap,
+    /// The OpenID Connect provider. No password works for such a user.
+    Oidc,
+}
+
+impl AccountSource {
+    /// Returns the name of the source. An external user has it in place of a password hash.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Local => "local",
+            Self::Ldap => "ldap",
+            Self::Oidc => "oidc",
+        }
+    }
+}
+
+impl UserRow {
+    pub fn source(&self) -> AccountSource {
+        let mut external = [AccountSource::Ldap, AccountSource::Oidc].into_iter();
+        let found = external.find(|source| self.password_hash == source.name());
+        found.unwrap_or(AccountSource::Local)
+    }
+}
+
 /// A change to a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UserChange {
@@ -130,7 +159,8 @@ impl Store {
         let changed = match change {
             UserChange::Password(hash) => {
                 let end_sessions = "WITH ended AS (DELETE FROM tokens WHERE user_id = $1 AND description = $3)";
-                let sql = format!("{end_sessions} {}", set("password_hash"));
+                // The account may have been linked to a provider since the caller has checked.
+                let sql = format!("{end_sessions} {} AND password_hash <> 'oidc'", set("password_hash"));
                 client.execute(&sql, &[&id, hash, &crate::CONSOLE_SESSION]).await
             }
             UserChange::GettingStarted(is_enabled) => {

@@ -1,8 +1,8 @@
 //! Keeps the database's views equal to their definitions in `views/`.
 //!
 //! A view holds no data, so it needs no history: its file is its only current definition. The definitions in older
-//! migrations are replaced at startup. If a change removes a column or changes its type, a migration must first drop
-//! the view.
+//! migrations are replaced at startup. If a change removes a column or changes its type, it needs a view with a new
+//! name, because the previous release keeps reading the old one.
 
 use crate::StoreError;
 use crate::connection::Writer;

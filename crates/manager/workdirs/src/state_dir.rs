@@ -5,6 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use conclave_operations::{Area, Directories, DirectoryName};
+use conclave_runtime::durable::{self, Durability};
 
 const ROOT: &str = "sync";
 /// Marks a working directory that an earlier release created, and whose files have not been committed yet.
@@ -27,7 +28,14 @@ pub(crate) fn initialize(directories: &Directories) -> io::Result<()> {
     for name in directories.list(Area::Work)? {
         StateDir(new.join(name.path_in(Area::Work))).write(LEGACY, "")?;
     }
-    std::fs::rename(new, root)
+    // A lost marker would make the files of an earlier release look like a copy that may be deleted.
+    let has_markers = new.read_dir()?.next().is_some();
+    let durability = if has_markers {
+        Durability::Synced
+    } else {
+        Durability::Unsynced
+    };
+    durable::publish(&new, &root, durability)
 }
 
 impl StateDir {

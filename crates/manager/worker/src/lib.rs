@@ -14,7 +14,6 @@
 
 mod client;
 mod directory;
-mod durable;
 mod manager_client;
 mod pause;
 pub mod process;
@@ -23,7 +22,6 @@ mod services;
 
 pub use client::{LocalServices, ManagementWorker, TaskLost, WorkerOptions, WorkerTask};
 pub use directory::{discard_results, worker_processes};
-pub use durable::write_durably;
 pub use manager_client::{ManagerClient, ManagerError, ManagerRequest};
 pub use pause::while_paused;
 pub use protocol::{DirectoryUse, TaskInfo};

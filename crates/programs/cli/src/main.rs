@@ -164,6 +164,7 @@ fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Manager { config: config_file } => {
             conclave_runtime::process::set_inherited_fds_cloexec();
+            conclave_runtime::process::set_standard_umask();
             conclave_runtime::process::raise_open_file_limit()?;
             let config = conclave_config::load(&config_file)?;
             conclave_node::init_logging(&config)?;

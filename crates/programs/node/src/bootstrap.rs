@@ -6,7 +6,7 @@ use conclave_cluster_state::settings::ADMIN_PASSWORD_HASH;
 use conclave_consensus::Consensus;
 use conclave_postgres::Database;
 use conclave_runtime::{Backoff, Shutdown, Tasks};
-use conclave_store::{Store, StoreError};
+use conclave_store::{SchemaRelease, Store, StoreError};
 use tokio::sync::watch;
 
 /// Starts the bootstrap task. The returned value becomes `true` once the database is ready for this version.
@@ -15,6 +15,7 @@ use tokio::sync::watch;
 /// agreed on a primary.
 pub(crate) fn start(
     store: Store,
+    release: SchemaRelease,
     consensus: Consensus,
     managed: Option<Database>,
     tasks: &Tasks,
@@ -22,14 +23,20 @@ pub(crate) fn start(
     let (done, ready) = watch::channel(false);
     let shutdown = tasks.shutdown();
     tasks.spawn("database bootstrap", async move {
-        if run(&store, &consensus, managed.as_ref(), &shutdown).await {
+        if run(&store, &release, &consensus, managed.as_ref(), &shutdown).await {
             done.send_replace(true);
         }
     });
     ready
 }
 
-async fn run(store: &Store, consensus: &Consensus, managed: Option<&Database>, shutdown: &Shutdown) -> bool {
+async fn run(
+    store: &Store,
+    release: &SchemaRelease,
+    consensus: &Consensus,
+    managed: Option<&Database>,
+    shutdown: &Shutdown,
+) -> bool {
     let mut state = consensus.state();
     let hash = {
         let initialized = state.wait_for(|state| {
@@ -57,7 +64,7 @@ async fn run(store: &Store, consensus: &Consensus, managed: Option<&Database>, s
         }
     }
     loop {
-        let Some(outcome) = shutdown.run_until(prepare(store, hash.as_deref())).await else {
+        let Some(outcome) = shutdown.run_until(prepare(store, release, hash.as_deref())).await else {
             return false;
         };
         match outcome {
@@ -71,8 +78,8 @@ async fn run(store: &Store, consensus: &Consensus, managed: Option<&Database>, s
     }
 }
 
-async fn prepare(store: &Store, admin_hash: Option<&str>) -> Result<(), StoreError> {
-    store.migrate().await?;
+async fn prepare(store: &Store, release: &SchemaRelease, admin_hash: Option<&str>) -> Result<(), StoreError> {
+    store.migrate_to(release).await?;
     match admin_hash {
         Some(hash) => store.admin_bootstrap(hash).await,
         None => Ok(()),

@@ -16,10 +16,8 @@ use conclave_runtime::account::Account;
 use conclave_runtime::{Tasks, compute};
 
 const LOCK_FILE: &str = "manager.lock";
-/// File that holds the format version of the manager's own data in the directory. A missing file means version 1. To
-/// change a format, increase [`FORMAT_VERSION`] and migrate the data in [`check_format`] before updating this file.
+/// File that holds the cluster version whose formats the directory may contain. Releases 1 to 3 do not create it.
 const FORMAT_FILE: &str = "format";
-const FORMAT_VERSION: u32 = 1;
 /// The directories that operations or clients must enter. Each one restricts its own contents.
 const SHARED_DIRECTORIES: [&str; 4] = ["environments", "identity", "operations", "python"];
 
@@ -47,6 +45,11 @@ impl DataDirectoryLock {
     /// Fails if another process holds the lock, a newer version wrote the directory, or the lock file cannot be
     /// created.
     pub fn acquire(data_dir: &Path) -> Result<Self> {
+        Self::acquire_as(data_dir, conclave_types::CLUSTER_VERSION)
+    }
+
+    /// Like [`Self::acquire`], for a program that supports this cluster version.
+    pub(crate) fn acquire_as(data_dir: &Path, supported: u32) -> Result<Self> {
         let path = data_dir.join(LOCK_FILE);
         let open = OpenOptions::new()
             .create(true)
@@ -76,7 +79,7 @@ impl DataDirectoryLock {
         if let Err(error) = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())) {
             tracing::warn!(file = %path.display(), %error, "failed to write the process ID to the lock file");
         }
-        check_format(data_dir)?;
+        check_format(data_dir, supported)?;
         close_directories(data_dir).with_context(|| format!("restrict the directories in {}", data_dir.display()))?;
         Ok(Self { lock: file })
     }
@@ -118,25 +121,37 @@ fn close_directories(data_dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Rejects a directory that a newer version wrote. Its data would otherwise be treated as corrupt and repaired.
-fn check_format(data_dir: &Path) -> Result<()> {
+fn read_format(data_dir: &Path) -> Result<u32> {
     let path = data_dir.join(FORMAT_FILE);
     let text = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(1),
         read => read.with_context(|| format!("read {}", path.display()))?,
     };
-    let format: u32 = text
-        .trim()
-        .parse()
-        .with_context(|| format!("{} does not contain a number", path.display()))?;
-    if format > FORMAT_VERSION {
+    let format = text.trim().parse();
+    format.with_context(|| format!("{} does not contain a number", path.display()))
+}
+
+/// Rejects a directory that a newer version wrote. Its data would otherwise be treated as corrupt and repaired.
+fn check_format(data_dir: &Path, supported: u32) -> Result<()> {
+    let format = read_format(data_dir)?;
+    if format > supported {
         bail!(
-            "{} was written by a newer conclave (format {format}; this program reads up to {FORMAT_VERSION}) and was not \
-             changed: start the newer version",
+            "{} was written by a newer conclave (format {format}; this program reads up to {supported}) and was not \
+             changed: start the newer version, because a finalized upgrade cannot be rolled back",
             data_dir.display()
         );
     }
     Ok(())
+}
+
+/// Keeps programs that are older than a finalized cluster version out of the directory.
+pub(crate) fn raise_format(data_dir: &Path, version: u32) -> Result<()> {
+    if read_format(data_dir)? >= version {
+        return Ok(());
+    }
+    let path = data_dir.join(FORMAT_FILE);
+    let written = conclave_runtime::durable::write(&path, format!("{version}\n").as_bytes(), 0o644);
+    written.with_context(|| format!("write {}", path.display()))
 }
 
 /// Rejects a configuration that was written for another node, such as a copied file.

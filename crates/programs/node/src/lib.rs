@@ -34,6 +34,7 @@ mod public_ports;
 mod report;
 mod request_metrics;
 mod restart;
+mod retention;
 mod secrets;
 mod servers;
 mod shared_settings;
@@ -42,6 +43,7 @@ mod standalone;
 mod startup;
 mod store_probe;
 mod stuck_executions;
+mod upgrade;
 mod view;
 
 use conclave_cluster_state::NodePorts;

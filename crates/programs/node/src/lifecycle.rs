@@ -16,6 +16,7 @@ use crate::listeners::Listeners;
 use crate::preflight::Preflight;
 use crate::signals::{Request, Signals};
 use crate::startup::{RunningNode, TaskGroups, start_node};
+use crate::upgrade::wait_until_outdated;
 use crate::{DataDirectoryLock, check_data_dir_access, check_name, disk};
 
 /// Shutdown timeout for each task group. Tasks that are still running afterwards are abandoned.
@@ -100,7 +101,7 @@ async fn run_until(
             config.data_dir.display()
         )
     })?;
-    let _dir = DataDirectoryLock::acquire(&config.data_dir)?;
+    let _dir = DataDirectoryLock::acquire_as(&config.data_dir, config.max_cluster_version())?;
     check_name(&config, &identity)?;
     check_data_dir_access(&config)?;
     tracing::info!(
@@ -137,7 +138,13 @@ async fn run_until(
         }
         Err(error) => return Err(error),
     };
-    let cause = wait_for_stop_cause(&node, &groups, config_file, &mut next_request).await;
+    let cause = tokio::select! {
+        cause = wait_for_stop_cause(&node, &groups, config_file, &mut next_request) => cause,
+        reason = wait_until_outdated(&node.consensus, config.max_cluster_version()) => {
+            shut_down(&node, &groups).await;
+            anyhow::bail!(reason);
+        }
+    };
     let restarts = matches!(
         cause,
         StopCause::Signal(Request::Reload) | StopCause::RestartRequest | StopCause::CriticalFailure

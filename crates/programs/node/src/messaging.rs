@@ -6,7 +6,7 @@ use conclave_config::NodeConfig;
 use conclave_events::{EventPipeline, EventSink, PipelineOptions};
 use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState};
 use conclave_net::NodeIdentity;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
 use conclave_status::details::{BrokerDetails, SinkDetails};
 use conclave_status::{CauseCode, Problem};
 use conclave_store::Store;
@@ -57,11 +57,6 @@ impl Messaging {
         let log_bytes = config.operations.tenant_log.saturating_mul(1 << 20);
         let filter = conclave_executor::LogFilter::new(store.clone(), secrets.clone(), log_bytes);
         let sink = EventSink::start(store.clone(), std::sync::Arc::new(filter), services);
-        services.spawn_periodic(
-            "event retention",
-            progress::MAX_AGE * 5,
-            conclave_events::run_retention(store.clone(), config.retention.events_days, services.shutdown()),
-        );
         let options = PipelineOptions {
             broker: broker.address().clone(),
             access,

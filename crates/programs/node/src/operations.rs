@@ -1,7 +1,7 @@
 //! Sets up the components that run operations on this node: the management worker, the plugin environments and the
 //! working directories.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,6 +74,7 @@ pub(crate) fn environments(
         sandboxes: Arc::clone(sandboxes),
         python: config.operations.python.clone(),
         interpreters: config.operations.interpreters.clone(),
+        wheels: included_wheels(),
         node_name: config.node.name.clone(),
     };
     let package_source = Arc::new(ManagerPackageSource {
@@ -88,6 +89,13 @@ pub(crate) fn environments(
         shutdown.run_until(package_source.install_requested(&installer)).await;
     });
     Ok(environments)
+}
+
+/// Returns the directory of the wheels that the package and the tarball install beside this program.
+fn included_wheels() -> Option<PathBuf> {
+    let program = std::env::current_exe().ok()?;
+    let wheels = program.parent()?.parent()?.join("share/conclave/wheels");
+    wheels.is_dir().then_some(wheels)
 }
 
 /// Returns the settings of the management worker.

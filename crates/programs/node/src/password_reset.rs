@@ -1,9 +1,10 @@
 //! Sets a user's password with a node's own keys, for an operator who has lost it.
 
 use anyhow::{Context, Result, ensure};
-use conclave_auth::{Ldap, hash_password};
+use conclave_auth::hash_password;
 use conclave_config::NodeConfig;
 use conclave_net::NodeIdentity;
+use conclave_store::AccountSource;
 use conclave_store::UserChange;
 
 use crate::open_store;
@@ -11,7 +12,7 @@ use crate::open_store;
 /// Sets the password of a local user, ends the user's console sessions, and unlocks and activates the user.
 ///
 /// # Errors
-/// Fails if the user does not exist or logs in with LDAP, or if this node cannot write to the database.
+/// Fails if the user does not exist or logs in through LDAP or single sign-on, or if this node cannot write to the database.
 pub async fn reset_password(
     config: &NodeConfig,
     identity: &NodeIdentity,
@@ -25,8 +26,12 @@ pub async fn reset_password(
         .context("failed to reach the database; is this node running?")?;
     let user = user.with_context(|| format!("there is no user {username}"))?;
     ensure!(
-        !Ldap::is_ldap_user(&user),
+        user.source() != AccountSource::Ldap,
         "{username} logs in with LDAP: change the password there"
+    );
+    ensure!(
+        user.source() != AccountSource::Oidc,
+        "{username} logs in with single sign-on and has no password: reset that of admin"
     );
     #[expect(clippy::disallowed_methods, reason = "only root on a node can open its database")]
     let operator = conclave_auth::operator_authority();

@@ -39,10 +39,7 @@ impl HandledRequests {
         let mut ids = self.read();
         ids.push(id.to_owned());
         let kept = &ids[ids.len().saturating_sub(MAX_HANDLED_IDS)..];
-        let temporary = self.0.with_extension("new");
-        std::fs::write(&temporary, kept.join("\n"))?;
-        std::fs::File::open(&temporary)?.sync_all()?;
-        std::fs::rename(&temporary, &self.0)
+        conclave_runtime::durable::write(&self.0, kept.join("\n").as_bytes(), 0o600)
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// The number of characters of a digest. A collision only hides a warning.
 const DIGEST_LENGTH: usize = 12;
 
-fn shared_values(config: &NodeConfig) -> [(&'static str, Value); 18] {
+fn shared_values(config: &NodeConfig) -> [(&'static str, Value); 21] {
     let backup = config.backup.as_ref();
     let external = config.external_database.as_ref();
     let webhooks: Vec<&String> = config.status_api.webhooks.iter().map(|webhook| &webhook.url).collect();
@@ -34,6 +34,9 @@ fn shared_values(config: &NodeConfig) -> [(&'static str, Value); 18] {
         ("external_database.name", json!(external.map(|database| &database.name))),
         ("ports.internal", json!(config.ports.internal)),
         ("retention.events_days", json!(config.retention.events_days)),
+        ("retention.audit_days", json!(config.retention.audit_days)),
+        ("retention.diagnostics_days", json!(config.retention.diagnostics_days)),
+        ("retention.executions_days", json!(config.retention.executions_days)),
         ("retention.metrics_days", json!(config.retention.metrics_days)),
         ("status_api.webhooks", json!(webhooks)),
         ("status_contract", json!(config.status_contract)),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use conclave_agent_manager::{AgentManager, AgentManagerOptions};
-use conclave_auth::{Authenticator, Ldap};
+use conclave_auth::{Authenticator, Ldap, Oidc};
 use conclave_config::{Election, NodeConfig, StatusContract};
 use conclave_consensus::{AdminClient, Consensus, Profile, StartOptions};
 use conclave_console::ConsoleOptions;
@@ -46,10 +46,11 @@ use crate::report::{HealthReporter, Memory, RESTART_TASK};
 use crate::request_metrics::RequestMetrics;
 use crate::servers::Servers;
 use crate::store_probe::StoreProbe;
+use crate::upgrade::UpgradeDriver;
 use crate::view::{RaftView, live_managers};
 use crate::{
     bootstrap, condition, data_dir, elections, file_probe, ldap_probe, links, log_bundles, loopback, operations,
-    primary_changes, public_ports, restart, secrets, shared_settings, view,
+    primary_changes, public_ports, restart, retention, secrets, shared_settings, upgrade, view,
 };
 
 const STORE_CONNECTIONS: usize = 24;
@@ -186,7 +187,24 @@ pub(crate) async fn start_node(
             ),
         );
     }
-    let schema = bootstrap::start(store.clone(), consensus.clone(), database.managed().cloned(), services);
+    let release = upgrade::schema_release(config)?;
+    let schema = bootstrap::start(
+        store.clone(),
+        release.clone(),
+        consensus.clone(),
+        database.managed().cloned(),
+        services,
+    );
+    let upgrades = UpgradeDriver {
+        release,
+        data_dir: config.data_dir.clone(),
+        consensus: consensus.clone(),
+        status: status_api.collector(),
+        store: store.clone(),
+        schema: schema.clone(),
+    };
+    upgrades.start(services);
+    retention::start(config, &store, &schema, services);
     let backup_parts = BackupParts {
         config,
         identity: &identity,
@@ -320,6 +338,7 @@ pub(crate) async fn start_node(
     let reporting = HealthReporter {
         identity: identity.clone(),
         started_at: clock::now(),
+        max_cluster_version: config.max_cluster_version(),
         configuration: shared_settings::digests(config, &identity),
         operator_certificate: certificate.clone(),
         consensus: consensus.clone(),
@@ -400,6 +419,7 @@ pub(crate) async fn start_node(
     let service_layer = conclave_services::Services {
         agent_manager,
         ldap,
+        oidc: Oidc::new(store.clone(), secrets.clone()),
         store: store.clone(),
         secrets,
         executor,
@@ -455,6 +475,7 @@ pub(crate) async fn start_node(
     let console = ConsoleOptions {
         write_availability: failover_state,
         rest: rest.clone(),
+        oidc: state.services.oidc.clone(),
         status: status_api.router(&[]),
         store: store.clone(),
         secret: identity.cluster_key.derive("console").into(),

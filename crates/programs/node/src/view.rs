@@ -107,6 +107,10 @@ fn restart_view(restart: rolling_restart::RollingRestart) -> RollingRestart {
 
 #[async_trait::async_trait]
 impl ClusterView for RaftView {
+    fn cluster_version(&self) -> u32 {
+        self.consensus.state().borrow().cluster_version()
+    }
+
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {
         let database = self.consensus.state().borrow().database().system_id.clone();
         let unavailable = |error: BackupError| ClusterError::Unavailable(error.to_string());

@@ -109,8 +109,10 @@ fn cgroup_parent(line: &str, controller: &str) -> Option<PathBuf> {
     let root = Path::new("/sys/fs/cgroup");
     let (controllers, own) = line.split_once(':')?.1.split_once(":/")?;
     if controllers.is_empty() {
-        // In version 2, a group that has processes cannot limit its children.
-        return Some(root.join(Path::new(own).parent()?));
+        // In version 2, a group that has processes cannot limit its children, and systemd owns those outside of a unit.
+        let has_systemd = Path::new("/run/systemd/system").exists();
+        let above = Path::new(own).parent().unwrap_or(Path::new(""));
+        return (!has_systemd).then(|| root.join(above));
     }
     let has_controller = controllers.split(',').any(|name| name == controller);
     has_controller.then(|| root.join(controller).join(own))

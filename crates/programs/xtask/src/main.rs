@@ -3,6 +3,7 @@
 mod corpus;
 mod credentials;
 mod links;
+mod renames;
 mod shared_build;
 mod tidy;
 mod time;

@@ -170,6 +170,12 @@ fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
             ));
         }
         if path.components().any(|part| part.as_os_str() == "src") {
+            for line in crate::renames::forbidden(&path, &text) {
+                let place = path.display();
+                violations.push(format!(
+                    "{place}:{line}: replace files with `conclave_runtime::durable`"
+                ));
+            }
             for line in crate::credentials::printable_fields(&text) {
                 violations.push(format!(
                     "{}:{line}: hold a credential in `conclave_types::Credential`",

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use conclave_model::TenantName;
 use conclave_secrets::{SecretError, Secrets};
-use conclave_store::{EncryptedValueKind, EncryptedValueLocation, Store, StoreError, UserRow, WritableCluster};
+use conclave_store::{AccountSource, EncryptedValueKind, EncryptedValueLocation, Store, StoreError, WritableCluster};
 use tokio::sync::Semaphore;
 
 use session::Session;
 pub use settings::LdapSettings;
 
 /// The name of this identity provider.
-const PROVIDER_NAME: &str = "ldap";
+const PROVIDER_NAME: &str = AccountSource::Ldap.name();
 /// Timeout for an entire login, including the wait for a permit.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_SESSIONS: usize = 16;
@@ -66,15 +66,6 @@ impl Ldap {
             secrets,
             session_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SESSIONS)),
         }
-    }
-
-    /// The value that a user of LDAP has in place of a password hash.
-    pub const NO_LOCAL_PASSWORD: &str = PROVIDER_NAME;
-
-    /// Returns whether the user was created by an LDAP login and therefore has no local password.
-    #[must_use]
-    pub fn is_ldap_user(user: &UserRow) -> bool {
-        user.password_hash == PROVIDER_NAME
     }
 
     /// Returns whether LDAP is configured.

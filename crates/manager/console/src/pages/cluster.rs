@@ -89,6 +89,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 (render_status(&status))
                 @if let Some(maintenance) = &maintenance { (render_maintenance(maintenance)) }
                 @if let Some(restart) = &restart { (render_restart(restart)) }
+                @if let Some(upgrade) = status.upgrade.as_ref().filter(|upgrade| upgrade.is_pending()) {
+                    p #upgrade .dim { (capitalize(&upgrade.describe())) "." }
+                }
             }
             div.row {
                 @if may("cluster_node_validate") { a.button href=(visitor.page_url("/cluster/invite")) { "Add node" } }

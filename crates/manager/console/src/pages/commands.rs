@@ -114,7 +114,7 @@ fn option_words(option: &str, key: &str, body: &Value) -> Vec<String> {
 }
 
 /// Quotes a string as a single shell word.
-fn shell_quote(text: &str) -> String {
+pub(super) fn shell_quote(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
     if is_plain {
         text.to_owned()

@@ -40,9 +40,9 @@ pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
             }
             li { div {
                 h2 { "Use the CLI" }
-                p.row { a.button href="/ca.pem" download { "Download CA certificate" } }
+                p { "Every node has " code { "cfy" } ". On another machine, install it with pip:" }
                 div.cmd.area { code { "pip install cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81' legacy-cgi" } (copy_button()) }
-                div.cmd.area { code { "cfy profiles use ADDRESS -u USER -p PASSWORD -t " (visitor.tenant) " --ssl -c ca.pem" } (copy_button()) }
+                p.row { a.button href=(visitor.page_url("/cli")) { "Connect the CLI" } }
                 div.cmd.area { code { "cfy install blueprint.yaml -b hello -d hello" } (copy_button()) }
             } }
         }

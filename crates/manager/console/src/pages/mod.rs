@@ -11,6 +11,7 @@ mod bulk;
 mod charts;
 mod cluster;
 mod cluster_actions;
+mod command_line;
 mod commands;
 mod critical_path;
 mod deploy;
@@ -90,6 +91,10 @@ pub(crate) fn routes() -> Router<Console> {
         .route(
             "/password",
             view(|visitor| password::page(visitor).boxed()).post(password::submit),
+        )
+        .route(
+            "/cli",
+            view(|visitor| command_line::page(visitor).boxed()).post(command_line::submit),
         )
         .route("/log.txt", get(log::download))
         .route("/cluster/drills/{id}", get(failover_history::drill_report))

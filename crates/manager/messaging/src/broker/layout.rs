@@ -1,10 +1,11 @@
 //! The directory layout of this node's RabbitMQ, and the files that the manager writes for it.
 
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use conclave_net::NodeIdentity;
 use conclave_runtime::account::Account;
+use conclave_runtime::durable::{self, Durability, FileOptions};
 
 use crate::error::MessagingError;
 
@@ -169,26 +170,14 @@ fn shorten<'a>(lines: impl Iterator<Item = &'a str>) -> String {
 
 /// Atomically writes a file with this mode and owner, unless it already has this content.
 pub(crate) fn write_if_changed(path: &Path, text: &str, mode: u32, account: &Account) -> Result<(), MessagingError> {
-    use std::io::Write;
     if std::fs::read_to_string(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    let temp_path = path.with_extension("new");
-    let write = || {
-        let mut file = std::fs::OpenOptions::new()
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .mode(mode)
-            .open(&temp_path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
+    let options = FileOptions {
+        owner: account.ids(),
+        ..FileOptions::new(mode, Durability::Synced)
     };
-    // A file left from an interrupted write may be read-only even for its owner.
-    let _absent = std::fs::remove_file(&temp_path);
-    write().map_err(MessagingError::file("write", &temp_path))?;
-    account.chown(&temp_path)?;
-    std::fs::rename(&temp_path, path).map_err(MessagingError::file("move into place", path))
+    durable::write_with(path, text.as_bytes(), options).map_err(MessagingError::file("write", path))
 }
 
 #[cfg(test)]

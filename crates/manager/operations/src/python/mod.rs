@@ -8,25 +8,24 @@ mod server;
 mod workflow_link;
 
 use std::collections::BTreeMap;
-use std::fs::Permissions;
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use conclave_runtime::durable::{self, Durability, FileOptions};
 use conclave_runtime::{Shutdown, Tasks};
 use serde_json::Value;
 
 use crate::api::ApiAccess;
 use crate::call::{OperationCall, OperationContext};
 use crate::context;
-use crate::directories::{DirectoryName, TEMP_DIR};
+use crate::directories::{DirectoryName, TEMP_DIR, create_dir_with_mode};
 use crate::environment::Environments;
 use crate::execution_environment::{ExecutionEnvironment, ExecutionEnvironmentError};
 use crate::outcome::{OperationError, Outcome};
 use crate::services::OperationServices;
-use server::{ForkRequest, ForkServerPool, ForkedProcess, ServerSpec};
+use crate::termination::{SHUTDOWN_SIGNALS, is_machine_shutting_down};
+use server::{ForkRequest, ForkServerPool, ForkedProcess, ProcessExit, ServerError, ServerSpec};
 use workflow_link::Link;
 
 pub use workflow_link::{SubmittedOperation, WorkflowChannels, WorkflowMessage};
@@ -88,6 +87,15 @@ macro_rules! sources {
     ($($path:literal)*) => { &[$((concat!("cloudify_types/", $path), include_str!(concat!("cloudify_types/", $path)))),*] };
 }
 
+/// The modules that operations can import besides [`CLOUDIFY_TYPES`], by file.
+const MODULES: &[(&str, &str)] = &[
+    ("cloudify_agent/__init__.py", ""),
+    ("cloudify_agent/installer/script.py", include_str!("agent_script.py")),
+    ("conclave_hook.py", include_str!("conclave_hook.py")),
+    ("conclave_retries.py", include_str!("conclave_retries.py")),
+    ("conclave_failover.py", include_str!("conclave_failover.py")),
+];
+
 /// The package that implements components and shared resources, by file.
 const CLOUDIFY_TYPES: &[(&str, &str)] = sources! {
     "__init__.py" "_blueprints.py" "_executions.py" "_lifecycle.py" "_manager.py" "_plugins.py" "_secrets.py"
@@ -101,22 +109,14 @@ impl PythonRunner {
         execution_environment: Arc<ExecutionEnvironment>,
         options: PythonOptions,
     ) -> Result<Self, ExecutionEnvironmentError> {
-        let program = write_atomically(&options.files, "fork_server.py", include_str!("fork_server.py"))?;
-        let workflow = include_str!("conclave_workflow.py");
-        write_atomically(&options.files, "conclave_workflow.py", workflow)?;
-        let package = options.files.join("modules/cloudify_agent");
-        write_atomically(&package, "__init__.py", "")?;
-        write_atomically(&package.join("installer"), "script.py", include_str!("agent_script.py"))?;
-        let modules = options.files.join("modules");
-        write_atomically(&modules, "conclave_hook.py", include_str!("conclave_hook.py"))?;
-        write_atomically(&modules, "conclave_retries.py", include_str!("conclave_retries.py"))?;
-        write_atomically(&modules, "conclave_failover.py", include_str!("conclave_failover.py"))?;
-        for (path, source) in CLOUDIFY_TYPES {
-            let (dir, name) = path.rsplit_once('/').unwrap_or_default();
-            write_atomically(&options.files.join("modules").join(dir), name, source)?;
+        let files = &options.files;
+        let program = write_shared(files, "fork_server.py", include_str!("fork_server.py"))?;
+        write_shared(files, "conclave_workflow.py", include_str!("conclave_workflow.py"))?;
+        for (path, source) in MODULES.iter().chain(CLOUDIFY_TYPES) {
+            write_shared(files, &format!("modules/{path}"), source)?;
         }
         let certificates = options.api.authorities.pem();
-        write_atomically(&options.files, CERTIFICATES_FILE, &certificates)?;
+        write_shared(&options.files, CERTIFICATES_FILE, &certificates)?;
         let template = ServerSpec {
             python: PathBuf::new(),
             tenant: String::new(),
@@ -243,10 +243,7 @@ impl Inner {
         tokio::select! {
             biased;
             () = shutdown.requested() => {}
-            exit = process.wait() => {
-                let exit = exit.map_err(|error| local_error(&error))?;
-                return exit_result::parse_result(exit.code, exit.output.as_bytes()).map_err(Stopped::Error);
-            }
+            exit = process.wait() => return result_of(exit, shutdown).await,
             () = &mut serve_link => {}
         }
         // The link stays open during the kill, so that the process can receive the reason and clean up.
@@ -277,10 +274,7 @@ impl Inner {
         let stopped = tokio::select! {
             biased;
             () = shutdown.requested() => Stopped::Cancelled,
-            exit = process.wait() => {
-                let exit = exit.map_err(|error| local_error(&error))?;
-                return exit_result::parse_result(exit.code, exit.output.as_bytes()).map_err(Stopped::Error);
-            }
+            exit = process.wait() => return result_of(exit, shutdown).await,
             () = deadline => OperationError::timed_out(&call.context).into(),
         };
         process.kill().await;
@@ -292,7 +286,7 @@ impl Inner {
         let current = self.options.api.authorities.pem();
         let mut published = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
         if *published != current {
-            match write_atomically(&self.options.files, CERTIFICATES_FILE, &current) {
+            match write_shared(&self.options.files, CERTIFICATES_FILE, &current) {
                 Ok(_) => *published = current,
                 Err(error) => tracing::warn!(%error, "failed to update the CA certificates that operations use"),
             }
@@ -346,20 +340,32 @@ impl Inner {
     }
 }
 
-/// Writes a file atomically.
-fn write_atomically(dir: &Path, name: &str, text: &str) -> Result<PathBuf, ExecutionEnvironmentError> {
-    let path = dir.join(name);
-    let unusable = |source| ExecutionEnvironmentError::WorkDirectory {
-        path: dir.to_owned(),
-        source,
+/// Returns the result of a process that has exited.
+async fn result_of(exit: Result<ProcessExit, ServerError>, shutdown: &Shutdown) -> Result<Value, Stopped> {
+    let is_signalled = match &exit {
+        Ok(exit) => SHUTDOWN_SIGNALS.iter().any(|signal| exit.code == -(*signal as i32)),
+        Err(_server_died) => true,
     };
-    std::fs::create_dir_all(dir).map_err(unusable)?;
-    let mut file = tempfile::Builder::new()
-        .permissions(Permissions::from_mode(0o644))
-        .tempfile_in(dir)
-        .map_err(unusable)?;
-    file.write_all(text.as_bytes()).map_err(unusable)?;
-    file.persist(&path).map_err(|error| unusable(error.error))?;
+    if is_signalled && is_machine_shutting_down(shutdown).await {
+        return Err(Stopped::Cancelled);
+    }
+    let exit = exit.map_err(|error| local_error(&error))?;
+    Ok(exit_result::parse_result(exit.code, exit.output.as_bytes())?)
+}
+
+/// Writes a file below `root`, so that all accounts can read it. Every worker writes these files again when it starts.
+fn write_shared(root: &Path, name: &str, text: &str) -> Result<PathBuf, ExecutionEnvironmentError> {
+    let path = root.join(name);
+    let write = || {
+        for dir in path.ancestors().skip(1).take_while(|dir| dir.starts_with(root)) {
+            create_dir_with_mode(dir, 0o755)?;
+        }
+        durable::write_with(&path, text.as_bytes(), FileOptions::new(0o644, Durability::Unsynced))
+    };
+    write().map_err(|source| ExecutionEnvironmentError::WorkDirectory {
+        path: root.to_owned(),
+        source,
+    })?;
     Ok(path)
 }
 

@@ -1,7 +1,6 @@
 //! Limits the memory and CPU time of all processes of an account, with cgroups of version 1 or 2.
 //!
-//! The groups are below `conclave-tenants`. In version 1, that is a child of the manager's group. In version 2, a group
-//! with processes cannot have children, so it is a sibling. The limits of the groups above it still apply.
+//! The groups are below the manager's own, so the limits of its systemd unit or its container include all tenants.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -10,12 +9,16 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::Limits;
+use super::delegation::DelegatedGroup;
+use super::memory_watch::MemoryWatch;
 
-const MOUNT_POINT: &str = "/sys/fs/cgroup";
+pub(super) const MOUNT_POINT: &str = "/sys/fs/cgroup";
 const PARENT: &str = "conclave-tenants";
 const CPU_PERIOD_MICROSECONDS: u64 = 100_000;
 /// In version 1, the group competes with each of the manager's threads, which have a weight of 1024.
 const VERSION_1_WEIGHT: u64 = 8 * 1024;
+/// These files exist only if the kernel accounts for swap. Without them, a tenant could exceed its limit by swapping.
+const SWAP_FILES: [&str; 2] = ["memory.swap.max", "memory.memsw.limit_in_bytes"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Controller {
@@ -27,7 +30,8 @@ pub(super) enum Controller {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Hierarchy {
     controller: Controller,
-    parent: PathBuf,
+    /// The group that contains the manager and the tenants.
+    delegated: DelegatedGroup,
     is_version_2: bool,
 }
 
@@ -51,14 +55,18 @@ impl Hierarchy {
     /// Finds the hierarchy of a controller, and checks that this process may change it.
     pub(super) fn find(controller: Controller) -> io::Result<Self> {
         let own_groups = std::fs::read_to_string("/proc/self/cgroup")?;
-        let hierarchy = Self::locate(controller, &own_groups)
-            .ok_or_else(|| io::Error::other("the manager's cgroup has no accessible parent"))?;
-        hierarchy.parent_group().apply()?;
+        let hierarchy = Self::locate(controller, &own_groups, DelegatedGroup::take_over)?;
+        hierarchy.parents().iter().try_for_each(Cgroup::apply)?;
+        hierarchy.restore_limits()?;
         Ok(hierarchy)
     }
 
     /// Computes the hierarchy from `own_groups`, which is the content of `/proc/self/cgroup`.
-    fn locate(controller: Controller, own_groups: &str) -> Option<Self> {
+    fn locate(
+        controller: Controller,
+        own_groups: &str,
+        take_over: impl FnOnce(&Path) -> io::Result<DelegatedGroup>,
+    ) -> io::Result<Self> {
         let path_of = |controller_name: &str| {
             own_groups.lines().find_map(|line| {
                 let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
@@ -69,47 +77,94 @@ impl Hierarchy {
             })
         };
         let root = Path::new(MOUNT_POINT);
-        let (above, is_version_2) = match path_of(controller.name()) {
-            Some(own) => (root.join(controller.name()).join(own), false),
-            None => (root.join(path_of("")?.parent()?), true),
+        let version_1_path = path_of(controller.name());
+        let delegated = match (version_1_path, path_of("")) {
+            (Some(own), _) => DelegatedGroup {
+                path: root.join(controller.name()).join(own),
+                allows_nesting: true,
+            },
+            (None, Some(own)) => take_over(&root.join(own))?,
+            (None, None) => return Err(io::Error::other("the kernel has no such cgroup controller")),
         };
-        Some(Self {
+        Ok(Self {
             controller,
-            parent: above.join(PARENT),
-            is_version_2,
+            delegated,
+            is_version_2: version_1_path.is_none(),
         })
     }
 
-    fn parent_group(&self) -> Cgroup {
+    /// Returns the steps that prepare the groups above those of the tenants.
+    fn parents(&self) -> Vec<Cgroup> {
         let setting = match (self.is_version_2, self.controller) {
             (true, controller) => ("cgroup.subtree_control", format!("+{}", controller.name())),
             (false, Controller::Memory) => ("memory.use_hierarchy", "1".to_owned()),
             (false, Controller::Cpu) => ("cpu.shares", VERSION_1_WEIGHT.to_string()),
         };
-        Cgroup::new(self.parent.clone(), [setting])
+        let DelegatedGroup { path, allows_nesting } = &self.delegated;
+        let delegated = self.is_version_2.then(|| path.clone());
+        let shared = allows_nesting.then(|| path.join(PARENT));
+        let paths = delegated.into_iter().chain(shared);
+        paths.map(|path| Cgroup::new(path, [setting.clone()])).collect()
+    }
+
+    /// Returns an account's group with its limits. Nodes that share a machine must not overwrite each other's limits,
+    /// so those are part of the name.
+    fn limited_group(&self, account: &str, memory: u64, cpus: Option<u32>) -> Cgroup {
+        let quota = cpus.map(|cpus| u64::from(cpus) * CPU_PERIOD_MICROSECONDS);
+        let limits = match (self.is_version_2, self.controller) {
+            (true, Controller::Memory) => vec![("memory.max", memory), (SWAP_FILES[0], 0)],
+            (false, Controller::Memory) => vec![("memory.limit_in_bytes", memory), (SWAP_FILES[1], memory)],
+            (true, Controller::Cpu) => Vec::from_iter(quota.map(|quota| ("cpu.max", quota))),
+            (false, Controller::Cpu) => Vec::from_iter(quota.map(|quota| ("cpu.cfs_quota_us", quota))),
+        };
+        let separator = if self.delegated.allows_nesting { '/' } else { '.' };
+        let name = format!("{PARENT}{separator}{account}-{}m-{}c", memory >> 20, cpus.unwrap_or(0));
+        let settings = limits.into_iter().map(|(file, value)| (file, value.to_string()));
+        Cgroup::new(self.delegated.path.join(name), settings)
     }
 
     /// Returns the steps that move the calling process into an account's group.
-    pub(super) fn groups(&self, account: &str, limits: &Limits) -> [Cgroup; 2] {
-        let memory = limits
-            .memory
-            .unwrap_or_else(|| conclave_runtime::process::machine_memory() / 2);
-        let quota = limits.cpus.map(|cpus| u64::from(cpus) * CPU_PERIOD_MICROSECONDS);
-        let limit = match (self.is_version_2, self.controller) {
-            (true, Controller::Memory) => Some(("memory.max", memory)),
-            (false, Controller::Memory) => Some(("memory.limit_in_bytes", memory)),
-            (true, Controller::Cpu) => quota.map(|quota| ("cpu.max", quota)),
-            (false, Controller::Cpu) => quota.map(|quota| ("cpu.cfs_quota_us", quota)),
-        };
-        // Nodes that share a machine must not overwrite each other's limits.
-        let name = format!("{account}-{}m-{}c", memory >> 20, limits.cpus.unwrap_or(0));
-        let settings = limit.into_iter().chain([("cgroup.procs", 0)]);
-        let own = Cgroup::new(
-            self.parent.join(name),
-            settings.map(|(file, value)| (file, value.to_string())),
-        );
-        [self.parent_group(), own]
+    pub(super) fn groups(&self, account: &str, limits: &Limits) -> Vec<Cgroup> {
+        let mut own = self.limited_group(account, tenant_memory(limits), limits.cpus);
+        own.settings.push(("cgroup.procs".into(), "0".into()));
+        let mut groups = self.parents();
+        groups.push(own);
+        groups
     }
+
+    /// Limits the operations that are still running after systemd has disabled the controllers to start this manager.
+    fn restore_limits(&self) -> io::Result<()> {
+        for entry in self.delegated.path.read_dir()? {
+            let name = entry?.file_name();
+            if let Some((account, memory, cpus)) = parse_group_name(&name.to_string_lossy()) {
+                self.limited_group(account, memory, cpus).apply()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts to watch an account's memory, if this is the hierarchy that limits it.
+    pub(super) fn watch_memory(&self, account: &str, limits: &Limits) -> Option<MemoryWatch> {
+        let memory = tenant_memory(limits);
+        let watch = || MemoryWatch::new(self.limited_group(account, memory, limits.cpus).path, memory);
+        (self.controller == Controller::Memory).then(watch)
+    }
+}
+
+/// Returns the limit of a tenant in bytes, rounded to the megabytes that the name of its group shows.
+fn tenant_memory(limits: &Limits) -> u64 {
+    let half = conclave_runtime::process::machine_memory() / 2;
+    limits.memory.unwrap_or(half) >> 20 << 20
+}
+
+/// Returns the account, the memory and the processors from the name of a tenant's group that has no shared parent.
+fn parse_group_name(name: &str) -> Option<(&str, u64, Option<u32>)> {
+    let name = name.strip_prefix(PARENT)?.strip_prefix('.')?;
+    let (rest, cpus) = name.strip_suffix('c')?.rsplit_once('-')?;
+    let (account, megabytes) = rest.strip_suffix('m')?.rsplit_once('-')?;
+    let memory = megabytes.parse::<u64>().ok()? << 20;
+    let cpus: u32 = cpus.parse().ok()?;
+    Some((account, memory, (cpus > 0).then_some(cpus)))
 }
 
 impl Cgroup {
@@ -129,6 +184,9 @@ impl Cgroup {
         }
         for (file, value) in &self.settings {
             let path = self.path.join(file);
+            if SWAP_FILES.contains(&file.as_str()) && !path.exists() {
+                continue;
+            }
             let written = File::options()
                 .write(true)
                 .open(&path)
@@ -143,7 +201,7 @@ impl Cgroup {
 mod tests {
     use super::*;
 
-    fn writes(controller: Controller, own_groups: &str) -> Option<Vec<String>> {
+    fn writes(controller: Controller, own_groups: &str) -> Vec<String> {
         let limits = Limits {
             process_memory: 0,
             processes: 0,
@@ -151,7 +209,9 @@ mod tests {
             cpus: Some(2),
             disk: None,
         };
-        let groups = Hierarchy::locate(controller, own_groups)?.groups("a", &limits);
+        let take_over = |own: &Path| Ok(DelegatedGroup::above_leaf(own).unwrap());
+        let hierarchy = Hierarchy::locate(controller, own_groups, take_over).unwrap();
+        let groups = hierarchy.groups("a", &limits);
         let all = groups.iter().flat_map(|group| {
             let path = group.path.strip_prefix(MOUNT_POINT).unwrap();
             group
@@ -159,26 +219,41 @@ mod tests {
                 .iter()
                 .map(|(file, value)| format!("{} {value}", path.join(file).display()))
         });
-        Some(all.collect())
+        all.collect()
     }
 
     #[test]
-    fn version_2_uses_a_sibling_of_the_managers_group() {
+    fn version_2_stays_inside_the_unit() {
         assert_eq!(
-            writes(Controller::Memory, "0::/system.slice/conclave.service\n").unwrap(),
+            writes(Controller::Memory, "0::/conclave.service/manager\n"),
             [
-                "system.slice/conclave-tenants/cgroup.subtree_control +memory",
-                "system.slice/conclave-tenants/a-1024m-2c/memory.max 1073741824",
-                "system.slice/conclave-tenants/a-1024m-2c/cgroup.procs 0",
+                "conclave.service/cgroup.subtree_control +memory",
+                "conclave.service/conclave-tenants/cgroup.subtree_control +memory",
+                "conclave.service/conclave-tenants/a-1024m-2c/memory.max 1073741824",
+                "conclave.service/conclave-tenants/a-1024m-2c/memory.swap.max 0",
+                "conclave.service/conclave-tenants/a-1024m-2c/cgroup.procs 0",
             ]
         );
-        assert_eq!(writes(Controller::Cpu, "0::/\n"), None);
+    }
+
+    #[test]
+    fn without_a_subgroup_from_systemd_no_child_has_controllers() {
+        assert_eq!(
+            writes(Controller::Cpu, "0::/conclave-manager\n"),
+            [
+                "cgroup.subtree_control +cpu",
+                "conclave-tenants.a-1024m-2c/cpu.max 200000",
+                "conclave-tenants.a-1024m-2c/cgroup.procs 0",
+            ]
+        );
+        let parsed = parse_group_name("conclave-tenants.a-b-1024m-0c");
+        assert_eq!(parsed, Some(("a-b", 1 << 30, None)));
     }
 
     #[test]
     fn version_1_uses_a_child_of_the_managers_group() {
         assert_eq!(
-            writes(Controller::Cpu, "4:cpuset:/\n2:cpu,cpuacct:/own\n0::/other\n").unwrap(),
+            writes(Controller::Cpu, "4:cpuset:/\n2:cpu,cpuacct:/own\n0::/other\n"),
             [
                 "cpu/own/conclave-tenants/cpu.shares 8192",
                 "cpu/own/conclave-tenants/a-1024m-2c/cpu.cfs_quota_us 200000",

@@ -6,8 +6,10 @@
 
 mod accounts;
 mod cgroups;
+mod delegation;
 pub(crate) mod file_access;
 pub(crate) mod launcher;
+mod memory_watch;
 pub(crate) mod mounts;
 mod network_mounts;
 
@@ -25,8 +27,10 @@ use tokio::process::Command;
 
 pub use accounts::TenantAccounts;
 use cgroups::{Cgroup, Controller, Hierarchy};
+pub use delegation::cgroups_need_delegation;
 use file_access::FileAccess;
 pub use file_access::HiddenDirectory;
+use memory_watch::MemoryWatch;
 use mounts::Mounts;
 
 /// Debian reserves this user ID, so no process has it.
@@ -191,6 +195,13 @@ impl Sandboxes {
 
     pub(crate) fn limits(&self) -> Option<&Limits> {
         self.options.limits.as_ref()
+    }
+
+    /// Starts to watch an account's memory, if that is limited.
+    pub(crate) fn watch_memory(&self, account: &Account) -> Option<MemoryWatch> {
+        let limits = self.limits()?;
+        let mut hierarchies = self.hierarchies.iter();
+        hierarchies.find_map(|hierarchy| hierarchy.watch_memory(account.name(), limits))
     }
 
     pub(crate) fn has_fixed_paths(&self) -> bool {

@@ -25,10 +25,11 @@ use crate::outcome::{ErrorKind, OperationError, Outcome};
 use crate::proxy::Proxy;
 use crate::services::{OperationServices, Origin, ServiceError};
 use crate::session::Session;
+use crate::termination::is_machine_shutting_down;
 use crate::{context, files};
 use inputs::{ScriptInputs, ScriptSource};
 use output::{Tail, consume};
-use process::{RunningProcess, ScriptWatcher, Spawner};
+use process::{RunningProcess, ScriptExit, ScriptWatcher, Spawner};
 use supervisor::ScriptSpec;
 
 /// Interval between the "Waiting for process" lines in the execution log.
@@ -105,6 +106,7 @@ impl ScriptRunner {
     }
 
     pub(crate) async fn probe(&self) -> std::io::Result<()> {
+        crate::check_scripts_can_run(self.inner.execution_environment.directories().root())?;
         let sandboxes = self.inner.execution_environment.sandboxes();
         let sandbox = sandboxes.sandbox(sandboxes.accounts().default_account(), Vec::new(), Vec::new())?;
         files::read(&sandbox, std::path::Path::new("/dev/null")).await.map(drop)
@@ -379,12 +381,20 @@ async fn watch(
     let exit_reason = tokio::select! {
         biased;
         () = shutdown.requested() => ExitReason::Cancelled,
-        code = script.wait() => return Ok(ExitReason::Exited(code?)),
+        exit = script.wait() => return exit_reason_of(exit, shutdown).await,
         () = deadline => ExitReason::TimedOut,
         () = progress_logs => ExitReason::Cancelled,
     };
     script.terminate().await;
     Ok(exit_reason)
+}
+
+async fn exit_reason_of(exit: std::io::Result<ScriptExit>, shutdown: &Shutdown) -> std::io::Result<ExitReason> {
+    let exit = exit?;
+    if exit.is_signalled && is_machine_shutting_down(shutdown).await {
+        return Ok(ExitReason::Cancelled);
+    }
+    Ok(ExitReason::Exited(exit.code))
 }
 
 /// Determines the result from the exit code and the outcome that the script declared.

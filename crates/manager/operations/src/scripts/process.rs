@@ -206,6 +206,14 @@ impl RunningProcess {
     }
 }
 
+/// How a script has exited.
+pub(crate) struct ScriptExit {
+    /// The exit code, or 128 plus the signal number.
+    pub(crate) code: i32,
+    /// Whether its supervisor has received a signal, as it does when the machine shuts down.
+    pub(crate) is_signalled: bool,
+}
+
 /// Waits for a script and signals it.
 pub(crate) struct ScriptWatcher<'p> {
     group: i32,
@@ -214,15 +222,16 @@ pub(crate) struct ScriptWatcher<'p> {
 }
 
 impl ScriptWatcher<'_> {
-    /// Waits for the script to exit. Returns its exit code, or 128 plus the signal number.
-    pub(crate) async fn wait(&mut self) -> std::io::Result<i32> {
+    /// Waits for the script to exit.
+    pub(crate) async fn wait(&mut self) -> std::io::Result<ScriptExit> {
         match self.connection.report().await? {
             SupervisorReport::Exited {
                 code,
                 left: has_children,
+                is_signalled,
             } => {
                 *self.exited = Some((code, has_children));
-                Ok(code)
+                Ok(ScriptExit { code, is_signalled })
             }
             other => Err(std::io::Error::other(format!(
                 "unexpected message from a script supervisor: {other:?}"

@@ -6,6 +6,9 @@
 //! script can be orphaned. The supervisor is a *subreaper*: a descendant that loses its parent becomes the supervisor's
 //! child, even if it has left the script's process group.
 //!
+//! The supervisor outlives `SIGTERM` and `SIGHUP`, because its script would otherwise run unsupervised. It reports them
+//! with the script's exit, which may be their result.
+//!
 //! Scripts write to the supervisor's standard output and error, which the manager reads. Background processes inherit
 //! these pipes. After the operation, the supervisor takes over reading them and appends the output to [`SERVICES_LOG`]
 //! until all writers have closed them.
@@ -31,6 +34,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sandbox::file_access::{FileAccess, LandlockRules, on_temporary_thread};
 use crate::sandbox::launcher::confine;
+use crate::termination::SHUTDOWN_SIGNALS;
 
 /// The `argv[0]` that makes this program act as a script supervisor.
 pub(crate) const NAME: &str = "conclave-minder";
@@ -89,6 +93,8 @@ pub(super) enum SupervisorReport {
         code: i32,
         /// Whether processes that the script started are still running.
         left: bool,
+        /// Whether the supervisor received one of the [`SHUTDOWN_SIGNALS`] while the script ran.
+        is_signalled: bool,
     },
 }
 
@@ -106,7 +112,8 @@ pub(crate) fn main() -> i32 {
 
 struct Supervisor {
     manager: UnixStream,
-    children: SignalFd,
+    signals: SignalFd,
+    is_signalled: bool,
     cached_rules: Option<CachedRules>,
 }
 
@@ -129,14 +136,15 @@ impl Supervisor {
         // The launcher has done this, unless a manager of an earlier release has started this process.
         let _already_leader = nix::unistd::setsid();
         nix::sys::prctl::set_child_subreaper(true)?;
-        let mut mask = SigSet::empty();
+        let mut mask = SigSet::from_iter(SHUTDOWN_SIGNALS);
         mask.add(Signal::SIGCHLD);
         mask.thread_block()?;
-        let children = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+        let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
         let manager = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         Ok(Self {
             manager,
-            children,
+            signals,
+            is_signalled: false,
             cached_rules: None,
         })
     }
@@ -205,7 +213,13 @@ impl Supervisor {
             {
                 exited = true;
                 let left = self.has_children()?;
-                self.report(&SupervisorReport::Exited { code, left })?;
+                self.read_signals()?;
+                let is_signalled = std::mem::take(&mut self.is_signalled);
+                self.report(&SupervisorReport::Exited {
+                    code,
+                    left,
+                    is_signalled,
+                })?;
             }
             while self.is_readable()? {
                 match self.read_request()? {
@@ -227,16 +241,22 @@ impl Supervisor {
     }
 
     /// Waits until a child exits or the manager sends a message.
-    fn wait(&self) -> io::Result<()> {
+    fn wait(&mut self) -> io::Result<()> {
         let mut sources = [
             PollFd::new(self.manager.as_fd(), PollFlags::POLLIN),
-            PollFd::new(self.children.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
         ];
         match poll(&mut sources, PollTimeout::NONE) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
-        while self.children.read_signal()?.is_some() {}
+        self.read_signals()
+    }
+
+    fn read_signals(&mut self) -> io::Result<()> {
+        while let Some(signal) = self.signals.read_signal()? {
+            self.is_signalled |= signal.ssi_signo != Signal::SIGCHLD as u32;
+        }
         Ok(())
     }
 
@@ -272,15 +292,15 @@ impl Supervisor {
 
     /// Kills all descendants. The children of a killed process are reparented to the supervisor and killed in the next
     /// round.
-    fn kill_descendants(&self) -> io::Result<()> {
+    fn kill_descendants(&mut self) -> io::Result<()> {
         while self.has_children()? {
             for child in children()? {
                 // The child may have exited already.
                 let _already_exited = kill(child, Signal::SIGKILL);
             }
-            let mut source = [PollFd::new(self.children.as_fd(), PollFlags::POLLIN)];
+            let mut source = [PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
             let _polled = poll(&mut source, PollTimeout::from(20_u8));
-            while self.children.read_signal()?.is_some() {}
+            self.read_signals()?;
         }
         Ok(())
     }
@@ -295,6 +315,7 @@ impl Supervisor {
         nix::unistd::dup2_stdout(&dev_null)?;
         nix::unistd::dup2_stderr(&dev_null)?;
         drop(self.manager);
+        SigSet::from_iter(SHUTDOWN_SIGNALS).thread_unblock()?;
         let rules = spec.file_access.as_ref().map(FileAccess::rules).transpose()?;
         confine(spec.ids, rules)?;
         let log = spec.home.join(SERVICES_LOG);

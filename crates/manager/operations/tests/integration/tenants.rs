@@ -50,7 +50,11 @@ sys.exit(any([os.wait()[1] for _ in range({processes})]))'"
         )
     };
     assert_eq!(run(&fixture, "red", &allocate(1)).await, SUCCEEDED);
-    failure(run(&fixture, "red", &allocate(4)).await);
+    let killed = failure(run(&fixture, "red", &allocate(4)).await);
+    let explanation = "ran out of memory on this node, and the kernel killed one of its processes. Its limit is 200 MB";
+    assert!(killed.message.contains(explanation), "{}", killed.message);
+    let unrelated = failure(run(&fixture, "red", "false").await);
+    assert!(!unrelated.message.contains("memory"), "{}", unrelated.message);
     let quota = "group=$(grep -E '^[0-9]+:(cpu|cpu,cpuacct)?:.*conclave-tenants' /proc/self/cgroup | cut -d: -f3)
         grep -s '^100000' /sys/fs/cgroup$group/cpu.max || grep '^100000' /sys/fs/cgroup/cpu$group/cpu.cfs_quota_us";
     assert_eq!(run(&fixture, "blue", quota).await, SUCCEEDED);

@@ -7,7 +7,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use conclave_operations::{ErrorKind, NodeWithInstance, Origin, SandboxOptions, ServiceError};
-use conclave_runtime::account::Account;
 use conclave_types::Package;
 
 use super::*;
@@ -180,6 +179,7 @@ impl Node {
             })),
             python,
             interpreters: Vec::new(),
+            wheels: Some(self.dir.path().join("wheels")),
             node_name: "node1".into(),
         };
         PluginEnvironments::start(options, package_source, &self.tasks).unwrap()
@@ -379,4 +379,97 @@ async fn a_tenant_chooses_neither_the_arguments_of_a_global_plugin_nor_the_plugi
         spec.allowed_uploads = Some(Vec::new());
         assert!(environments.inner.resolve(&spec).await.is_err());
     }
+}
+
+/// Starts a node whose base environment comes from stub wheels, and that has the plugin `bare`.
+fn node_with_included_wheels() -> (Node, Arc<MockPackageSource>) {
+    let node = Node::new();
+    let wheels = node.dir.path().join("wheels");
+    std::fs::create_dir(&wheels).unwrap();
+    let library = "cloudify_common-7.0.5.dist-info";
+    let metadata = "Metadata-Version: 2.1\nName: cloudify-common\nVersion: 7.0.5\nProvides-Extra: dispatcher\n";
+    let files = [
+        ("cloudify/__init__.py".to_owned(), "version = 7"),
+        ("cloudify/dispatch.py".to_owned(), ""),
+        (format!("{library}/METADATA"), metadata),
+        (
+            format!("{library}/WHEEL"),
+            "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        ),
+        (format!("{library}/RECORD"), ""),
+    ];
+    let library = ("cloudify_common-7.0.5-py3-none-any.whl".to_owned(), zipped(&files));
+    let others = ["setuptools", "virtualenv", "legacy_cgi", "async_timeout"].map(|name| wheel(name, "", &[]));
+    for (name, content) in others.into_iter().chain([library]) {
+        std::fs::write(wheels.join(name), content).unwrap();
+    }
+    let mut package_source = MockPackageSource::default();
+    package_source.upload("bare", "py3", vec![wheel("bare", "", &[("bare.py", "x = 2")])]);
+    (node, Arc::new(package_source))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_kind_of_damage_makes_an_environment_be_built_again() {
+    let (node, package_source) = node_with_included_wheels();
+    // Each call is the first one of a new manager.
+    let provide = async || {
+        let environments = node.start(package_source.clone(), None);
+        let provided = environments
+            .provide(&plugin_spec("bare"), &EventRecorder::default())
+            .await;
+        let python = provided.unwrap().python;
+        let values = run_python(&python, "import bare, cloudify; print(bare.x, cloudify.version)");
+        assert_eq!(values, "2 7", "the library must come from the included wheels");
+        python
+    };
+    let file_of =
+        |python: &Path, module: &str| run_python(python, &format!("import {module}; print({module}.__file__)"));
+    let manifest_of = |python: &Path| python.parent().unwrap().with_file_name(crate::manifest::FILE);
+    let replace_interpreter = |python: &Path, script: &str| {
+        std::fs::remove_file(python).unwrap();
+        conclave_runtime::durable::write(python, format!("#!/bin/sh\n{script}").as_bytes(), 0o755).unwrap();
+    };
+    let other_version = r#"echo '[3, 99, "x86_64"]'"#;
+    type Damage<'a> = &'a dyn Fn(&Path);
+    let damages: [(&str, Damage); 8] = [
+        ("an empty file", &|python| {
+            std::fs::write(file_of(python, "bare"), "").unwrap()
+        }),
+        ("a file of the same size", &|python| {
+            std::fs::write(file_of(python, "bare"), "x = 3").unwrap()
+        }),
+        ("an empty manifest", &|python| {
+            std::fs::write(manifest_of(python), "").unwrap()
+        }),
+        ("a missing interpreter", &|python| std::fs::remove_file(python).unwrap()),
+        ("another Python version", &|python| {
+            replace_interpreter(python, other_version)
+        }),
+        ("another Python version without a manifest", &|python| {
+            std::fs::remove_file(manifest_of(python)).unwrap();
+            replace_interpreter(python, other_version);
+        }),
+        ("a power cut without a manifest", &|python| {
+            let metadata = Path::new(&file_of(python, "bare")).with_file_name("bare-1.0.dist-info/METADATA");
+            std::fs::write(metadata, "").unwrap();
+            std::fs::remove_file(manifest_of(python)).unwrap();
+        }),
+        ("a damaged base", &|python| {
+            std::fs::write(file_of(python, "cloudify"), "").unwrap()
+        }),
+    ];
+    let mut python = provide().await;
+    for (name, damage) in damages {
+        assert_eq!(provide().await, python, "a valid environment is kept");
+        damage(&python);
+        let rebuilt = provide().await;
+        assert_ne!(rebuilt, python, "{name}");
+        python = rebuilt;
+    }
+    std::fs::remove_file(manifest_of(&python)).unwrap();
+    assert_eq!(
+        provide().await,
+        python,
+        "a valid environment of an earlier release is kept"
+    );
 }

@@ -20,6 +20,18 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/ldap", LdapSet => Session::ldap_enable(request: SecretBody);
         /// Disables LDAP logins.
         DELETE "/ldap", LdapSet => Session::ldap_disable();
+        /// Returns the settings of single sign-on, without the client secret.
+        GET "/oidc", OidcSet => Session::oidc_get().errors(&[ErrorCode::NotFound]);
+        /// Enables single sign-on, or replaces its settings. It first tests the provider's discovery.
+        PUT "/oidc", OidcSet => Session::oidc_enable(request: SecretBody).errors(&[ErrorCode::IllegalAction]);
+        /// Disables single sign-on.
+        DELETE "/oidc", OidcSet => Session::oidc_disable();
+        /// Returns the person at the provider who logs in as a user.
+        GET "/oidc/links/{name}", OidcSet => Session::oidc_link_get(name: Path);
+        /// Lets a person at the provider log in as an existing user, who loses their password and their tokens.
+        PUT "/oidc/links/{name}", OidcSet => Session::oidc_link(name: Path, request: Body);
+        /// Turns a user of the provider into a local user without a password.
+        DELETE "/oidc/links/{name}", OidcSet => Session::oidc_unlink(name: Path);
         /// Returns the caller.
         GET "/user", UserGetSelf => Session::user_get_self(options: Query);
         /// Lists users.
@@ -48,7 +60,7 @@ pub(super) fn routes() -> Vec<Route> {
         DELETE "/user-groups/users", UserGroupRemoveUser => Session::user_group_remove(request: Body);
         /// Returns a user group.
         GET "/user-groups/{name}", UserGroupGet => Session::user_group_get(name: Path, options: Query);
-        /// Changes the system role of a user group.
+        /// Changes the system role of a user group, or its group at the OpenID Connect provider.
         POST "/user-groups/{name}", UserGroupUpdate => Session::user_group_update(name: Path, request: Body);
         /// Deletes a user group that has no users and is in no tenant.
         DELETE "/user-groups/{name}", UserGroupDelete =>

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 
 use super::{ListQuery, Resource, classify_query_error, conditions};
+use crate::retention::IS_UNREFERENCED;
 use crate::{Authority, Store, StoreError, WritableCluster, WritableScope};
 
 impl Store {
@@ -72,11 +73,7 @@ impl Store {
             "DELETE FROM executions WHERE id IN (SELECT e.id FROM executions e
                 WHERE e.id IN (SELECT id::uuid FROM api_executions{}) AND e.status IN ('terminated', 'failed', 'cancelled')
                     AND (${until}::timestamptz IS NULL OR e.created_at <= ${until})
-                    AND NOT EXISTS (SELECT FROM deployments d WHERE d.create_execution_id = e.id)
-                    AND NOT EXISTS (SELECT FROM deployment_updates u WHERE u.execution_id = e.id AND u.before IS NOT NULL)
-                    AND NOT EXISTS (SELECT FROM deployment_modifications m WHERE m.id = e.id AND m.status = 'started')
-                    AND NOT EXISTS (SELECT FROM plugins_update_parts p JOIN plugins_updates u ON u.id = p.plugins_update_id
-                        WHERE p.execution_id = e.id AND u.state = 'executing_workflow')
+                    AND {IS_UNREFERENCED}
                 ORDER BY e.created_at DESC, e.id OFFSET ${keep})",
             conditions.where_clause()
         );

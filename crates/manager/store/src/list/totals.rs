@@ -1,5 +1,5 @@
-//! Totals for lists. The database maintains event counts as events are inserted and deleted. Other lists are counted
-//! with a query, and large totals are cached.
+//! Totals for lists. The database maintains the counts of events and executions as they are inserted and deleted. Other
+//! lists are counted with a query, and large totals are cached.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,8 +8,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Conditions, ListQuery, Resource, classify_query_error, conditions};
-use crate::StoreError;
+use crate::access::hidden_rows_sql;
 use crate::connection::Connection;
+use crate::{StoreError, TenantScope};
 
 /// A cached total is only used if at least this many objects follow the page, so that a client that pages through a
 /// list finds its true end.
@@ -50,14 +51,53 @@ pub(super) fn is_precounted(resource: Resource, query: &ListQuery) -> bool {
             .equal
             .iter()
             .all(|(field, _)| EVENT_COUNT_FIELDS.contains(&field.as_str()))
-        && query.like.is_empty()
-        && query.range.is_empty()
-        && query.rules.is_empty()
-        && query.search.is_none()
+        && has_only_equality_filters(query)
+}
+
+fn has_only_equality_filters(query: &ListQuery) -> bool {
+    let has_search = query.search.is_some() || query.search_name.is_some();
+    query.like.is_empty() && query.range.is_empty() && query.rules.is_empty() && !has_search
+}
+
+/// Returns the statement that reads the total of a list of executions from `health.execution_counts`, if that table has
+/// all the fields that the list is filtered by.
+fn execution_count_statement(resource: Resource, query: &ListQuery) -> Option<(String, Conditions)> {
+    if resource != Resource::EXECUTIONS || !has_only_equality_filters(query) {
+        return None;
+    }
+    let mut conditions = Conditions::default();
+    for (field, values) in &query.equal {
+        let clause: fn(usize) -> String = match field.as_str() {
+            "is_system_workflow" => |n| format!("is_system_workflow::text = ANY(${n})"),
+            "deployment_id" => {
+                |n| format!("deployment_row_id IN (SELECT row_id FROM deployments WHERE id = ANY(${n}))")
+            }
+            _ => return None,
+        };
+        conditions.add(clause, values.clone());
+    }
+    if let TenantScope::VisibleTo { tenants, user } = &query.scope {
+        conditions.add(|n| format!("tenant_name = ANY(${n})"), tenants.clone());
+        let is_visible = |n| {
+            let deployments = hidden_rows_sql("deployments", &format!("${n}"));
+            let blueprints = hidden_rows_sql("blueprints", &format!("${n}"));
+            format!(
+                "deployment_row_id NOT IN (SELECT h.row_id FROM {deployments} h)
+                AND (tenant_name, blueprint_id) NOT IN (SELECT h.tenant_name, h.id FROM {blueprints} h)"
+            )
+        };
+        conditions.add(is_visible, user.clone());
+    }
+    let filter = conditions.where_clause();
+    let sql = format!("SELECT coalesce(sum(count), 0)::bigint FROM health.execution_counts{filter}");
+    Some((sql, conditions))
 }
 
 /// Returns the statement that computes the exact total, and its parameters.
 pub(super) fn count_statement(resource: Resource, query: &ListQuery) -> Result<(String, Conditions), StoreError> {
+    if let Some(statement) = execution_count_statement(resource, query) {
+        return Ok(statement);
+    }
     let conditions = conditions(resource, query)?;
     let counted = if is_precounted(resource, query) {
         "coalesce(sum(count), 0)::bigint FROM api_event_counts AS"

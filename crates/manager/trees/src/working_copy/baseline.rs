@@ -6,6 +6,7 @@ use std::path::Path;
 
 use conclave_cluster_state::files::{Entry, FilePath};
 use conclave_filesync::FileSyncError;
+use conclave_runtime::durable::{self, Durability, FileOptions};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -68,12 +69,10 @@ impl Baseline {
         let path = state_dir.join(name);
         let usage = self.bytes() + ENTRY_OVERHEAD_BYTES * self.paths.len() as u64;
         let write = || {
-            let temporary = path.with_extension("new");
             let bytes = rmp_serde::to_vec(self).map_err(std::io::Error::other)?;
             std::fs::create_dir_all(state_dir)?;
             std::fs::write(state_dir.join(USAGE_FILE), usage.to_string())?;
-            std::fs::write(&temporary, bytes)?;
-            std::fs::rename(&temporary, &path)
+            durable::write_with(&path, &bytes, FileOptions::new(0o600, Durability::Unsynced))
         };
         write().map_err(FileSyncError::system("write", &path))
     }
@@ -139,7 +138,7 @@ impl WorkingCopy {
     /// Makes the prepared baseline the current one.
     pub(crate) fn confirm(&mut self) -> Result<()> {
         let pending = self.options.state_dir.join(PENDING_FILE);
-        let renamed = std::fs::rename(&pending, self.options.state_dir.join(FILE));
+        let renamed = durable::publish(&pending, &self.options.state_dir.join(FILE), Durability::Unsynced);
         renamed.map_err(FileSyncError::system("rename", pending))?;
         self.baseline_stamp = self.stamp_of_baseline();
         Ok(())

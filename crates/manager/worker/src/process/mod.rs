@@ -135,6 +135,8 @@ impl Environments for ManagerEnvironments {
 /// Returns an error if the manager cannot be reached. Other errors are reported to the manager.
 pub async fn run<C: DeserializeOwned>(setup: impl FnOnce(C) -> Result<Setup, String>) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
+    // At the end of a shutdown, systemd sends both signals.
+    let mut hangup = signal(SignalKind::hangup())?;
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
     let Connection { mut reader, mut writer } = Connection::new(UnixStream::from_std(socket)?);
@@ -150,6 +152,7 @@ pub async fn run<C: DeserializeOwned>(setup: impl FnOnce(C) -> Result<Setup, Str
     writer.send(&Started::Ok(worker.directory.path().to_owned())).await?;
     tokio::select! {
         _ = terminate.recv() => tracing::info!("the management worker received SIGTERM; stopping its operations"),
+        _ = hangup.recv() => tracing::info!("the management worker received SIGHUP; stopping its operations"),
         () = worker.finished(&mut reader) => {}
         () = worker.renew_leases() => tracing::warn!("the management worker's directory was deleted; stopping its operations"),
     }

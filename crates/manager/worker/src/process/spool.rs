@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use conclave_agent_protocol::TaskLogLine;
 use conclave_operations::Outcome;
+use conclave_runtime::durable::{self, Durability};
 use serde::{Deserialize, Serialize};
 
+use crate::TaskInfo;
 use crate::directory::WorkerDirectory;
-use crate::{TaskInfo, write_durably};
 
 const EXTENSION: &str = "result";
 
@@ -34,7 +35,7 @@ pub(super) fn path(directory: &WorkerDirectory, task: &TaskInfo) -> PathBuf {
 /// Flushes the files that the operation wrote below `work_dir` to disk, and then stores its result.
 pub(super) fn write(path: &Path, result: &SpooledResult, work_dir: &Path) -> io::Result<()> {
     rustix::fs::syncfs(std::fs::File::open(work_dir)?)?;
-    write_durably(path, &serde_json::to_vec(result)?, 0o600)
+    durable::write(path, &serde_json::to_vec(result)?, 0o600)
 }
 
 /// Moves the results of exited workers into `own`, and removes their directories.
@@ -59,7 +60,7 @@ pub(super) fn take_over(data_dir: &Path, own: &WorkerDirectory) -> io::Result<In
             }
             match serde_json::from_slice::<SpooledResult>(&std::fs::read(&file)?) {
                 Ok(result) => {
-                    std::fs::rename(&file, path(own, &result.task))?;
+                    durable::publish(&file, &path(own, &result.task), Durability::Synced)?;
                     inherited.results.push(result);
                 }
                 Err(error) => {

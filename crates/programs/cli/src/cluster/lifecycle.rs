@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use conclave_auth::{hash_password, new_secret};
-use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, EXTRA_CERTIFICATE_NAMES};
+use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, CLUSTER_VERSION, EXTRA_CERTIFICATE_NAMES};
 use conclave_cluster_state::{Command, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
 use conclave_consensus::{BootstrapOptions, JoinOptions, bootstrap_cluster_with_key, identity_dir, join};
@@ -48,6 +48,7 @@ pub(super) fn init(node: &NodeArgs) -> Result<()> {
     // The key exists from the start, so that the earliest state backup can decrypt later secrets.
     let settings = BTreeMap::from([
         ADMIN_PASSWORD_HASH.entry(&hash_password(&password)),
+        CLUSTER_VERSION.entry(&config.max_cluster_version()),
         conclave_secrets::first_key(&cluster_key)?,
     ]);
     let options = BootstrapOptions {

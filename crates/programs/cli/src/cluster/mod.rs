@@ -12,6 +12,7 @@ mod settings;
 mod status;
 mod switchover;
 mod tokens;
+mod upgrade;
 mod watch;
 
 use std::path::PathBuf;
@@ -129,6 +130,9 @@ pub(crate) enum ClusterCommand {
     /// Pause or resume automatic failover of the database.
     #[command(subcommand)]
     Failover(FailoverCommand),
+    /// Hold or finalize an upgrade of Conclave.
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
     /// Manage the PostgreSQL parameters of all nodes.
     #[command(subcommand)]
     Settings(settings::SettingsCommand),
@@ -289,6 +293,7 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Failover(FailoverCommand::Resume(node)) => {
             switchover::set_failover_paused(&node, false).await?
         }
+        ClusterCommand::Upgrade(command) => upgrade::run(command).await?,
         ClusterCommand::Settings(command) => settings::run(command).await?,
         ClusterCommand::JoinToken(TokenCommand::Create(node)) => tokens::create(&node).await?,
         ClusterCommand::JoinToken(TokenCommand::List(node)) => tokens::list(&node).await?,

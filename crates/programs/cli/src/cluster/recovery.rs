@@ -8,7 +8,9 @@ use conclave_cluster_state::settings::STATE_BACKUP_KEYS;
 use conclave_config::NodeConfig;
 use conclave_consensus::{Backup, read_backup, recover_single_node, restore as restore_state};
 use conclave_node::DataDirectoryLock;
+use conclave_runtime::durable::{self, Durability};
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
 use super::{NodeArgs, identity, lifecycle};
@@ -29,11 +31,11 @@ pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
     let mut out = tokio::fs::File::from_std(temp_file);
     let written = async {
         let bytes = admin.backup(&mut out).await?;
-        out.sync_all()
+        out.flush()
             .await
             .with_context(|| format!("write {}", temp_path.display()))?;
         let backup = read_backup(&temp_path)?;
-        std::fs::rename(&temp_path, file).with_context(|| format!("name {}", file.display()))?;
+        durable::publish(&temp_path, file, Durability::Synced).with_context(|| format!("write {}", file.display()))?;
         anyhow::Ok((bytes, backup))
     };
     let (bytes, backup) = match written.await {

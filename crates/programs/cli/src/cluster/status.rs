@@ -8,7 +8,7 @@ use bytes::Bytes;
 use conclave_config::NodeConfig;
 use conclave_net::HttpsClient;
 use conclave_status::details::{BackupDetails, FilesDetails};
-use conclave_status::{ClusterStatus, Health, NodeReport, NodeStatus};
+use conclave_status::{ClusterStatus, Health, NodeReport, NodeStatus, UpgradeStatus};
 use http_body_util::Full;
 use serde_json::json;
 
@@ -118,7 +118,7 @@ fn format_node(status: &ClusterStatus, node: &NodeStatus) -> String {
         .lag_of(&node.name)
         .map(|lag| format!("{:.0} kB", lag.bytes as f64 / 1024.0));
     format!(
-        "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {}",
+        "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {:<8} {}",
         node.name,
         node.address,
         node.status.as_str(),
@@ -127,6 +127,7 @@ fn format_node(status: &ClusterStatus, node: &NodeStatus) -> String {
         cell(|report| report.files().map(backlog)),
         lag.as_deref().unwrap_or("-"),
         cell(|report| Some(format_size(report.disk()?.free_bytes))),
+        cell(|report| Some(report.version.clone())),
         cell(|report| Some(report.certificate()?.until.to_string())),
     )
 }
@@ -159,10 +160,11 @@ fn format_status(status: &ClusterStatus) -> String {
         status.answered_by
     )];
     lines.push(format!(
-        "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {}",
-        "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LAG", "FREE DISK", "CERTIFICATE UNTIL"
+        "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {:<8} {}",
+        "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LAG", "FREE DISK", "VERSION", "CERTIFICATE UNTIL"
     ));
     lines.extend(status.nodes.iter().map(|node| format_node(status, node)));
+    lines.extend(status.upgrade.as_ref().map(UpgradeStatus::describe));
     lines.extend(status.reports().flat_map(newer_versions));
     lines.push(format!(
         "nodes that can fail without stopping writes: {}",

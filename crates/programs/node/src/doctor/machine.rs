@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use conclave_config::NodeConfig;
 use conclave_net::PublicCertificate;
+use conclave_operations::cgroups_need_delegation;
 
 use super::{Check, Verdict};
 
@@ -36,10 +37,8 @@ fn output_of(program: impl AsRef<Path>, arguments: &[&str]) -> Result<String> {
 /// Checks the expiry of the operator's certificate. The check of the configuration reports unreadable files.
 pub(super) fn certificate(config: &NodeConfig) -> Option<Check> {
     let tls = config.tls.as_ref()?;
-    let until = PublicCertificate::load(&tls.certificate_file, &tls.key_file)
-        .ok()?
-        .validity()
-        .until;
+    let certificate = PublicCertificate::load(&tls.certificate_file, &tls.key_file).ok()?;
+    let until = certificate.validity().until;
     let (verdict, detail) = match until.duration_since(conclave_runtime::clock::now()) {
         left if left.is_negative() => (
             Verdict::Failed,
@@ -48,6 +47,12 @@ pub(super) fn certificate(config: &NodeConfig) -> Option<Check> {
         left if left < CERTIFICATE_WARNING => (
             Verdict::Warning,
             format!("expires at {until}: renew tls.certificate_file"),
+        ),
+        _ if !certificate.has_root() => (
+            Verdict::Warning,
+            "its root CA is unknown, so /ca.pem is not enough for Python clients: append the root's certificate to \
+             tls.certificate_file"
+                .to_owned(),
         ),
         _ => (Verdict::Ok, format!("valid until {until}")),
     };
@@ -120,7 +125,7 @@ fn nearest_dir(config: &NodeConfig) -> &Path {
         .unwrap_or(&config.data_dir)
 }
 
-pub(super) fn disk(config: &NodeConfig) -> [Check; 2] {
+pub(super) fn disk(config: &NodeConfig) -> [Check; 3] {
     let dir = nearest_dir(config);
     let space = || {
         crate::check_data_dir_access(config)?;
@@ -150,7 +155,9 @@ pub(super) fn disk(config: &NodeConfig) -> [Check; 2] {
         );
         Ok(text)
     };
+    let scripts = conclave_operations::check_scripts_can_run(dir).map(|()| "programs may run".to_owned());
     [
+        Check::from_result("mount options", Verdict::Failed, scripts.map_err(Into::into)),
         Check::from_result("disk space", Verdict::Failed, space()),
         Check::from_result("disk speed", Verdict::Warning, speed()),
     ]
@@ -184,15 +191,18 @@ pub(super) fn sandbox(config: &NodeConfig, program: &Path) -> Vec<Check> {
             program,
         )
     };
-    match detect() {
-        Err(error) => vec![Check::from_result("sandbox", Verdict::Failed, Err(error))],
-        Ok(sandboxes) if sandboxes.missing().is_empty() => {
-            vec![Check::new("sandbox", Verdict::Ok, "all protections are available")]
-        }
-        Ok(sandboxes) => sandboxes
-            .missing()
-            .values()
-            .map(|reason| Check::new("sandbox", Verdict::Warning, reason))
-            .collect(),
+    let sandboxes = match detect() {
+        Ok(sandboxes) => sandboxes,
+        Err(error) => return vec![Check::from_result("sandbox", Verdict::Failed, Err(error))],
+    };
+    // This command does not run in the manager's unit. The status shows whether that has its cgroups.
+    let is_unit_specific = |name: &str| matches!(name, "memory" | "cpu") && cgroups_need_delegation();
+    let missing = sandboxes.missing().iter().filter(|(name, _)| !is_unit_specific(name));
+    let warnings: Vec<Check> = missing
+        .map(|(_, reason)| Check::new("sandbox", Verdict::Warning, reason))
+        .collect();
+    if warnings.is_empty() {
+        return vec![Check::new("sandbox", Verdict::Ok, "all protections are available")];
     }
+    warnings
 }

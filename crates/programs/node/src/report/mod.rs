@@ -41,6 +41,7 @@ const COUNT_LIFETIME: Duration = Duration::from_secs(1);
 pub(crate) struct HealthReporter {
     pub(crate) identity: NodeIdentity,
     pub(crate) started_at: jiff::Timestamp,
+    pub(crate) max_cluster_version: u32,
     pub(crate) configuration: ConfigurationDetails,
     pub(crate) operator_certificate: Option<PublicCertificate>,
     pub(crate) consensus: Consensus,
@@ -98,6 +99,7 @@ impl HealthReporter {
             node: self.consensus.me(),
             name: self.identity.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            max_cluster_version: Some(self.max_cluster_version),
             pid: std::process::id(),
             started_at: Some(self.started_at),
             clock: clock::now(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use conclave_agent_manager::{AgentManager, AgentManagerOptions};
-use conclave_auth::{Authenticator, Ldap};
+use conclave_auth::{Authenticator, Ldap, Oidc};
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::settings::ADMIN_PASSWORD_HASH;
 use conclave_config::NodeConfig;
@@ -147,6 +147,7 @@ impl StandaloneNode<'_> {
             executor: self.executor(&agent_manager, &messaging),
             agent_manager,
             ldap: Ldap::new(store.clone(), secrets.clone()),
+            oidc: Oidc::new(store.clone(), secrets.clone()),
             store: store.clone(),
             secrets: secrets.clone(),
             logs: messaging.sink,

@@ -29,6 +29,10 @@ fn no_cluster() -> ClusterError {
 
 #[async_trait::async_trait]
 impl ClusterView for SingleNode {
+    fn cluster_version(&self) -> u32 {
+        conclave_types::CLUSTER_VERSION
+    }
+
     async fn nodes(&self) -> Vec<NodeView> {
         vec![NodeView {
             id: self.identity.node_id,

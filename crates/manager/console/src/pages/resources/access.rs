@@ -61,6 +61,10 @@ static USERS: ResourceType<User> = ResourceType {
             },
         )
         .for_row(),
+        form("Link to provider", "oidc_set", link_fields, |values| {
+            let path = resource_path("oidc/links", text(values, "username"));
+            one(Method::PUT, &path, &json!({"subject": values["subject"]}))
+        }),
     ],
     actions: &[
         action("Unlock", "user_unlock", "", |user: &User| {
@@ -94,6 +98,9 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
     query: &[("_sort", "name"), ("_get_data", "true")],
     columns: &[
         ("Group", |group, _| html! { strong { (group.name) } }),
+        ("Provider group", |group, _| {
+            render_optional(group.oidc_group.as_deref())
+        }),
         ("Members", |group, _| html! { (join(data(&group.users))) }),
         (
             "Roles",
@@ -124,6 +131,10 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
         ),
         form("Revoke role", "tenant_remove_group", group_tenant_fields, |values| {
             one(Method::DELETE, "/tenants/user-groups", values)
+        }),
+        form("Map to provider", "user_group_update", mapping_fields, |values| {
+            let path = resource_path("user-groups", text(values, "group_name"));
+            one(Method::POST, &path, &json!({"oidc_group": text(values, "oidc_group")}))
         }),
     ],
     actions: &[action(
@@ -246,6 +257,22 @@ fn new_user_requests(values: &Value) -> Vec<ApiRequest> {
         .into_iter()
         .chain(assignment)
         .collect()
+}
+
+fn link_fields() -> Value {
+    let description = "A refused login shows it. The user loses their password and tokens, and keeps what they own.";
+    json!({
+        "username": {"type": USER, "display_label": "User"},
+        "subject": {"type": "string", "display_label": "Subject", "description": description},
+    })
+}
+
+fn mapping_fields() -> Value {
+    let description = "Its members join this group at each single sign-on. Leave it empty to remove the mapping.";
+    json!({
+        "group_name": {"type": GROUP, "display_label": "Group"},
+        "oidc_group": {"type": "string", "required": false, "display_label": "Provider group", "description": description},
+    })
 }
 
 fn token_fields() -> Value {

@@ -11,7 +11,8 @@ const REPAIRED: &str = "agents.last_seen change_feed.until changes.at directorie
     execution_schedules.next_occurrence execution_takeovers.at executions.created_at executions.ended_at
     executions.occurrence executions.started_at log_bundles.created_at login_attempts.forgotten_at
     policy_firings.fired_at requests.file_cleanups.due_at requests.idempotency_keys.expires_at tokens.created_at
-    tokens.expires_at health.clock.latest executions.resumed_at health.webhook_deliveries.created_at";
+    tokens.expires_at health.clock.latest executions.resumed_at health.webhook_deliveries.created_at
+    external_identities.last_login_at external_identities.valid_until";
 /// The times that a user has chosen, or whose readers allow for the future.
 const TOLERATED: &str = "execution_schedules.since execution_schedules.until executions.scheduled_for
     directories.state.collected_at health.clock.horizon health.clock.probed_at users.locked_until

@@ -3,7 +3,9 @@
 mod clock;
 mod hold;
 mod plugins;
+mod retention;
 mod safeguards;
+mod schema;
 mod tokens;
 
 use std::time::Duration;

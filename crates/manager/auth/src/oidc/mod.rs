@@ -1,0 +1,293 @@
+//! Single sign-on through one OpenID Connect provider (docs/single-sign-on.md).
+//!
+//! A login ends in an ordinary API token, so no later request contacts the provider.
+
+mod claims;
+mod provider;
+mod settings;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use conclave_model::{AuditSubject, OidcSettings, TenantName};
+use conclave_net::HttpsClient;
+use conclave_runtime::clock;
+use conclave_secrets::{SecretError, Secrets};
+use conclave_store::{
+    AccountSource, AuditRecord, CONSOLE_SESSION, EncryptedValueKind, EncryptedValueLocation, ExternalIdentity,
+    ExternalLogin, LoginRefusal, NewToken, Store, StoreError, WritableCluster, retry_on_unavailable,
+};
+use jiff::SignedDuration;
+
+use crate::ApiToken;
+pub use provider::PendingLogin;
+use provider::{Person, Provider};
+pub use settings::CALLBACK_PATH;
+
+const PROVIDER_NAME: &str = AccountSource::Oidc.name();
+/// How long a confirmed login waits for a database failover. Its code cannot be used again.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(45);
+/// The name in the audit log for a person who has no valid one.
+const UNKNOWN_USER: &str = "(unknown)";
+
+/// An error of a login or of the settings. No message contains a code, a token or the client secret.
+#[derive(Debug, thiserror::Error)]
+pub enum OidcError {
+    #[error("single sign-on is not configured")]
+    NotConfigured,
+    #[error("{0}")]
+    Settings(String),
+    /// The cause is for the log and for administrators.
+    #[error("the identity provider is unavailable: {0}")]
+    Unavailable(String),
+    #[error("{0}")]
+    Refused(String),
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// The provider for the stored settings, and their ciphertext.
+type CachedProvider = Option<(Vec<u8>, Arc<Provider>)>;
+
+/// The cluster's OpenID Connect client. It is cheap to clone.
+#[derive(Clone)]
+pub struct Oidc {
+    store: Store,
+    secrets: Secrets,
+    cached: Arc<Mutex<CachedProvider>>,
+}
+
+fn settings_location() -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind: EncryptedValueKind::IdentityProvider,
+        tenant: TenantName::default(),
+        name: PROVIDER_NAME.into(),
+    }
+}
+
+fn is_valid_subject(subject: &str) -> bool {
+    (1..=255).contains(&subject.len()) && !subject.contains(char::is_control)
+}
+
+fn connect(settings: OidcSettings) -> Result<Provider, OidcError> {
+    let client = HttpsClient::for_external_pem(settings.ca_cert.as_deref().map(str::as_bytes), false);
+    let client = client.map_err(|error| OidcError::Settings(format!("ca_cert: {error}")))?;
+    Ok(Provider::new(settings, Arc::new(client)))
+}
+
+impl Oidc {
+    /// Creates a client that uses the settings in the database, if there are any.
+    #[must_use]
+    pub fn new(store: Store, secrets: Secrets) -> Self {
+        let cached = Arc::default();
+        Self { store, secrets, cached }
+    }
+
+    /// # Errors
+    /// Fails if the database query fails.
+    pub async fn is_enabled(&self) -> Result<bool, StoreError> {
+        Ok(self.store.identity_provider_get(PROVIDER_NAME).await?.is_some())
+    }
+
+    /// Returns the settings without the client secret.
+    ///
+    /// # Errors
+    /// Fails if there are none, or if they cannot be read.
+    pub async fn settings(&self) -> Result<OidcSettings, OidcError> {
+        let mut settings = self.provider().await?.settings.clone();
+        settings.client_secret = None;
+        Ok(settings)
+    }
+
+    /// Enables single sign-on on all nodes.
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid or the discovery fails. The previous settings then remain in effect.
+    pub async fn enable(&self, cluster: &WritableCluster, settings: OidcSettings) -> Result<(), OidcError> {
+        let provider = connect(settings::normalize(settings).map_err(OidcError::Settings)?)?;
+        let metadata = provider.metadata(None).await?;
+        if metadata.token_endpoint().is_none() {
+            return Err(OidcError::Settings(
+                "the provider does not offer the authorization code flow".into(),
+            ));
+        }
+        let plaintext = serde_json::json!(provider.settings).to_string();
+        let ciphertext = self.secrets.encrypt(&settings_location(), &plaintext).await?;
+        self.store
+            .identity_provider_put(cluster, PROVIDER_NAME, Some(&ciphertext))
+            .await?;
+        Ok(self
+            .store
+            .external_tokens_limit(cluster, provider.settings.token_hours.into())
+            .await?)
+    }
+
+    /// Disables single sign-on. The links stay, and the tokens work until they expire.
+    ///
+    /// # Errors
+    /// Fails if the database write fails.
+    pub async fn disable(&self, cluster: &WritableCluster) -> Result<(), StoreError> {
+        self.store.identity_provider_put(cluster, PROVIDER_NAME, None).await
+    }
+
+    /// Returns the identity of a subject at the configured provider.
+    ///
+    /// # Errors
+    /// Fails if the subject is invalid, or if the settings cannot be read.
+    pub async fn identity(&self, subject: String) -> Result<ExternalIdentity, OidcError> {
+        if !is_valid_subject(&subject) {
+            return Err(OidcError::Settings(
+                "subject must have 1 to 255 printable characters".into(),
+            ));
+        }
+        let issuer = self.provider().await?.settings.issuer.clone();
+        Ok(ExternalIdentity { issuer, subject })
+    }
+
+    /// Begins a login. Returns the address of the provider's login page, and what [`Self::finish`] needs.
+    ///
+    /// # Errors
+    /// Fails if single sign-on is not configured, or if the provider or the database is unavailable.
+    pub async fn begin(&self) -> Result<(String, PendingLogin), OidcError> {
+        self.provider().await?.begin().await
+    }
+
+    /// Finishes a login with the code from the provider, and returns the token of a session of this length.
+    ///
+    /// Anybody can send a wrong code, so only what happens after a successful exchange is audited.
+    ///
+    /// # Errors
+    /// [`OidcError::Refused`] with a message for the user, or an error of the provider or the database.
+    pub async fn finish(
+        &self,
+        pending: &PendingLogin,
+        code: &str,
+        lifetime: SignedDuration,
+        from: IpAddr,
+    ) -> Result<ApiToken, OidcError> {
+        let provider = self.provider().await?;
+        let tokens = provider.exchange(pending, code).await?;
+        let mut audit = audit_record(from);
+        let outcome = match provider.person(pending, &tokens).await {
+            Ok(person) => self.admit(&provider.settings, person, lifetime, &mut audit).await,
+            Err(error) => Err(error),
+        };
+        if let Err(OidcError::Refused(reason)) = &outcome {
+            audit.status = 403;
+            audit.request = format!("{}: {}", audit.request, reason.replace('\0', "<NUL>"));
+            if let Err(error) = with_retries(|| self.store.audit_add(&audit)).await {
+                tracing::error!(record = ?audit, %error, "failed to write an audit log record");
+            }
+        }
+        outcome
+    }
+
+    async fn admit(
+        &self,
+        settings: &OidcSettings,
+        person: Person,
+        lifetime: SignedDuration,
+        audit: &mut AuditRecord,
+    ) -> Result<ApiToken, OidcError> {
+        let username = person.claims.username(&settings.username_claim);
+        audit.creator = username.as_deref().unwrap_or(UNKNOWN_USER).to_owned();
+        audit.identifier.id = Some(person.subject.clone());
+        if person.claims.is_omitted(&settings.groups_claim) {
+            return Err(OidcError::Refused(
+                "the provider has left out the groups, because the user has too many. An administrator must send only the \
+                 groups that are assigned to this application, or use application roles"
+                    .into(),
+            ));
+        }
+        let token = ApiToken::random();
+        let login = ExternalLogin {
+            groups: person
+                .claims
+                .groups(&settings.groups_claim)
+                .map_err(OidcError::Refused)?,
+            identity: ExternalIdentity {
+                issuer: settings.issuer.clone(),
+                subject: person.subject,
+            },
+            username,
+            token_hours: settings.token_hours.into(),
+            session: NewToken {
+                id: token.id().to_owned(),
+                secret_hash: token.secret_hash(),
+                description: Some(CONSOLE_SESSION.into()),
+                expires_at: Some(clock::now() + lifetime),
+            },
+            audit: audit.clone(),
+        };
+        match with_retries(|| self.store.external_login(&login)).await? {
+            Ok(()) => Ok(token),
+            Err(refusal) => Err(OidcError::Refused(explain(&refusal, &login, settings))),
+        }
+    }
+
+    /// Returns the provider for the current settings. It keeps its discovery document until those change.
+    async fn provider(&self) -> Result<Arc<Provider>, OidcError> {
+        let stored = with_retries(|| self.store.identity_provider_get(PROVIDER_NAME)).await?;
+        let ciphertext = stored.ok_or(OidcError::NotConfigured)?;
+        let cached = || self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, provider)) = cached().as_ref().filter(|(known, _)| *known == ciphertext) {
+            return Ok(Arc::clone(provider));
+        }
+        let plaintext = self.secrets.decrypt(&settings_location(), &ciphertext).await?;
+        // The parser's message could quote the secret.
+        let damaged = |_| OidcError::Settings("the settings of single sign-on are damaged: set them again".into());
+        let provider = Arc::new(connect(serde_json::from_str(&plaintext).map_err(damaged)?)?);
+        *cached() = Some((ciphertext, Arc::clone(&provider)));
+        Ok(provider)
+    }
+}
+
+async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(request: impl Fn() -> F) -> Result<T, StoreError> {
+    let result = tokio::time::timeout(WRITE_TIMEOUT, retry_on_unavailable(request)).await;
+    result.unwrap_or_else(|_| Err(StoreError::Unavailable("it did not recover in time".into())))
+}
+
+fn audit_record(from: IpAddr) -> AuditRecord {
+    AuditRecord {
+        creator: UNKNOWN_USER.into(),
+        execution: None,
+        operation: "create",
+        kind: "logins".into(),
+        identifier: AuditSubject::default(),
+        request: format!("GET {CALLBACK_PATH}"),
+        status: 200,
+        source: from,
+    }
+}
+
+/// Returns the message for a refused person, with the remedy.
+fn explain(refusal: &LoginRefusal, login: &ExternalLogin, settings: &OidcSettings) -> String {
+    let username = login.username.as_deref().unwrap_or(UNKNOWN_USER);
+    match refusal {
+        LoginRefusal::NoMappedGroup => {
+            "none of your groups has access. An administrator must set `oidc_group` of a user \
+                                        group to one of them"
+                .into()
+        }
+        LoginRefusal::NoUsername => format!(
+            "the claim `{}` is missing or is not a valid user name. An administrator must correct `username_claim`",
+            settings.username_claim
+        ),
+        LoginRefusal::NameTaken {
+            is_first_administrator: true,
+        } => format!(
+            "`{username}` is the first administrator, who always logs in with a password. Use another name at the provider"
+        ),
+        LoginRefusal::NameTaken { .. } => format!(
+            "another account is named `{username}`. If it is yours, an administrator can link it to the subject `{}`",
+            login.identity.subject
+        ),
+        LoginRefusal::Inactive => "your account has been deactivated".into(),
+    }
+}

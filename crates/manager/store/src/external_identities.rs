@@ -1,0 +1,199 @@
+//! The accounts that log in through an OpenID Connect provider. They are found by issuer and subject, never by name.
+
+use conclave_model::Username;
+
+use crate::authority::Bookkeeping;
+use crate::connection::Transaction;
+use crate::{AccountSource, AuditRecord, NewToken, Store, StoreError, WritableCluster};
+
+/// A person at a provider.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExternalIdentity {
+    pub issuer: String,
+    pub subject: String,
+}
+
+/// A login that the provider has confirmed.
+#[derive(Debug)]
+pub struct ExternalLogin {
+    pub identity: ExternalIdentity,
+    /// The name for a new account, if the provider has sent a usable one.
+    pub username: Option<String>,
+    /// The person's groups at the provider.
+    pub groups: Vec<String>,
+    /// The hours for which tokens of the user may be valid from now on.
+    pub token_hours: i32,
+    /// The token of the session.
+    pub session: NewToken,
+    /// The entry for the audit log. It gets the account's name.
+    pub audit: AuditRecord,
+}
+
+/// Why a confirmed login gets no session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LoginRefusal {
+    NoMappedGroup,
+    NoUsername,
+    /// Another account has the name.
+    NameTaken {
+        is_first_administrator: bool,
+    },
+    Inactive,
+}
+
+impl Store {
+    /// Finds or creates the account, replaces its mapped memberships, and stores the session. Repeating the call changes
+    /// nothing more. A user without a mapped group loses all tokens.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn external_login(&self, login: &ExternalLogin) -> Result<Result<(), LoginRefusal>, StoreError> {
+        let mut client = self.writer(&Bookkeeping).await?;
+        let transaction = client.transaction().await?;
+        let outcome = log_in(&transaction, login).await?;
+        transaction.commit().await?;
+        Ok(outcome)
+    }
+
+    /// Returns the identity that a user is linked to.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn external_identity_get(&self, user: i32) -> Result<Option<ExternalIdentity>, StoreError> {
+        let sql = "SELECT issuer, subject FROM external_identities WHERE user_id = $1";
+        let row = self.client().await?.read_opt(sql, &[&user]).await?;
+        Ok(row.map(|row| from_row! { row => ExternalIdentity, issuer, subject }))
+    }
+
+    /// Links an account to an identity, or unlinks it. In both cases, it loses its password, its tokens and the
+    /// memberships that a provider has given it.
+    ///
+    /// # Errors
+    /// [`StoreError::Conflict`] if another account has this identity.
+    pub async fn external_identity_set(
+        &self,
+        cluster: &WritableCluster,
+        user: i32,
+        identity: Option<&ExternalIdentity>,
+    ) -> Result<(), StoreError> {
+        let mut client = self.writer(cluster).await?;
+        let transaction = client.transaction().await?;
+        transaction
+            .write("DELETE FROM external_identities WHERE user_id = $1", &[&user])
+            .await?;
+        if let Some(ExternalIdentity { issuer, subject }) = identity {
+            if let Some((_, owner)) = find_user(&transaction, issuer, subject).await? {
+                return Err(StoreError::Conflict(format!(
+                    "this subject is linked to the user `{owner}`"
+                )));
+            }
+            let link = "INSERT INTO external_identities (user_id, issuer, subject) VALUES ($1, $2, $3)";
+            transaction.write(link, &[&user, issuer, subject]).await?;
+        }
+        // An empty hash matches no password.
+        let password_hash = identity.map_or("", |_| AccountSource::Oidc.name());
+        let reset = "WITH revoked AS (DELETE FROM tokens WHERE user_id = $1 AND execution_id IS NULL),
+                ended AS (DELETE FROM user_group_members m USING user_groups g WHERE m.user_id = $1 AND g.id = m.group_id
+                    AND (g.ldap_dn <> '' OR g.oidc_group IS NOT NULL))
+            UPDATE users SET password_hash = $2 WHERE id = $1";
+        transaction.write(reset, &[&user, &password_hash]).await?;
+        transaction.commit().await
+    }
+
+    /// Shortens the tokens of all linked users to this many hours after their last login.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn external_tokens_limit(&self, cluster: &WritableCluster, hours: i32) -> Result<(), StoreError> {
+        let sql =
+            "WITH limited AS (UPDATE external_identities SET valid_until = last_login_at + make_interval(hours => $1)
+                WHERE valid_until > last_login_at + make_interval(hours => $1) RETURNING user_id, valid_until)
+            UPDATE tokens t SET expires_at = least(t.expires_at, l.valid_until) FROM limited l
+            WHERE t.user_id = l.user_id AND t.execution_id IS NULL";
+        self.writer(cluster).await?.write(sql, &[&hours]).await.map(drop)
+    }
+}
+
+/// Returns the user with an identity, and locks the identity against the creation of tokens.
+async fn find_user(
+    transaction: &Transaction<'_>,
+    issuer: &str,
+    subject: &str,
+) -> Result<Option<(i32, Username)>, StoreError> {
+    let sql = "SELECT u.id, u.username FROM external_identities i JOIN users u ON u.id = i.user_id
+        WHERE i.issuer = $1 AND i.subject = $2 FOR UPDATE OF i";
+    let row = transaction.read_opt(sql, &[&issuer, &subject]).await?;
+    Ok(row.map(|row| (row.get("id"), row.get("username"))))
+}
+
+async fn log_in(transaction: &Transaction<'_>, login: &ExternalLogin) -> Result<Result<(), LoginRefusal>, StoreError> {
+    let ExternalIdentity { issuer, subject } = &login.identity;
+    // Two tabs may finish a user's first login at once.
+    let lock = "SELECT pg_advisory_xact_lock(hashtextextended('external identity ' || $1, 0))";
+    transaction.read(lock, &[subject]).await?;
+    let mapped = "SELECT ARRAY(SELECT id FROM user_groups WHERE oidc_group = ANY($1) FOR SHARE)";
+    let groups: Vec<i32> = transaction.read_one(mapped, &[&login.groups]).await?.get(0);
+    let (user, username) = match find_user(transaction, issuer, subject).await? {
+        Some(found) => found,
+        None if groups.is_empty() => return Ok(Err(LoginRefusal::NoMappedGroup)),
+        None => match create_user(transaction, login).await? {
+            Ok(created) => created,
+            Err(refusal) => return Ok(Err(refusal)),
+        },
+    };
+    let memberships = "WITH ended AS (DELETE FROM user_group_members m USING user_groups g
+            WHERE m.user_id = $1 AND g.id = m.group_id AND g.oidc_group IS NOT NULL AND g.id <> ALL($2::integer[]))
+        INSERT INTO user_group_members (user_id, group_id) SELECT $1, unnest($2::integer[]) ON CONFLICT DO NOTHING";
+    transaction.write(memberships, &[&user, &groups]).await?;
+    if groups.is_empty() {
+        let revoke = "WITH revoked AS (DELETE FROM tokens WHERE user_id = $1 AND execution_id IS NULL)
+            UPDATE external_identities SET valid_until = least(valid_until, now()) WHERE user_id = $1";
+        transaction.write(revoke, &[&user]).await?;
+        return Ok(Err(LoginRefusal::NoMappedGroup));
+    }
+    let logged_in = "UPDATE users SET last_login_at = now(), first_login_at = coalesce(first_login_at, now())
+        WHERE id = $1 AND active";
+    if transaction.write(logged_in, &[&user]).await? == 0 {
+        return Ok(Err(LoginRefusal::Inactive));
+    }
+    let extend =
+        "UPDATE external_identities SET last_login_at = now(), valid_until = now() + make_interval(hours => $2)
+        WHERE user_id = $1";
+    transaction.write(extend, &[&user, &login.token_hours]).await?;
+    let stored = transaction
+        .read_opt("SELECT FROM tokens WHERE id = $1", &[&login.session.id])
+        .await?;
+    if stored.is_none() {
+        crate::tokens::insert_token(transaction, user, None, &login.session).await?;
+        let record = AuditRecord {
+            creator: username.to_string(),
+            ..login.audit.clone()
+        };
+        crate::audit::insert_record(transaction, &record).await?;
+    }
+    Ok(Ok(()))
+}
+
+async fn create_user(
+    transaction: &Transaction<'_>,
+    login: &ExternalLogin,
+) -> Result<Result<(i32, Username), LoginRefusal>, StoreError> {
+    let Some(username) = &login.username else {
+        return Ok(Err(LoginRefusal::NoUsername));
+    };
+    let create = "INSERT INTO users (username, password_hash, role) VALUES ($1, $2, 'default')
+        ON CONFLICT DO NOTHING RETURNING id";
+    let Some(row) = transaction
+        .write_opt(create, &[username, &AccountSource::Oidc.name()])
+        .await?
+    else {
+        let first = "SELECT FROM users WHERE id = 0 AND lower(username) = lower($1)";
+        let is_first_administrator = transaction.read_opt(first, &[username]).await?.is_some();
+        return Ok(Err(LoginRefusal::NameTaken { is_first_administrator }));
+    };
+    let user: i32 = row.get("id");
+    let link = "INSERT INTO external_identities (user_id, issuer, subject) VALUES ($1, $2, $3)";
+    let ExternalIdentity { issuer, subject } = &login.identity;
+    transaction.write(link, &[&user, issuer, subject]).await?;
+    Ok(Ok((user, username.as_str().into())))
+}

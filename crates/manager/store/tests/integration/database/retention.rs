@@ -1,0 +1,190 @@
+//! Tests the deletion of old history.
+
+use conclave_store::{ExpiringRows, ExpiryCursor};
+use tokio_postgres::Client;
+
+use super::clock::connect;
+use super::*;
+
+/// The tables whose rows are objects that users create and delete, or belong to one such object in a bounded number.
+const OF_OBJECTS: &str = "agents blueprints blueprints_filters deployment_group_members deployment_groups deployments
+    deployments_filters execution_schedules external_identities identity_providers inter_deployment_dependencies
+    node_instances nodes permission_changes plugins policy_firings secrets secrets_providers settings sites snapshots
+    tenant_groups tenant_users tenants used_secrets user_group_members user_groups users webhooks directories.heads
+    health.deployments";
+/// The tables with a fixed number of rows, or with rows only for work in progress.
+const OF_FIXED_SIZE: &str = "change_feed installation maintenance provider_context refinery_schema_history restoration
+    remote_tasks drill_probes directories.leases directories.state health.clock health.heartbeat health.probes
+    recovery.held_executions recovery.hold requests.file_cleanups requests.id_locks upgrades.state";
+/// The tables that their owners prune or merge without any setting.
+const SELF_LIMITING: &str = "changes directories.objects directories.versions health.execution_counts
+    health.execution_results health.webhook_deliveries requests.idempotency_keys execution_secrets";
+/// The tables that `executions_expire` empties, and the parts of a log bundle.
+const DELETED_WITH_PARENT: &str = "executions tasks_graphs operations events event_counts execution_takeovers
+    plugins_updates plugins_update_parts log_bundle_parts";
+
+fn expiring_rows() -> Vec<ExpiringRows> {
+    use ExpiringRows as Rows;
+    [
+        Rows::OF_EXECUTIONS,
+        Rows::AUDIT,
+        Rows::LOG_BUNDLES,
+        Rows::FORGOTTEN_LOGINS,
+    ]
+    .concat()
+}
+
+#[tokio::test]
+async fn every_table_has_a_bound() {
+    let server = TestDatabase::create().await;
+    store(&server).await;
+    let sql = "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'r'
+        AND relnamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)";
+    let tables = connect(&server).await.query(sql, &[]).await.unwrap();
+    let listed = [OF_OBJECTS, OF_FIXED_SIZE, SELF_LIMITING, DELETED_WITH_PARENT];
+    let mut bounded: Vec<&str> = listed.iter().flat_map(|list| list.split_whitespace()).collect();
+    bounded.extend(expiring_rows().iter().map(|rows| rows.table));
+    let names = tables.iter().map(|row| row.get::<_, &str>(0));
+    let unbounded: Vec<&str> = names.filter(|name| !bounded.contains(name)).collect();
+    assert_eq!(
+        unbounded, [""; 0],
+        "give these tables a retention, or say here what bounds them"
+    );
+}
+
+/// Inserts executions of the deployment, given as rows of a name, a workflow, a status, their operations and their age in
+/// days. Each has a task graph with one operation, and one event.
+async fn insert_executions(client: &Client, rows: &str) {
+    let sql = format!(
+        "WITH new AS (
+            INSERT INTO executions (id, error, tenant_name, deployment_row_id, workflow_id, status, total_operations,
+                finished_operations, created_by, created_at, ended_at)
+            SELECT md5(name)::uuid, name, d.tenant_name, d.row_id, workflow, status, operations, operations, 0,
+                now() - age * interval '1 day', CASE WHEN status <> 'started' THEN now() - age * interval '1 day' END
+            FROM ({rows}) r (name, workflow, status, operations, age), deployments d RETURNING id, tenant_name),
+        graphs AS (INSERT INTO tasks_graphs (id, execution_id, name) SELECT id, id, 'graph' FROM new),
+        steps AS (INSERT INTO operations (id, tasks_graph_id, position, name, type, state)
+            SELECT id, id, 0, 'step', 'RemoteWorkflowTask', 'succeeded' FROM new)
+        INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp)
+        SELECT id, id, tenant_name, 'cloudify_log', now() FROM new"
+    );
+    client.batch_execute(&sql).await.unwrap();
+}
+
+/// Runs one pass, and returns the number of its batches.
+async fn expire_executions(store: &Store, days: u16) -> usize {
+    let mut batches = 0;
+    let mut cursor = ExpiryCursor::default();
+    while let Some(next) = store.executions_expire(days, cursor).await.unwrap() {
+        cursor = next;
+        batches += 1;
+    }
+    batches
+}
+
+async fn count(client: &Client, rows: &str) -> i64 {
+    let sql = format!("SELECT count(*) FROM {rows}");
+    client.query_one(&sql, &[]).await.unwrap().get(0)
+}
+
+#[tokio::test]
+async fn old_executions_are_deleted_except_those_that_health_and_resuming_need() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let client = connect(&server).await;
+    let aged = "UPDATE executions SET created_at = now() - interval '999 days', ended_at = now() - interval '999 days'";
+    client.batch_execute(aged).await.unwrap();
+    let rows = "VALUES ('old install', 'install', 'terminated', 5, 400),
+        ('kept: resumable', 'install', 'failed', 5, 300),
+        ('kept: forbids that resume', 'uninstall', 'terminated', 5, 290),
+        ('kept: newest of its workflow', 'uninstall', 'failed', 0, 280),
+        ('kept: running', 'check_status', 'started', 1, 270),
+        ('old check', 'check_status', 'failed', 1, 260),
+        ('kept: young', 'check_status', 'terminated', 1, 20),
+        ('kept: newest', 'check_status', 'terminated', 1, 10)";
+    insert_executions(&client, rows).await;
+    let summary = async || format!("{:?}", store.deployment_summaries(&tenant_query()).await.unwrap());
+    let before = summary().await;
+
+    client
+        .batch_execute("INSERT INTO recovery.hold DEFAULT VALUES")
+        .await
+        .unwrap();
+    assert_eq!(expire_executions(&store, 30).await, 0, "a held cluster deletes nothing");
+    client.batch_execute("DELETE FROM recovery.hold").await.unwrap();
+    expire_executions(&store, 30).await;
+
+    assert_eq!(count(&client, "executions WHERE error LIKE 'old%'").await, 0);
+    assert_eq!(count(&client, "executions WHERE error LIKE 'kept%'").await, 6);
+    assert_eq!(
+        count(&client, "executions").await,
+        8,
+        "the upload and the creation are kept"
+    );
+    for rest in ["tasks_graphs", "operations", "events WHERE message_id = execution_id"] {
+        assert_eq!(count(&client, rest).await, 6, "{rest}");
+    }
+    assert_eq!(summary().await, before);
+}
+
+#[tokio::test]
+async fn a_backlog_is_deleted_in_batches_and_the_totals_follow() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let client = connect(&server).await;
+    let rows = "SELECT 'e' || n, 'heal', 'terminated', CASE n WHEN 7 THEN 50000 ELSE 1 END, 100 + n
+        FROM generate_series(1, 1200) n";
+    insert_executions(&client, rows).await;
+    let chatty = "INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp)
+        SELECT gen_random_uuid(), md5('e9')::uuid, 'default_tenant', 'cloudify_log', now() FROM generate_series(1, 25000)";
+    client.batch_execute(chatty).await.unwrap();
+    let total = async |deployment: &str| {
+        let mut query = tenant_query().with("deployment_id", deployment);
+        query.size = Some(1);
+        store.list::<Value>(Resource::EXECUTIONS, &query).await.unwrap().total
+    };
+    assert_eq!(total("dep").await, 1201);
+
+    assert!(expire_executions(&store, 30).await >= 6);
+    assert_eq!(count(&client, "events WHERE execution_id = md5('e9')::uuid").await, 0);
+    assert_eq!(total("dep").await, 2);
+    client
+        .batch_execute("UPDATE executions SET deployment_row_id = NULL WHERE error = 'e1'")
+        .await
+        .unwrap();
+    assert!(!store.execution_counts_merge().await.unwrap());
+    assert_eq!(total("dep").await, 1);
+    assert_eq!(count(&client, "health.execution_counts").await, 3);
+}
+
+#[tokio::test]
+async fn other_history_expires_by_its_age() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let client = connect(&server).await;
+    let rows = "CREATE TEMPORARY VIEW ages AS
+            SELECT age, now() - age * interval '1 day' AS at, md5(age::text)::uuid AS id FROM unnest(ARRAY[10, 50]) age;
+        INSERT INTO audit_log (created_at, creator_name, operation, ref_table, ref_identifier, request, status, source)
+            SELECT at, 'admin', 'create', 'sites', '{}', 'PUT /sites/x', 200, '192.0.2.1' FROM ages;
+        INSERT INTO switches SELECT at, 1, 'node1', 'node2', true, age FROM ages;
+        INSERT INTO tokens (id, user_id, secret_hash, expires_at) SELECT age, 0, '', at FROM ages;
+        INSERT INTO login_attempts SELECT 0, ('192.0.2.' || age)::inet, 0, at FROM ages;
+        INSERT INTO log_bundles SELECT age, 'default_tenant', 'admin', at, 'created', '', id FROM ages;
+        INSERT INTO execution_groups (id, tenant_name, visibility, created_by, created_at, workflow_id, concurrency)
+            SELECT id, 'default_tenant', 'tenant', 0, at, 'install', 1 FROM ages;
+        INSERT INTO deployment_modifications (id, deployment_row_id, status, created_at, modified_nodes, node_instances)
+            SELECT a.id, d.row_id, 'finished', at, '{}', '{}' FROM ages a, deployments d;
+        INSERT INTO deployment_updates (id, deployment_row_id, state, created_at, old_blueprint_id, new_blueprint_id,
+                old_inputs, new_inputs, runtime_only_evaluation, plan, steps, node_instances, labels_to_create, dependents)
+            SELECT age, row_id, 'successful', at, 'deleted', 'bp', '{}', '{}', false, '{}', '[]', '{}', '[]', '[]'
+            FROM ages, deployments";
+    client.batch_execute(rows).await.unwrap();
+    for rows in expiring_rows() {
+        while store.rows_expire(rows, 30).await.unwrap() {}
+        let expected = i64::from(rows.table != "plugin_states");
+        assert_eq!(count(&client, rows.table).await, expected, "{}", rows.table);
+    }
+}

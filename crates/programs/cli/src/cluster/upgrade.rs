@@ -1,0 +1,91 @@
+//! `conclave cluster upgrade`: controls when an upgrade of Conclave becomes final.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Subcommand;
+use conclave_cluster_state::UNVERSIONED;
+use conclave_cluster_state::settings::UPGRADE_HELD;
+use conclave_config::NodeConfig;
+use conclave_runtime::FailureTimeout;
+use conclave_status::{ClusterStatus, UpgradeStatus};
+use serde_json::json;
+
+use super::NodeArgs;
+use super::status::fetch_status;
+
+const TIMEOUT: FailureTimeout = FailureTimeout::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Keep the next upgrade from being finalized, so that all nodes can go back to this release.
+    ///
+    /// Run it before the last node is upgraded.
+    Hold(NodeArgs),
+    /// End the hold. If all nodes are upgraded, no node can go back afterwards.
+    Finalize(NodeArgs),
+}
+
+pub(super) async fn run(command: UpgradeCommand) -> Result<()> {
+    let (node, upgrade) = match &command {
+        UpgradeCommand::Hold(node) => (node, hold(node).await?),
+        UpgradeCommand::Finalize(node) => (node, finalize(node).await?),
+    };
+    node.print_result(&json!(upgrade), &upgrade.describe());
+    Ok(())
+}
+
+async fn hold(node: &NodeArgs) -> Result<UpgradeStatus> {
+    let (config, admin) = node.connect()?;
+    let before = upgrade_of(&fetch_status(&config).await?)?;
+    ensure!(
+        before.cluster_version > UNVERSIONED,
+        "an upgrade from release 3 or earlier cannot be rolled back, so it cannot be held; upgrade the remaining nodes"
+    );
+    admin.propose(UPGRADE_HELD.put(&true)).await?;
+    let after = wait_until(&config, |upgrade| upgrade.held).await?;
+    ensure!(
+        after.cluster_version == before.cluster_version,
+        "the upgrade to version {} was finalized just before the hold, which applies to the next one",
+        after.cluster_version
+    );
+    Ok(after)
+}
+
+async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
+    let (config, admin) = node.connect()?;
+    let status = fetch_status(&config).await?;
+    let before = upgrade_of(&status)?;
+    let remaining = status.nodes_without_version(before.cluster_version + 1);
+    let has_begun = !before.upgraded_nodes.is_empty() || remaining.len() < status.nodes.len();
+    ensure!(
+        !has_begun || remaining.is_empty(),
+        "these nodes are down or not upgraded: {}; nothing has changed",
+        remaining.join(", ")
+    );
+    admin.propose(UPGRADE_HELD.clear()).await?;
+    let is_final = |upgrade: &UpgradeStatus| !has_begun || upgrade.cluster_version > before.cluster_version;
+    wait_until(&config, |upgrade| !upgrade.held && is_final(upgrade)).await
+}
+
+fn upgrade_of(status: &ClusterStatus) -> Result<UpgradeStatus> {
+    let upgrade = status.upgrade.clone();
+    upgrade.context("this node's manager is of release 3 or earlier: restart it first")
+}
+
+async fn wait_until(config: &NodeConfig, is_done: impl Fn(&UpgradeStatus) -> bool) -> Result<UpgradeStatus> {
+    let started = Instant::now();
+    loop {
+        let upgrade = upgrade_of(&fetch_status(config).await?)?;
+        if is_done(&upgrade) {
+            return Ok(upgrade);
+        }
+        ensure!(
+            started.elapsed() < TIMEOUT.get(),
+            "the change is stored, but has not taken effect yet; see `conclave status` ({})",
+            upgrade.describe()
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

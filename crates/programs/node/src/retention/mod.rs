@@ -1,0 +1,99 @@
+//! Deletes history that is older than the configured periods (docs/operations/retention.md).
+
+mod files;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use conclave_config::{NodeConfig, Retention};
+use conclave_runtime::{Tasks, progress};
+use conclave_store::{ExpiringRows, ExpiryCursor, Store, StoreError};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+const PASS_INTERVAL: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The pause after a batch is this many times its duration, so that a backlog leaves the database to its users.
+const PAUSE_FACTOR: u32 = 9;
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+struct Retainer {
+    periods: Retention,
+    data_dir: PathBuf,
+    store: Store,
+}
+
+/// Starts the task, which waits until `schema` is set.
+pub(crate) fn start(config: &NodeConfig, store: &Store, schema: &watch::Receiver<bool>, tasks: &Tasks) {
+    let retainer = Retainer {
+        periods: config.retention.clone(),
+        data_dir: config.data_dir.clone(),
+        store: store.clone(),
+    };
+    let mut schema = schema.clone();
+    let when_ready = async move {
+        if progress::idle(schema.wait_for(|is_ready| *is_ready)).await.is_ok() {
+            retainer.run().await;
+        }
+    };
+    tasks.spawn_periodic("retention", progress::MAX_AGE * 5, tasks.until_shutdown(when_ready));
+}
+
+impl Retainer {
+    async fn run(self) {
+        loop {
+            // A failure in one place must not keep the other from being cleaned up.
+            let files = self.expire_files().await;
+            let rows = self.expire_rows().await.context("delete old rows");
+            let pause = match progress::record(files.and(rows)) {
+                Ok(()) => PASS_INTERVAL,
+                Err(error) => {
+                    tracing::warn!("failed to delete old history; retrying: {error:#}");
+                    RETRY_DELAY
+                }
+            };
+            progress::idle(tokio::time::sleep(pause)).await;
+        }
+    }
+
+    async fn expire_files(&self) -> Result<()> {
+        let periods = self.periods.clone();
+        let data_dir = self.data_dir.clone();
+        // Files must not expire by a clock that has jumped ahead either.
+        let now = self.store.trusted_time().await.ok();
+        tokio::task::spawn_blocking(move || files::expire(&data_dir, &periods, now)).await?
+    }
+
+    async fn expire_rows(&self) -> Result<(), StoreError> {
+        let store = &self.store;
+        let periods = &self.periods;
+        while paced(store.execution_counts_merge()).await? {}
+        self.expire(ExpiringRows::FORGOTTEN_LOGINS, 1).await?;
+        self.expire(ExpiringRows::AUDIT, periods.audit_days).await?;
+        self.expire(ExpiringRows::LOG_BUNDLES, periods.diagnostics_days).await?;
+        while paced(store.events_expire(periods.events_days)).await? > 0 {}
+        let mut cursor = (periods.executions_days > 0).then(ExpiryCursor::default);
+        while let Some(from) = cursor {
+            cursor = paced(store.executions_expire(periods.executions_days, from)).await?;
+        }
+        self.expire(ExpiringRows::OF_EXECUTIONS, periods.executions_days).await
+    }
+
+    /// Deletes the expired rows of these tables. With 0 days, it keeps all of them.
+    async fn expire(&self, tables: &[ExpiringRows], days: u16) -> Result<(), StoreError> {
+        for rows in tables.iter().filter(|_| days > 0) {
+            while paced(self.store.rows_expire(*rows, days)).await? {}
+        }
+        Ok(())
+    }
+}
+
+/// Runs one batch, and then pauses in proportion to its duration.
+async fn paced<T>(batch: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
+    let started = Instant::now();
+    let result = batch.await?;
+    let pause = (started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
+    progress::idle(tokio::time::sleep(pause)).await;
+    Ok(result)
+}

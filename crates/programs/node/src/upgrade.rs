@@ -1,0 +1,108 @@
+//! Reports this node's version, finalizes an upgrade on the leader, and carries out a finalization on every node.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION};
+use conclave_cluster_state::{ClusterState, UNVERSIONED};
+use conclave_config::NodeConfig;
+use conclave_consensus::Consensus;
+use conclave_runtime::{Tasks, progress};
+use conclave_status_api::StatusCollector;
+use conclave_store::{SchemaRelease, Store};
+use tokio::sync::watch;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the migrations of this node's build.
+pub(crate) fn schema_release(config: &NodeConfig) -> Result<SchemaRelease> {
+    let release = SchemaRelease::current();
+    match &config.testing.successor {
+        Some(next) => Ok(release.successor(&next.migration, &next.final_migration)?),
+        None => Ok(release),
+    }
+}
+
+/// Resolves when the cluster has been finalized to a version that this node does not support, and explains that.
+pub(crate) async fn wait_until_outdated(consensus: &Consensus, supported: u32) -> String {
+    let mut state = consensus.state();
+    let is_outdated = |state: &std::sync::Arc<ClusterState>| state.cluster_version() > supported;
+    let found = state.wait_for(is_outdated).await.map(|state| state.cluster_version());
+    let Ok(version) = found else {
+        // Raft has stopped, which is reported as a critical failure.
+        return std::future::pending().await;
+    };
+    format!(
+        "the cluster has been finalized to version {version}, and this conclave supports only version {supported}: \
+         install the release that the other nodes run"
+    )
+}
+
+pub(crate) struct UpgradeDriver {
+    pub(crate) release: SchemaRelease,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) consensus: Consensus,
+    pub(crate) status: StatusCollector,
+    pub(crate) store: Store,
+    pub(crate) schema: watch::Receiver<bool>,
+}
+
+impl UpgradeDriver {
+    pub(crate) fn start(self, tasks: &Tasks) {
+        tasks.spawn_periodic("cluster version", progress::MAX_AGE, tasks.until_shutdown(self.run()));
+    }
+
+    async fn run(self) {
+        let mut carried_out = UNVERSIONED;
+        loop {
+            if let Err(error) = progress::record(self.step(&mut carried_out).await) {
+                tracing::warn!("failed to advance the upgrade; retrying: {error:#}");
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn step(&self, carried_out: &mut u32) -> Result<()> {
+        let state = self.consensus.state().borrow().clone();
+        let leadership = self.consensus.leadership().borrow().clone();
+        let supported = self.release.version();
+        let version = state.cluster_version();
+        // A node whose migrations have failed does not count as upgraded.
+        if !leadership.has_quorum || !*self.schema.borrow() || version > supported {
+            return Ok(());
+        }
+        let me = self.consensus.me();
+        if state.node_version(me) != supported {
+            let report = NODE_VERSION.of(me).put(&supported);
+            self.consensus
+                .propose(report)
+                .await
+                .context("report this node's version")?;
+        }
+        if version > *carried_out {
+            crate::data_dir::raise_format(&self.data_dir, version)?;
+            let finalizing = self.store.schema_finalize(&self.release, version);
+            progress::allow(progress::LONG_ROUND, finalizing).await?;
+            *carried_out = version;
+        }
+        if let Some(next) = state.version_to_finalize().filter(|_| leadership.is_leader) {
+            self.finalize(next).await?;
+        }
+        Ok(())
+    }
+
+    async fn finalize(&self, version: u32) -> Result<()> {
+        // A node that has just gone back may not have stored that yet, so each one is asked.
+        let status = self.status.status().await;
+        if status.nodes_without_version(version).is_empty() {
+            tracing::info!(version, "all nodes are upgraded; finalizing the upgrade");
+            let finalization = CLUSTER_VERSION.put(&version);
+            self.consensus
+                .propose(finalization)
+                .await
+                .context("finalize the upgrade")?;
+        }
+        Ok(())
+    }
+}
