@@ -3,8 +3,11 @@
 mod access;
 mod administration;
 mod local_cluster;
+mod machines;
 mod packaging;
 mod proxy;
 mod released;
+mod retention;
+mod rollback;
 mod tracing;
 mod upgrades;

@@ -23,7 +23,7 @@ async fn tenant_request(test: &TestCluster, number: u8, method: &str, name: &str
     .await
 }
 
-async fn start(test: &TestCluster, number: u8) {
+pub(super) async fn start(test: &TestCluster, number: u8) {
     test.cluster
         .start(number)
         .await
@@ -34,7 +34,7 @@ async fn start(test: &TestCluster, number: u8) {
         .unwrap_or_else(|error| test.fail(&error));
 }
 
-async fn wait_healthy(test: &TestCluster) {
+pub(super) async fn wait_healthy(test: &TestCluster) {
     test.cluster
         .wait_healthy(1, TIMEOUT)
         .await
@@ -219,13 +219,14 @@ async fn upgrade_node_by_node(wrapper_script: &str) {
         }
     };
     assert_no_writes_lost_during(&test, upgrade).await;
+    super::rollback::wait_for_upgrade(&test, "cluster_version", json!(conclave_types::CLUSTER_VERSION)).await;
     let deployment = Scripted::create(&test.client(1), "upgraded").await;
     deployment.run(&test.client(1), "echo kept > state").await;
     deployment.run(&test.client(2), "grep kept state").await;
 }
 
 /// Runs `work` while a client writes through all nodes in turn, and asserts that no acknowledged write is lost.
-async fn assert_no_writes_lost_during(test: &TestCluster, work: impl Future<Output = ()>) {
+pub(super) async fn assert_no_writes_lost_during(test: &TestCluster, work: impl Future<Output = ()>) {
     let is_done = Cell::new(false);
     let work = async {
         work.await;

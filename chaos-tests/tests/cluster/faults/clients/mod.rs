@@ -7,3 +7,4 @@ mod every_command;
 mod page_failover;
 mod patroni;
 mod plain_http;
+mod single_sign_on;

@@ -7,6 +7,7 @@ use conclave_chaos_tests::hosts::Hosts;
 use conclave_chaos_tests::suspended_processes::FrozenProcesses;
 use conclave_chaos_tests::{ScriptRun, Scripted, TestCluster, call, database_only, wait_for};
 use conclave_localcluster::Signal;
+use conclave_runtime::process::{self, Process};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -358,4 +359,53 @@ async fn a_cut_off_worker_stops_its_operation_before_another_node_repeats_it() {
         "{run:?}"
     );
     assert_eq!(operation.starts(), [first, second]);
+}
+
+/// Returns a node's workers and all of their descendants, parents first.
+fn worker_processes(test: &TestCluster, node: u8) -> Vec<Process> {
+    let mut processes = test.cluster.workers(node);
+    let mut next = 0;
+    while let Some(parent) = processes.get(next).map(|process| process.pid) {
+        processes.extend(process::find(|process| process.parent() == Some(parent)));
+        next += 1;
+    }
+    processes
+}
+
+/// systemd stops the manager, and then signals all remaining processes together. They continue in any order.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_orderly_shutdown_of_the_machine_fails_no_operation() {
+    let test = TestCluster::minimal(1).await;
+    let trapping = "trap 'exit 0' TERM HUP; echo /node1/ >> SIGNALS.starts
+        until [ -e SIGNALS.go ]; do sleep 0.1 || true; done; ctx instance runtime-properties done yes";
+    for is_worker_last in [true, false] {
+        let operations = [
+            GatedExecution::shell(&test, 1, &format!("shell-{is_worker_last}"), "true").await,
+            GatedExecution::python(&test, 1, &format!("python-{is_worker_last}")).await,
+            GatedExecution::start(&test, 1, &format!("trapping-{is_worker_last}"), trapping).await,
+        ];
+        test.stop(1).await;
+        let mut processes = worker_processes(&test, 1);
+        if is_worker_last {
+            processes.reverse();
+        }
+        for signal in [Signal::SIGSTOP, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGCONT] {
+            processes.iter().for_each(|process| process.signal(signal));
+        }
+        wait_for_condition("the exit of all processes", || {
+            !processes.iter().any(Process::is_running)
+        })
+        .await;
+        restart(&test, 1).await;
+        for operation in &operations {
+            let run = operation.finish(&test, 1).await;
+            assert!(
+                run.succeeded && operation.starts() == [1, 1],
+                "{}: {run:?}",
+                operation.name
+            );
+            let instances = get(&test, 1, &format!("node-instances?deployment_id={}", operation.name)).await;
+            assert_eq!(instances["items"][0]["runtime_properties"]["done"], "yes");
+        }
+    }
 }

@@ -1,0 +1,52 @@
+//! Settings that hardened machines have. `chaos-tests/systems` tests whole systems.
+
+use std::process::Command;
+
+use conclave_chaos_tests::{Scripted, TestCluster, program};
+use conclave_testkit::{Capability, require};
+use nix::sys::stat::{Mode, umask};
+
+use super::upgrades::start;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operations_run_under_a_strict_umask_and_the_doctor_reports_noexec() {
+    let test = TestCluster::minimal(1).await;
+    test.stop(1).await;
+    let previous = umask(Mode::from_bits_truncate(0o077));
+    start(&test, 1).await;
+    umask(previous);
+    let client = test.client(1);
+    let deployment = Scripted::create(&client, "app").await;
+    deployment.run(&client, "[ $(umask) = 0022 ]").await;
+    deployment
+        .run(&client, "from cloudify import ctx\nctx.logger.info('ran')")
+        .await;
+
+    if !require(Capability::Namespaces) {
+        return;
+    }
+    let node = test.cluster.layout().node(1);
+    let script = r#"mount --bind "$1" "$1"; mount -o remount,bind,noexec "$1"; exec "$0" doctor --config "$2""#;
+    let mut doctor = Command::new("unshare");
+    doctor.args(["--mount", "sh", "-ec", script]);
+    doctor.args([program(), node.data_dir(), node.config_file()]);
+    let output = doctor.output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success() && report.contains("noexec"), "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_port_ignores_a_client_certificate_for_other_servers() {
+    let test = TestCluster::minimal(1).await;
+    let script = r#"
+        openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=employee -keyout key -out certificate
+        for path in cluster/status kv/key; do
+            curl --silent --noproxy '*' --cacert "$0" --cert certificate --key key --output response \
+                --write-out '%{http_code} ' "$1/v1/$path"
+        done"#;
+    let mut client = Command::new("sh");
+    client.current_dir(test.dir()).args(["-ec", script]);
+    client.arg(test.cluster.ca_file()).arg(test.cluster.node(1).status);
+    let output = client.output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "200 403 ", "{output:?}");
+}
