@@ -74,6 +74,61 @@ build_programs() {
     build_with --release
 }
 
+# The oldest glibc that packaged programs run on. It is that of Red Hat 8.
+oldest_glibc=2.28
+portable_dir="$CARGO_TARGET_DIR/$(uname -m)-unknown-linux-gnu"
+
+# Prints the newest glibc version whose symbols a program uses.
+needed_glibc() { objdump --private-headers "$1" | grep -oP 'GLIBC_\K[0-9.]+' | sort --version-sort | tail -n 1; }
+
+# Like build_with, but into $portable_dir and for $oldest_glibc, whose headers and symbols come with Zig's C compiler.
+build_portable() {
+    local package=(--manifest-path "$repository/Cargo.toml" -p conclave-cli "$@")
+    package+=(--target "${portable_dir##*/}.$oldest_glibc")
+    need_python zig cargo-zigbuild==0.24.1 ziglang==0.15.2
+    PATH="$cache/zig/bin:$PATH" with_progress cargo-zigbuild build "${package[@]}" --bin conclave
+    # Zig cannot link glibc statically.
+    PATH="$cache/zig/bin:$PATH" with_progress cargo-zigbuild rustc "${package[@]}" --bin conclave-agent -- \
+        -C linker=cc -C target-feature=+crt-static -C relocation-model=static -C strip=symbols
+}
+
+# The Python versions for which packages include wheels, in the order of preference.
+supported_pythons="3.11 3.12 3.13 3.10 3.9"
+
+# Sets $wheels to a directory with the wheels of `cfy` and of the base environment: need_wheels PYTHON_VERSIONS
+need_wheels() {
+    local tools="$cache/wheel-tools/bin" machine version list inputs platforms=() minor
+    local client="$repository/deploy/distribution/cfy-packages.txt"
+    local lists=("$client" "$repository/crates/manager/plugins/src/base-packages.txt")
+    wheels="$cache/wheels-${1// /-}"
+    inputs=$(cat "${lists[@]}" | sha256sum)
+    [ "$(cat "$wheels.complete" 2>/dev/null)" != "$inputs" ] || return 0
+    need_python wheel-tools uv==0.14.0 wheel
+    say "downloading wheels for Python $1"
+    rm -rf "$wheels" "$wheels.complete" "$wheels.work"
+    mkdir -p "$wheels" "$wheels.work"
+    machine=$(uname -m)
+    for minor in $(seq 5 "${oldest_glibc#2.}"); do platforms+=(--platform "manylinux_2_${minor}_$machine"); done
+    platforms+=(--platform "manylinux2014_$machine")
+    # Some packages are pure Python, but have no wheel on the index.
+    for list in "${lists[@]}"; do quietly "$tools/pip" wheel --wheel-dir "$wheels.work" --requirement "$list"; done
+    for version in $1; do
+        for list in "${lists[@]}"; do
+            # pip would evaluate the conditions of dependencies for its own Python.
+            "$tools/uv" pip compile --quiet --no-cache --system-certs --python "$tools/python" --python-version "$version" \
+                --python-platform "$machine-manylinux_${oldest_glibc/./_}" --only-binary :all: --find-links "$wheels.work" \
+                "$list" > "$wheels.work/resolved.txt"
+            quietly "$tools/pip" download --no-deps --only-binary :all: --python-version "$version" "${platforms[@]}" \
+                --find-links "$wheels.work" --dest "$wheels" --requirement "$wheels.work/resolved.txt"
+        done
+    done
+    rm -rf "$wheels.work"
+    find "$wheels" -name '*.whl' -printf '%P\n' | sort | sha256sum | cut -c 1-12 > "$wheels/digest"
+    echo "$1" > "$wheels/python-versions"
+    cp "$client" "$wheels"
+    printf '%s' "$inputs" > "$wheels.complete"
+}
+
 # The development build, whose artifacts deploy/test shares.
 build_development_programs() {
     say "building (8 to 20 minutes on two cores the first time)"
@@ -171,7 +226,7 @@ need_aws_plugin() {
 
 # What looks at the console: a linter, a checker of types, and one of what people with disabilities would run into.
 need_console_tools() {
-    local dir="$cache/console-tools" packages="axe-core@4.14.1 eslint@9.9.1 playwright-core@1.55.1 typescript@7.1.2"
+    local dir="$cache/console-tools" packages="axe-core@4.14.1 eslint@9.9.1 oidc-provider@9.16.1 playwright-core@1.55.1 typescript@7.1.2"
     [ "$(cat "$dir/complete" 2>/dev/null)" = "$packages" ] && return
     command -v npm >/dev/null 2>&1 || need_packages nodejs npm
     say "installing $packages"

@@ -83,6 +83,12 @@ async fn standalone_binary_starts_a_cluster_with_an_example() {
     );
 }
 
+/// Returns the version for which `deploy/test` has downloaded wheels.
+fn system_python_version() -> String {
+    let script = "import sys; print(*sys.version_info[:2], sep='.', end='')";
+    run_ok(Command::new("/usr/bin/python3").args(["-c", script]))
+}
+
 /// Builds the Debian package, unpacks it below `dir`, and configures it as `dpkg --root` does. Returns the root
 /// directory.
 fn unpack_package(dir: &Path) -> PathBuf {
@@ -90,6 +96,7 @@ fn unpack_package(dir: &Path) -> PathBuf {
         Command::new(package_dir().join("../deploy/package"))
             .arg("--program")
             .arg(program())
+            .args(["--no-tarball", "--python", &system_python_version()])
             .arg("--out")
             .arg(dir.join("packages"))
             .env("DPKG_DEB_COMPRESSOR_TYPE", "none")
@@ -151,7 +158,7 @@ async fn debian_package_installs_a_working_node() {
     let config_text = config_text.replace("SET-THIS", PACKAGED_NODE_ADDRESS);
     let config_text = config_text.replace("/var/lib/conclave", &data.display().to_string());
     std::fs::write(&config, config_text).unwrap();
-    run_ok(&mut conclave("cluster init"));
+    let initialized = run_ok(&mut conclave("cluster init"));
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let mut manager = conclave(arguments).stdout(log).spawn().unwrap();
     let healthy = || async {
@@ -166,6 +173,35 @@ async fn debian_package_installs_a_working_node() {
         parts["certificate"]["details"]["expires_in_seconds"].as_i64() > Some(0),
         "{parts}"
     );
+
+    // The test's network has no package index, so `cfy` and the base environment come from the package.
+    let password = initialized
+        .split("password ")
+        .nth(1)
+        .unwrap()
+        .split(' ')
+        .next()
+        .unwrap();
+    let blueprint = dir.path().join("app/blueprint.yaml");
+    let operation = "{cloudify.interfaces.lifecycle: {start: start.py}}";
+    let node = format!("node_templates: {{app: {{type: cloudify.nodes.Root, interfaces: {operation}}}}}");
+    std::fs::create_dir(dir.path().join("app")).unwrap();
+    std::fs::write(&blueprint, conclave_chaos_tests::blueprint(&node)).unwrap();
+    let script = "from cloudify import ctx; ctx.logger.info('result %d', 6 * 7)";
+    std::fs::write(blueprint.with_file_name("start.py"), script).unwrap();
+    let cfy = |arguments: String| {
+        let mut command = Command::new(root.join("usr/bin/cfy"));
+        command
+            .args(arguments.split(' '))
+            .env("HOME", dir.path())
+            .env_remove("XDG_CACHE_HOME");
+        tokio::task::block_in_place(|| run_ok(command.env("PATH", "/usr/bin")))
+    };
+    let ca = data.join("identity/ca.pem");
+    let login = format!("-u admin -p {password} -t default_tenant --ssl -c {}", ca.display());
+    cfy(format!("profiles use {PACKAGED_NODE_ADDRESS} {login}"));
+    let installed = cfy(format!("install {} -b app -d app", blueprint.display()));
+    assert!(installed.contains("result 42"), "{installed}");
 
     // PostgreSQL's log can be rotated while PostgreSQL writes to it.
     let rotation = std::fs::read_to_string(root.join("etc/logrotate.d/conclave")).unwrap();
