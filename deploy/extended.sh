@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
-: "${cache:?}" "${repository:?}"
+: "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix ledger patroni load agents image install upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix ledger patroni load agents image install machines upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -135,11 +135,33 @@ suite_image() {
     long_tests '^install::packaging::'
 }
 
+# Sets $deb and $tarball. Their programs are development builds that are linked like those of a release.
+need_packaged_programs() {
+    local paths needed
+    build_portable
+    needed=$(needed_glibc "$portable_dir/debug/conclave")
+    printf '%s\n' "$needed" "$oldest_glibc" | sort --version-sort --check=quiet || { say "the program needs glibc $needed"; return 1; }
+    paths=$(DPKG_DEB_COMPRESSOR_TYPE=none deploy/package --program "$portable_dir/debug/conclave")
+    deb=${paths%%$'\n'*} tarball=${paths##*$'\n'}
+}
+
 suite_install() {
-    local deb suite
-    build_development_programs
-    deb=$(DPKG_DEB_COMPRESSOR_TYPE=none deploy/package --program "$CARGO_TARGET_DIR/debug/conclave")
-    for suite in bookworm trixie; do chaos-tests/install-guide "$suite" "$deb"; done
+    local suite postgres
+    need_packaged_programs
+    for suite in bookworm trixie; do chaos-tests/systems/install-guide "$suite" "$deb"; done
+    postgres=$(find_newer postgresql 14 bin)
+    if [ -n "$postgres" ]; then
+        chaos-tests/systems/tarball "$tarball" "$postgres"
+    else
+        not_tested "the tarball on Debian 11: micromamba is not installed"
+    fi
+}
+
+suite_machines() {
+    local suite
+    need_packaged_programs
+    for suite in trixie bookworm; do chaos-tests/systems/virtual-machine "$suite" "$deb"; done
+    chaos-tests/systems/system-upgrade "$deb"
 }
 
 suite_upgrades() {
