@@ -30,6 +30,13 @@ impl Service {
         let state = tokio::time::timeout(STATE_READ_TIMEOUT, validation)
             .await
             .map_err(|_| Status::unavailable("timed out waiting for the leader to validate the token; try again"))??;
+        let version = state.cluster_version();
+        if request.max_cluster_version.max(conclave_cluster_state::UNVERSIONED) < version {
+            return Err(Status::failed_precondition(format!(
+                "the cluster has version {version}, which this release does not support: install the release that the \
+                 other nodes run"
+            )));
+        }
         let peer_port = ports.peer;
         if let Some(conflict) = conflict(state.nodes().values(), &request.node_name, &request.address, peer_port) {
             return Err(Status::already_exists(conflict));

@@ -138,6 +138,7 @@ pub async fn join(options: &JoinOptions) -> Result<NodeIdentity, ConsensusError>
         address: options.address.clone(),
         csr,
         ports: ports.into(),
+        max_cluster_version: conclave_types::CLUSTER_VERSION,
     };
     let mut client = MembershipClient::new(join_channel(&token.ca_fingerprint, &options.peer)?);
     let rejected =

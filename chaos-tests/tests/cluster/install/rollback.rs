@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_chaos_tests::{Scripted, TestCluster, wait_for};
+use conclave_chaos_tests::{Quiet, Scripted, TestCluster, database_only, wait_for};
 use conclave_types::CLUSTER_VERSION;
 use serde_json::{Value, json};
 
@@ -111,6 +111,10 @@ async fn an_upgrade_is_finalized_automatically_and_the_old_release_then_refuses_
     wait_for_upgrade(&test, "cluster_version", json!(CLUSTER_VERSION + 1)).await;
     wait_for_final_migration(&test).await;
 
+    let joined = test.cluster.join(2, &database_only(), &Quiet).await;
+    let refusal = joined.unwrap_err().to_string();
+    assert!(refusal.contains("which this release does not support"), "{refusal}");
+
     install(&test, 1, Release::Current).await;
     let log_length = test.log(1).len();
     test.cluster.start(1).await.unwrap();
@@ -121,4 +125,25 @@ async fn an_upgrade_is_finalized_automatically_and_the_old_release_then_refuses_
     let refusal = test.log(1).split_off(log_length);
     assert!(refusal.contains("newer"), "{refusal}");
     restart_as(&test, 1, Release::Next).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_from_after_a_rollback_is_restored_on_a_new_cluster() {
+    let test = TestCluster::minimal(1).await;
+    test.conclave(1, &["cluster", "upgrade", "hold"]).unwrap();
+    restart_as(&test, 1, Release::Next).await;
+    restart_as(&test, 1, Release::Current).await;
+    assert!(has_obsolete_table(&test).await);
+    let api = test.api(1);
+    api.send("POST /tenants/kept", Value::Null).await;
+    api.succeed(&api.send("PUT /snapshots/s", json!({})).await["id"]).await;
+
+    // The schema of a new cluster has never been migrated by the next release.
+    let undo = "DROP TABLE obsolete; ALTER TABLE tenants DROP COLUMN motto;
+        DELETE FROM refinery_schema_history WHERE name = 'successor'";
+    test.database(1).run(undo).await.unwrap();
+    api.send("DELETE /tenants/kept", Value::Null).await;
+    let restore = api.send("POST /snapshots/s/restore", json!({"force": true})).await;
+    api.succeed(&restore["id"]).await;
+    api.get("/tenants/kept").await;
 }

@@ -150,7 +150,7 @@ impl Authenticator {
             .store
             .user_find(login)
             .await?
-            .is_some_and(|user| user.source() != AccountSource::Ldap)
+            .is_some_and(|user| user.source() == AccountSource::Local)
         {
             return Ok(None);
         }

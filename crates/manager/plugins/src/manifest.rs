@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::store::ID_FILE;
 
 pub(crate) const FILE: &str = "conclave-manifest.json";
+/// The manager hashes the files, so their size is limited. A sparse file can have terabytes without using any space.
+const MAX_GIGABYTES: u64 = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
@@ -59,6 +61,7 @@ impl Manifest {
     /// Lists the files of a complete environment.
     pub(crate) fn create(dir: &Path, python: (u32, u32), base_packages: Option<PathBuf>) -> io::Result<Self> {
         let mut files = BTreeMap::new();
+        let mut total_size = 0_u64;
         let mut pending = vec![PathBuf::new()];
         while let Some(directory) = pending.pop() {
             for entry in dir.join(&directory).read_dir()? {
@@ -72,7 +75,14 @@ impl Manifest {
                     .to_str()
                     .filter(|name| kind.is_file() && ![FILE, ID_FILE].contains(name))
                 {
-                    files.insert(name.to_owned(), (entry.metadata()?.len(), hash(&entry.path())?));
+                    let size = entry.metadata()?.len();
+                    total_size = total_size.saturating_add(size);
+                    if total_size > MAX_GIGABYTES << 30 {
+                        return Err(io::Error::other(format!(
+                            "the environment exceeds {MAX_GIGABYTES} GB at {name}"
+                        )));
+                    }
+                    files.insert(name.to_owned(), (size, hash(&entry.path())?));
                 }
             }
         }
@@ -129,4 +139,18 @@ fn hash(path: &Path) -> io::Result<String> {
     let mut hasher = blake3::Hasher::new();
     hasher.update_reader(std::fs::File::open(path)?)?;
     Ok(hasher.finalize().to_hex()[..32].to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_huge_sparse_file_is_not_hashed() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = std::fs::File::create(dir.path().join("sparse")).unwrap();
+        file.set_len(1 << 40).unwrap();
+        let error = Manifest::create(dir.path(), (3, 11), None).unwrap_err();
+        assert_eq!(error.to_string(), "the environment exceeds 16 GB at sparse");
+    }
 }

@@ -25,6 +25,9 @@ pub(crate) struct Metadata {
     pub(crate) conclave_snapshot: u32,
     /// The database schema version of the rows.
     pub(crate) schema: i32,
+    /// The finalized cluster version. Releases 1 to 3 have none.
+    #[serde(default)]
+    pub(crate) cluster_version: Option<u32>,
     pub(crate) tables: Vec<Table>,
 }
 
@@ -36,14 +39,15 @@ pub(crate) struct Table {
 }
 
 impl Metadata {
-    pub(crate) fn new(schema: i32, tables: &[TableSchema]) -> Self {
+    pub(crate) fn new(database: &conclave_store::DumpReader, tables: &[TableSchema]) -> Self {
         let table = |shape: &TableSchema| Table {
             name: shape.name.clone(),
             columns: shape.columns.clone(),
         };
         Self {
             conclave_snapshot: FORMAT_VERSION,
-            schema,
+            schema: database.schema(),
+            cluster_version: Some(database.cluster_version()),
             tables: tables.iter().map(table).collect(),
         }
     }
@@ -172,6 +176,7 @@ mod tests {
         let metadata = Metadata {
             conclave_snapshot: FORMAT_VERSION,
             schema: 26,
+            cluster_version: None,
             tables: vec![Table {
                 name: "tenants".into(),
                 columns: vec!["name".into()],

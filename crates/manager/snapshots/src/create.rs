@@ -102,7 +102,7 @@ impl Inner {
             unchecked_bytes: 0,
         };
         let tables = database.tables().await?;
-        let metadata = serde_json::to_vec_pretty(&Metadata::new(database.schema(), &tables)).unwrap_or_default();
+        let metadata = serde_json::to_vec_pretty(&Metadata::new(&database, &tables)).unwrap_or_default();
         output.writer.file(METADATA_FILE, FILE_MODE, false)?;
         output.write(&metadata)?;
         for table in &tables {

@@ -102,7 +102,11 @@ impl Inner {
                 rows: ReaderStream::with_capacity(file, COPY_CHUNK_BYTES).boxed(),
             });
         }
-        Ok(self.store.database_restore(job, metadata.schema, tables).await?)
+        let (schema, tables) = match metadata.cluster_version {
+            Some(..=conclave_types::CLUSTER_VERSION) => self.store.dump_downgrade(metadata.schema, tables).await?,
+            _ => (metadata.schema, tables),
+        };
+        Ok(self.store.database_restore(job, schema, tables).await?)
     }
 
     /// Replaces the resource files with those of the snapshot. This is idempotent.

@@ -49,15 +49,6 @@ pub enum ClockState {
 }
 
 impl Store {
-    /// Returns the time by which things may expire. It does not follow a jump of the clock until that has lasted.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
-    pub async fn trusted_time(&self) -> Result<jiff::Timestamp, StoreError> {
-        let client = self.client().await?;
-        Ok(client.read_one("SELECT health.trusted_now()", &[]).await?.get(0))
-    }
-
     /// Compares the database's clock with the times that the probes have recorded.
     ///
     /// # Errors

@@ -130,6 +130,7 @@ async fn file_owners(client: &tokio_postgres::Client) -> Result<Vec<FileOwner>, 
 pub struct DumpReader {
     pub(crate) client: ClientWrapper,
     schema: i32,
+    cluster_version: u32,
 }
 
 impl Store {
@@ -146,7 +147,12 @@ impl Store {
         client.batch_execute(begin).await.map_err(StoreError::from_read)?;
         // The first query fixes the transaction's snapshot.
         let schema = schema_version(&client).await?;
-        Ok(DumpReader { client, schema })
+        let finalized = crate::schema::finalized_version(&client).await;
+        Ok(DumpReader {
+            client,
+            schema,
+            cluster_version: finalized.map_err(StoreError::from_read)?,
+        })
     }
 
     /// Returns the objects that currently have resource files.
@@ -168,6 +174,11 @@ impl DumpReader {
     /// Returns the schema version, which increases with each migration.
     pub fn schema(&self) -> i32 {
         self.schema
+    }
+
+    /// Returns the finalized cluster version. Every build that supports it can read the rows.
+    pub fn cluster_version(&self) -> u32 {
+        self.cluster_version
     }
 
     /// Returns all tables except the cluster-specific ones.

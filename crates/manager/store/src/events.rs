@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
+use crate::retention::CUTOFF;
 use crate::{Store, StoreError};
 
 /// Inserts a batch of records, skipping those whose execution does not exist. The executions are locked against
@@ -157,11 +158,13 @@ impl Store {
         if days == 0 {
             return Ok(0);
         }
-        let sql = "DELETE FROM events WHERE storage_id = ANY(ARRAY(SELECT v.storage_id FROM events v JOIN executions e ON e.id = v.execution_id
-            WHERE v.reported_timestamp < (SELECT health.trusted_now()) - make_interval(days => $1)
-                AND e.ended_at < (SELECT health.trusted_now()) - make_interval(days => $1)
-            ORDER BY v.reported_timestamp LIMIT 10000 FOR UPDATE OF v SKIP LOCKED))";
-        self.writer(&Bookkeeping).await?.write(sql, &[&i32::from(days)]).await
+        let sql = format!(
+            "DELETE FROM events WHERE storage_id = ANY(ARRAY(
+                SELECT v.storage_id FROM events v JOIN executions e ON e.id = v.execution_id
+                WHERE v.reported_timestamp < {CUTOFF} AND e.ended_at < {CUTOFF}
+                ORDER BY v.reported_timestamp LIMIT 10000 FOR UPDATE OF v SKIP LOCKED))"
+        );
+        self.writer(&Bookkeeping).await?.write(&sql, &[&i32::from(days)]).await
     }
 
     /// Returns those of the given executions that exist.

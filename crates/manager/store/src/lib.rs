@@ -25,6 +25,7 @@ mod deployments;
 mod directories;
 mod drill_probes;
 mod dump;
+mod dump_downgrade;
 mod encrypted_values;
 mod error;
 mod evaluation;

@@ -14,7 +14,7 @@ const ROWS_PER_BATCH: i64 = 10_000;
 
 /// SQL expression: the time before which history has expired. `$1` is the number of days. Nothing expires while a
 /// restored cluster is held for inspection, or while a snapshot is being restored.
-const CUTOFF: &str = "(SELECT health.trusted_now() - make_interval(days => $1)
+pub(crate) const CUTOFF: &str = "(SELECT health.trusted_now() - make_interval(days => $1)
     WHERE NOT EXISTS (SELECT FROM recovery.hold) AND NOT EXISTS (SELECT FROM restoration))";
 
 /// SQL condition: no deployment and no unfinished change needs execution `e`.
@@ -39,6 +39,14 @@ const IS_SUPERSEDED: &str = "
     AND (e.schedule_row_id IS NULL OR NOT EXISTS (SELECT FROM execution_schedules s WHERE s.row_id = e.schedule_row_id)
         OR EXISTS (SELECT FROM executions later
             WHERE later.schedule_row_id = e.schedule_row_id AND later.occurrence > e.occurrence OFFSET 0))";
+
+/// Stores the failures of the executions in `$1` in the updates that would otherwise read them from there.
+const KEEP_FAILURES: &str = "
+    WITH failed AS (SELECT id, coalesce(error, status) AS error FROM executions WHERE id = ANY($1) AND status <> 'terminated'),
+        parts AS (UPDATE plugins_update_parts p SET refusal = failed.error FROM failed
+            WHERE p.execution_id = failed.id AND p.refusal IS NULL)
+    UPDATE deployment_updates u SET state = 'failed' FROM failed
+    WHERE u.execution_id = failed.id AND u.state IN ('updating', 'executing_workflow')";
 
 /// A table whose rows expire independently of each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,6 +127,15 @@ impl Default for ExpiryCursor {
 }
 
 impl Store {
+    /// Returns the time by which things may expire, or `None` while nothing may.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn expiry_time(&self) -> Result<Option<Timestamp>, StoreError> {
+        let client = self.client().await?;
+        Ok(client.read_one(&format!("SELECT {CUTOFF}"), &[&0_i32]).await?.get(0))
+    }
+
     /// Deletes one batch of the rows that are older than `days` days. Returns whether more may remain.
     ///
     /// # Errors
@@ -153,14 +170,15 @@ impl Store {
         let Some(last) = examined.last() else { return Ok(None) };
         let end = from_row! { last => ExpiryCursor, created_at, id };
         let examined: Vec<Uuid> = examined.iter().map(|row| row.get("id")).collect();
-        // The locks keep these executions from being resumed.
+        // The locks keep these executions from being resumed. A group's failed members go last, so that it keeps its status.
         let select = format!(
             "SELECT e.id, e.created_at, 1 + coalesce(e.total_operations, 0)::bigint AS size FROM executions e
             WHERE e.id = ANY($2) AND e.status IN ('terminated', 'failed', 'cancelled')
                 AND coalesce(e.ended_at, e.created_at) < {CUTOFF} AND {IS_UNREFERENCED} AND {IS_SUPERSEDED}
                 AND NOT EXISTS (SELECT FROM blueprints b WHERE b.upload_execution_id = e.id)
                 AND NOT EXISTS (SELECT FROM executions member WHERE member.execution_group_id = e.execution_group_id
-                    AND member.status NOT IN ('terminated', 'failed', 'cancelled'))
+                    AND (member.status NOT IN ('terminated', 'failed', 'cancelled')
+                        OR e.status = 'failed' AND member.status <> 'failed'))
             ORDER BY e.created_at, e.id FOR UPDATE OF e SKIP LOCKED"
         );
         let expired = transaction.read(&select, &[&days, &examined]).await?;
@@ -172,6 +190,7 @@ impl Store {
         );
         let has_more_events = transaction.write(&delete_events, &[&ids]).await? == ROWS_PER_BATCH.cast_unsigned();
         if !has_more_events {
+            transaction.write(KEEP_FAILURES, &[&ids]).await?;
             transaction
                 .write("DELETE FROM executions WHERE id = ANY($1)", &[&ids])
                 .await?;

@@ -132,7 +132,7 @@ async fn run_migrations(client: &mut tokio_postgres::Client, release: &SchemaRel
 }
 
 /// Returns 0 for a database that is empty, or that release 3 or earlier has last migrated.
-async fn finalized_version(client: &tokio_postgres::Client) -> Result<u32, tokio_postgres::Error> {
+pub(crate) async fn finalized_version(client: &tokio_postgres::Client) -> Result<u32, tokio_postgres::Error> {
     let exists = client
         .query_one("SELECT to_regclass('upgrades.state') IS NOT NULL", &[])
         .await?;

@@ -9,6 +9,7 @@ use conclave_cluster_state::{ClusterState, UNVERSIONED};
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
 use conclave_runtime::{Tasks, progress};
+use conclave_status::Health;
 use conclave_status_api::StatusCollector;
 use conclave_store::{SchemaRelease, Store};
 use tokio::sync::watch;
@@ -87,15 +88,17 @@ impl UpgradeDriver {
             *carried_out = version;
         }
         if let Some(next) = state.version_to_finalize().filter(|_| leadership.is_leader) {
-            self.finalize(next).await?;
+            self.finalize(next, state.can_roll_back()).await?;
         }
         Ok(())
     }
 
-    async fn finalize(&self, version: u32) -> Result<()> {
+    async fn finalize(&self, version: u32, can_roll_back: bool) -> Result<()> {
         // A node that has just gone back may not have stored that yet, so each one is asked.
         let status = self.status.status().await;
-        if status.nodes_without_version(version).is_empty() {
+        // A release that does not work must keep its way back.
+        let are_all_healthy = status.nodes.iter().all(|node| node.status == Health::Healthy);
+        if status.nodes_without_version(version).is_empty() && (are_all_healthy || !can_roll_back) {
             tracing::info!(version, "all nodes are upgraded; finalizing the upgrade");
             let finalization = CLUSTER_VERSION.put(&version);
             self.consensus

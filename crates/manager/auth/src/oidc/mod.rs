@@ -23,7 +23,7 @@ use conclave_store::{
 };
 use jiff::SignedDuration;
 
-use crate::ApiToken;
+use crate::{ApiToken, Ldap};
 pub use provider::PendingLogin;
 use provider::{Person, Provider};
 pub use settings::CALLBACK_PATH;
@@ -195,8 +195,9 @@ impl Oidc {
         lifetime: SignedDuration,
         audit: &mut AuditRecord,
     ) -> Result<ApiToken, OidcError> {
-        let username = person.claims.username(&settings.username_claim);
-        audit.creator = username.as_deref().unwrap_or(UNKNOWN_USER).to_owned();
+        let claimed_name = person.claims.username(&settings.username_claim);
+        // A refused person may claim the name of someone else's account.
+        audit.creator = format!("{PROVIDER_NAME}:{}", claimed_name.as_deref().unwrap_or(UNKNOWN_USER));
         audit.identifier.id = Some(person.subject.clone());
         if person.claims.is_omitted(&settings.groups_claim) {
             return Err(OidcError::Refused(
@@ -205,12 +206,15 @@ impl Oidc {
                     .into(),
             ));
         }
+        let username = match claimed_name {
+            Some(name) => Some(self.ldap_user_named(&name).await?.unwrap_or(name)),
+            None => None,
+        };
+        // Many providers omit the claim for a person who has left their last group, and who must lose their tokens.
+        let groups = person.claims.groups(&settings.groups_claim);
         let token = ApiToken::random();
         let login = ExternalLogin {
-            groups: person
-                .claims
-                .groups(&settings.groups_claim)
-                .map_err(OidcError::Refused)?,
+            groups: groups.clone().unwrap_or_default(),
             identity: ExternalIdentity {
                 issuer: settings.issuer.clone(),
                 subject: person.subject,
@@ -227,8 +231,28 @@ impl Oidc {
         };
         match with_retries(|| self.store.external_login(&login)).await? {
             Ok(()) => Ok(token),
-            Err(refusal) => Err(OidcError::Refused(explain(&refusal, &login, settings))),
+            Err(refusal) => {
+                let reason = groups.err().unwrap_or_else(|| explain(&refusal, &login, settings));
+                Err(OidcError::Refused(reason))
+            }
         }
+    }
+
+    /// Returns the LDAP user who also logs in with this name, such as `ada` for `ada@example.org`. The names collide.
+    async fn ldap_user_named(&self, name: &str) -> Result<Option<String>, OidcError> {
+        let settings = with_retries(|| self.store.identity_provider_get(AccountSource::Ldap.name())).await?;
+        if settings.is_none() {
+            return Ok(None);
+        }
+        let ldap = Ldap::new(self.store.clone(), self.secrets.clone());
+        let short_name = ldap.short_name(name).await;
+        let Some(short_name) = short_name.map_err(|error| OidcError::Settings(error.to_string()))? else {
+            return Ok(None);
+        };
+        let user = with_retries(|| self.store.user_find(&short_name)).await?;
+        Ok(user
+            .filter(|user| user.source() == AccountSource::Ldap)
+            .map(|_| short_name))
     }
 
     /// Returns the provider for the current settings. It keeps its discovery document until those change.

@@ -138,7 +138,7 @@ fn definitions(accounts: &[&AgentAccount]) -> Value {
         |account: &AgentAccount| format!("^{}(_operation|_service|_response_.*)?$", escape_regex(&account.queue));
     json!({
         "users": each(&|account| json!({
-            "name": account.queue, "password_hash": account.password_hash, "tags": [],
+            "name": account.queue, "password_hash": account.password_hash, "tags": "",
             "hashing_algorithm": "rabbit_password_hashing_sha256",
         })),
         "permissions": each(&|account| json!({

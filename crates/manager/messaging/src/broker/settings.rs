@@ -187,11 +187,11 @@ fn management_config(layout: &Layout, address: SocketAddr) -> String {
 }
 
 /// Returns the definitions of users, the virtual host and policies. With definitions, the server does not create
-/// `guest`.
+/// `guest`. RabbitMQ 3.8 accepts tags only as a string.
 pub(super) fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
     json!({
         "users": [{
-            "name": user, "password_hash": password_hash(password, salt), "tags": ["administrator"],
+            "name": user, "password_hash": password_hash(password, salt), "tags": "administrator",
             "hashing_algorithm": "rabbit_password_hashing_sha256",
         }],
         "vhosts": [{"name": "/"}],

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::Limits;
-use super::delegation::DelegatedGroup;
+use super::delegation::{DelegatedGroup, OWN_LEAF};
 use super::memory_watch::MemoryWatch;
 
 pub(super) const MOUNT_POINT: &str = "/sys/fs/cgroup";
@@ -17,6 +17,8 @@ const PARENT: &str = "conclave-tenants";
 const CPU_PERIOD_MICROSECONDS: u64 = 100_000;
 /// In version 1, the group competes with each of the manager's threads, which have a weight of 1024.
 const VERSION_1_WEIGHT: u64 = 8 * 1024;
+/// Without a shared parent, the manager's leaf competes with each tenant's group, which has a weight of 100.
+const LEAF_WEIGHT: u64 = 2000;
 /// These files exist only if the kernel accounts for swap. Without them, a tenant could exceed its limit by swapping.
 const SWAP_FILES: [&str; 2] = ["memory.swap.max", "memory.memsw.limit_in_bytes"];
 
@@ -104,7 +106,14 @@ impl Hierarchy {
         let delegated = self.is_version_2.then(|| path.clone());
         let shared = allows_nesting.then(|| path.join(PARENT));
         let paths = delegated.into_iter().chain(shared);
-        paths.map(|path| Cgroup::new(path, [setting.clone()])).collect()
+        let mut groups: Vec<Cgroup> = paths.map(|path| Cgroup::new(path, [setting.clone()])).collect();
+        if !allows_nesting && self.controller == Controller::Cpu {
+            groups.push(Cgroup::new(
+                path.join(OWN_LEAF),
+                [("cpu.weight", LEAF_WEIGHT.to_string())],
+            ));
+        }
+        groups
     }
 
     /// Returns an account's group with its limits. Nodes that share a machine must not overwrite each other's limits,
@@ -242,6 +251,7 @@ mod tests {
             writes(Controller::Cpu, "0::/conclave-manager\n"),
             [
                 "cgroup.subtree_control +cpu",
+                "conclave-manager/cpu.weight 2000",
                 "conclave-tenants.a-1024m-2c/cpu.max 200000",
                 "conclave-tenants.a-1024m-2c/cgroup.procs 0",
             ]

@@ -11,7 +11,7 @@ use std::process::Command;
 /// The leaf that `DelegateSubgroup` names in the unit.
 const SYSTEMD_LEAF: &str = "manager";
 /// The leaf into which the manager moves if it was not started in one.
-const OWN_LEAF: &str = "conclave-manager";
+pub(super) const OWN_LEAF: &str = "conclave-manager";
 /// A process can fork while the others are being moved.
 const MOVE_ATTEMPTS: usize = 10;
 

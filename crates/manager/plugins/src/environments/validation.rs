@@ -3,10 +3,12 @@
 //! The first use after a start compares the contents of all files, and runs the interpreter. Later uses repeat that if the
 //! interpreter has changed, and otherwise compare only the sizes, at most once in [`RECHECK_INTERVAL`].
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use conclave_operations::OperationError;
+use nix::errno::Errno;
 
 use super::Inner;
 use crate::builder::recoverable;
@@ -17,6 +19,8 @@ use crate::program::ProgramError;
 use crate::store::EnvironmentKey;
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The exit code of a sandbox that cannot start its program, for example at the tenant's limit of processes.
+const NOT_STARTED: i32 = 126;
 
 /// The last successful validation of an environment.
 #[derive(Clone, Copy)]
@@ -34,7 +38,16 @@ enum Failure {
 
 impl From<Damage> for Failure {
     fn from(damage: Damage) -> Self {
-        Self::Damaged(damage)
+        let is_shortage = |error: &io::Error| {
+            let shortages = [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM];
+            shortages
+                .iter()
+                .any(|errno| error.raw_os_error() == Some(*errno as i32))
+        };
+        match &damage {
+            Damage::Unreadable(_, error) if is_shortage(error) => Self::Undecided(recoverable(damage)),
+            _ => Self::Damaged(damage),
+        }
     }
 }
 
@@ -120,10 +133,11 @@ impl Inner {
 
     async fn interpreter_version(&self, python: &Path, tenant: Option<&str>) -> Result<Version, Failure> {
         let runner = self.runner_of(tenant).await.map_err(Failure::Undecided)?;
+        // A signal, such as one for lack of memory, says nothing about the interpreter.
+        let is_damage = |code: i32| code != NOT_STARTED || !python.exists();
         match interpreters::version(python, &runner).await {
             Ok(version) => Ok(version),
-            // A signal, such as one for lack of memory, says nothing about the interpreter.
-            Err(ProgramError::Failed { status, output, .. }) if status.code().is_some() => {
+            Err(ProgramError::Failed { status, output, .. }) if status.code().is_some_and(is_damage) => {
                 Err(Damage::Interpreter(output).into())
             }
             Err(error) => Err(Failure::Undecided(recoverable(error))),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use conclave_cluster_state::UNVERSIONED;
-use conclave_cluster_state::settings::UPGRADE_HELD;
+use conclave_cluster_state::settings::{CLUSTER_VERSION, UPGRADE_HELD};
 use conclave_config::NodeConfig;
 use conclave_runtime::FailureTimeout;
 use conclave_status::{ClusterStatus, UpgradeStatus};
@@ -65,6 +65,12 @@ async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
         remaining.join(", ")
     );
     admin.propose(UPGRADE_HELD.clear()).await?;
+    if has_begun {
+        // The leader would also wait for all nodes to be healthy.
+        admin
+            .propose(CLUSTER_VERSION.put(&(before.cluster_version + 1)))
+            .await?;
+    }
     let is_final = |upgrade: &UpgradeStatus| !has_begun || upgrade.cluster_version > before.cluster_version;
     wait_until(&config, |upgrade| !upgrade.held && is_final(upgrade)).await
 }

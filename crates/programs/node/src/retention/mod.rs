@@ -60,8 +60,8 @@ impl Retainer {
     async fn expire_files(&self) -> Result<()> {
         let periods = self.periods.clone();
         let data_dir = self.data_dir.clone();
-        // Files must not expire by a clock that has jumped ahead either.
-        let now = self.store.trusted_time().await.ok();
+        // Logs are rotated even while the database is down, which the expiry of rows reports.
+        let now = self.store.expiry_time().await.unwrap_or_default();
         tokio::task::spawn_blocking(move || files::expire(&data_dir, &periods, now)).await?
     }
 

@@ -124,7 +124,10 @@ async fn check_command_line(site: &Site) -> String {
     let ada = Api(site.test.client(1).with_token(token));
     let derived = ada.send("POST /tokens", json!({})).await;
     let expiry: Timestamp = derived["expiration_date"].as_str().unwrap().parse().unwrap();
-    assert!(expiry <= Timestamp::now() + SignedDuration::from_hours(24), "{derived}");
+    assert!(
+        expiry <= conclave_runtime::clock::now() + SignedDuration::from_hours(24),
+        "{derived}"
+    );
     let password = json!({"password": "a password of my own"});
     ada.assert_rejected(&format!("POST /users/{ADA}"), password, &["single sign-on"])
         .await;
@@ -154,12 +157,10 @@ async fn check_name_collisions(site: &Site) {
     with_password
         .assert_rejected("GET /blueprints", Value::Null, &["401"])
         .await;
-    let audited = api.list("/audit?creator_name=bob").await;
-    let statuses: Vec<&Value> = audited.iter().map(|record| &record["status"]).collect();
-    assert!(
-        statuses.contains(&&json!(403)) && statuses.contains(&&json!(200)),
-        "{audited:?}"
-    );
+    for (creator, status) in [("oidc:bob", 403), ("bob", 200)] {
+        let audited = api.list(&format!("/audit?creator_name={creator}")).await;
+        assert!(audited.iter().any(|record| record["status"] == status), "{audited:?}");
+    }
 }
 
 async fn check_snapshot(site: &Site) {
@@ -186,4 +187,14 @@ async fn check_renaming_and_departure(site: &Site, token: &str) {
     site.log_in("subject-1");
     site.browser.wait_for_text("#fault", "None of your groups has access");
     ada.assert_rejected("GET /secrets/key", Value::Null, &["401"]).await;
+
+    // Many providers send no claim instead of an empty list.
+    site.set_person("subject-1", "countess", json!(["Developers"]));
+    site.log_in("subject-1");
+    site.assert_logged_in(ADA);
+    site.set_person("subject-1", "countess", Value::Null);
+    site.log_in("subject-1");
+    site.browser.wait_for_text("#fault", "sent no claim groups");
+    let owners = site.test.api(1).column("/tokens", "username").await;
+    assert!(!owners.contains(&ADA.to_owned()), "{owners:?}");
 }

@@ -9,6 +9,7 @@ use conclave_chaos_tests::{TestCluster, cached, package_dir};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::console::browser::Browser;
 
@@ -27,6 +28,7 @@ pub(super) struct Site {
     pub(super) provider_dir: PathBuf,
     provider: Child,
     backend: watch::Sender<SocketAddr>,
+    _balancer: JoinSet<()>,
 }
 
 impl Drop for Site {
@@ -44,10 +46,11 @@ fn rest_address(test: &TestCluster, node: u8) -> SocketAddr {
 
 /// Forwards each new connection to the current backend.
 async fn balance(listener: TcpListener, backend: watch::Receiver<SocketAddr>) {
+    let mut connections = JoinSet::new();
     loop {
         let (mut client, _) = listener.accept().await.unwrap();
         let address = *backend.borrow();
-        tokio::spawn(async move {
+        connections.spawn(async move {
             let mut server = TcpStream::connect(address).await?;
             tokio::io::copy_bidirectional(&mut client, &mut server).await
         });
@@ -61,7 +64,8 @@ impl Site {
         let listener = TcpListener::bind((BALANCER_ADDRESS, 0)).await.unwrap();
         let public_url = format!("https://{}", listener.local_addr().unwrap());
         let (backend, current_backend) = watch::channel(rest_address(&test, 1));
-        tokio::spawn(balance(listener, current_backend));
+        let mut balancer = JoinSet::new();
+        balancer.spawn(balance(listener, current_backend));
 
         let provider_dir = test.dir().join("provider");
         std::fs::create_dir(&provider_dir).unwrap();
@@ -100,6 +104,7 @@ impl Site {
             provider_dir,
             provider,
             backend,
+            _balancer: balancer,
         }
     }
 

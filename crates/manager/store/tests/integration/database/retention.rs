@@ -10,7 +10,7 @@ use super::*;
 const OF_OBJECTS: &str = "agents blueprints blueprints_filters deployment_group_members deployment_groups deployments
     deployments_filters execution_schedules external_identities identity_providers inter_deployment_dependencies
     node_instances nodes permission_changes plugins policy_firings secrets secrets_providers settings sites snapshots
-    tenant_groups tenant_users tenants used_secrets user_group_members user_groups users webhooks directories.heads
+    tenant_groups tenant_users tenants user_group_members user_groups users webhooks directories.heads
     health.deployments";
 /// The tables with a fixed number of rows, or with rows only for work in progress.
 const OF_FIXED_SIZE: &str = "change_feed installation maintenance provider_context refinery_schema_history restoration
@@ -19,6 +19,8 @@ const OF_FIXED_SIZE: &str = "change_feed installation maintenance provider_conte
 /// The tables that their owners prune or merge without any setting.
 const SELF_LIMITING: &str = "changes directories.objects directories.versions health.execution_counts
     health.execution_results health.webhook_deliveries requests.idempotency_keys execution_secrets";
+/// The former values of secrets, which runtime properties may contain for as long as their deployment exists.
+const KEPT_FOR_MASKING: &str = "used_secrets";
 /// The tables that `executions_expire` empties, and the parts of a log bundle.
 const DELETED_WITH_PARENT: &str = "executions tasks_graphs operations events event_counts execution_takeovers
     plugins_updates plugins_update_parts log_bundle_parts";
@@ -41,7 +43,13 @@ async fn every_table_has_a_bound() {
     let sql = "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'r'
         AND relnamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)";
     let tables = connect(&server).await.query(sql, &[]).await.unwrap();
-    let listed = [OF_OBJECTS, OF_FIXED_SIZE, SELF_LIMITING, DELETED_WITH_PARENT];
+    let listed = [
+        OF_OBJECTS,
+        OF_FIXED_SIZE,
+        SELF_LIMITING,
+        KEPT_FOR_MASKING,
+        DELETED_WITH_PARENT,
+    ];
     let mut bounded: Vec<&str> = listed.iter().flat_map(|list| list.split_whitespace()).collect();
     bounded.extend(expiring_rows().iter().map(|rows| rows.table));
     let names = tables.iter().map(|row| row.get::<_, &str>(0));
@@ -112,6 +120,10 @@ async fn old_executions_are_deleted_except_those_that_health_and_resuming_need()
         .await
         .unwrap();
     assert_eq!(expire_executions(&store, 30).await, 0, "a held cluster deletes nothing");
+    let old_events = "UPDATE events SET reported_timestamp = now() - interval '999 days'";
+    client.batch_execute(old_events).await.unwrap();
+    assert_eq!(store.events_expire(30).await.unwrap(), 0);
+    assert_eq!(store.expiry_time().await.unwrap(), None);
     client.batch_execute("DELETE FROM recovery.hold").await.unwrap();
     expire_executions(&store, 30).await;
 
@@ -187,4 +199,30 @@ async fn other_history_expires_by_its_age() {
         let expected = i64::from(rows.table != "plugin_states");
         assert_eq!(count(&client, rows.table).await, expected, "{}", rows.table);
     }
+}
+
+#[tokio::test]
+async fn a_group_that_is_kept_stays_failed() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let client = connect(&server).await;
+    let rows = "VALUES ('member 1', 'install', 'failed', 1, 400), ('member 2', 'heal', 'terminated', 1, 400),
+        ('later', 'install', 'terminated', 1, 300)";
+    insert_executions(&client, rows).await;
+    let group =
+        "WITH new AS (INSERT INTO execution_groups (id, tenant_name, workflow_id, concurrency, created_by, visibility)
+            VALUES (gen_random_uuid(), 'default_tenant', 'install', 1, 0, 'tenant') RETURNING id)
+        UPDATE executions SET execution_group_id = new.id FROM new WHERE error LIKE 'member%'";
+    client.batch_execute(group).await.unwrap();
+    expire_executions(&store, 30).await;
+    assert_eq!(
+        count(&client, "api_execution_groups WHERE object ->> 'status' = 'failed'").await,
+        1
+    );
+
+    insert_executions(&client, "VALUES ('later heal', 'heal', 'terminated', 1, 200)").await;
+    expire_executions(&store, 30).await;
+    expire_executions(&store, 30).await;
+    assert_eq!(count(&client, "executions WHERE error LIKE 'member%'").await, 0);
 }
