@@ -1,4 +1,4 @@
-//! Upgrades the database to a newer major version (docs/decisions/0053-an-upgrade-is-a-promotion.md).
+//! Upgrades the database to a newer major version (docs/decisions/0053-upgrade-postgresql-during-a-switchover.md).
 
 use std::path::PathBuf;
 use std::sync::Arc;

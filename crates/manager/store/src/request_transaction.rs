@@ -1,4 +1,4 @@
-//! One database transaction for a whole request (docs/decisions/0070-one-transaction-for-each-request.md).
+//! One database transaction for a whole request (docs/decisions/0070-run-each-write-request-in-one-transaction.md).
 //!
 //! Inside [`run`], all calls to the [`Store`](crate::Store) share one transaction, which begins with the first write.
 //! Each call has its own savepoint, so a caller can handle its error and continue. The transaction is task-local: work
