@@ -67,6 +67,8 @@ def prepare():
     client = Client(password)
     client.wait_until_healthy()
     create_deployments(client)
+    # This builds the base environment.
+    client.finish(client.start("greedy"))
     manager.terminate()
     assert manager.wait() == 0
     SIGNALS.mkdir()
