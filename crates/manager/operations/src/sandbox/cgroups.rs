@@ -141,7 +141,7 @@ impl Hierarchy {
         groups
     }
 
-    /// Limits the operations that are still running after systemd has disabled the controllers to start this manager.
+    /// Limits the operations that are still running after the unit's `ExecStopPost` has disabled the controllers.
     fn restore_limits(&self) -> io::Result<()> {
         for entry in self.delegated.path.read_dir()? {
             let name = entry?.file_name();

@@ -1,8 +1,8 @@
 //! Takes over this process's group in a cgroup hierarchy of version 2, by systemd's rules for delegation.
 //!
 //! A group with processes cannot limit its children, so the manager and its servers run in a leaf of the unit's group.
-//! systemd 254 and newer start them there. Older versions start every manager in the unit's group itself, and must
-//! disable its controllers for that. They can only if none of its children has controllers for further children.
+//! systemd 254 and newer start them there. Older versions start every manager in the unit's group itself, so the
+//! unit's `ExecStopPost` disables its controllers. That works only if no child has controllers for further children.
 
 use std::io;
 use std::path::{Path, PathBuf};
