@@ -23,8 +23,8 @@ from cloudify_rest_client.exceptions import CloudifyClientError
 HERE = pathlib.Path(__file__).resolve().parent
 LOCAL = ('init', 'profiles', 'blueprints create-requirements', 'blueprints package', 'blueprints validate', 'plugins validate')
 NOT_RUN = {
-    **dict.fromkeys(['agents install', 'agents validate'], 'served; tested with [hosts](../agents.md)'),
-    'ldap set': 'served; tested with [slapd](../ldap.md)',
+    **dict.fromkeys(['agents install', 'agents validate'], 'served; tested with [hosts](../applications/agents.md)'),
+    'ldap set': 'served; tested with [slapd](../security/ldap.md)',
     'certificates replace': 'runs Cloudify\'s installer over SSH: use `conclave cluster certificates rotate`',
 }
 preload()

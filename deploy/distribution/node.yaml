@@ -1,5 +1,5 @@
 # This node. The first one founds the cluster by `conclave cluster init`, others come in by `conclave cluster join`; then
-# `systemctl enable --now conclave`. Ports, backups and all else: docs/configuration.md.
+# `systemctl enable --now conclave`. Ports, backups and all else: docs/reference/configuration.md.
 node:
   # Unique in the cluster.
   name: node1

@@ -1,5 +1,5 @@
 //! Updates, heals and resumes of deployments with components and shared resources, which must destroy nothing by
-//! surprise (docs/composition.md#updates).
+//! surprise (docs/applications/composition.md#updates).
 
 use conclave_chaos_tests::{Api, TestCluster, blueprint};
 use rand::rngs::StdRng;

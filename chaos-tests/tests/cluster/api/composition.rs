@@ -1,4 +1,4 @@
-//! Components, shared resources and the other built-in types that compose deployments (docs/composition.md).
+//! Components, shared resources and the other built-in types that compose deployments (docs/applications/composition.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Deletion protection (docs/deletion-protection.md).
+//! Deletion protection (docs/applications/deletion-protection.md).
 
 use conclave_chaos_tests::{Api, Cfy, TestCluster, wait_for};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! How a blueprint gets the plugins that it imports (docs/plugins.md#the-catalog).
+//! How a blueprint gets the plugins that it imports (docs/applications/plugins.md#the-catalog).
 
 use conclave_chaos_tests::{TestCluster, pack_plugin, serve_directory};
 use serde_json::{Map, json};

@@ -1,4 +1,4 @@
-//! Updates and deletions of a global plugin that several tenants use (docs/plugins.md#updating-plugins).
+//! Updates and deletions of a global plugin that several tenants use (docs/applications/plugins.md#updating-plugins).
 
 use conclave_chaos_tests::{Api, Cfy, TestCluster, pack_plugin};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Imports by URL (docs/blueprints.md#imports-by-url).
+//! Imports by URL (docs/applications/blueprints.md#imports-by-url).
 
 use conclave_chaos_tests::{TestCluster, serve_directory};
 use serde_json::{Map, json};

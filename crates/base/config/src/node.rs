@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use crate::{DrillsSection, Host, StatusApiSection};
 use serde::{Deserialize, Serialize};
 
-/// The configuration of one node. The doc comments of the fields below are the text of docs/configuration.md.
+/// The configuration of one node. The doc comments of the fields below are the text of docs/reference/configuration.md.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]

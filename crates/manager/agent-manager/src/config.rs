@@ -1,4 +1,4 @@
-//! Parses and validates a blueprint's configuration of a host agent (docs/agents.md#agent_config). It does no I/O.
+//! Parses and validates a blueprint's configuration of a host agent (docs/applications/agents.md#agent_config). It does no I/O.
 
 use conclave_agent_protocol::AgentSettings;
 use conclave_operations::NodeWithInstance;

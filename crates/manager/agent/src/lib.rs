@@ -1,4 +1,4 @@
-//! The host agent, which runs operations on a host and collects the host's metrics (docs/agents.md).
+//! The host agent, which runs operations on a host and collects the host's metrics (docs/applications/agents.md).
 //!
 //! A broker message only announces a task. The agent then claims the task from any manager, which grants it to exactly
 //! one incarnation of one agent. The agent keeps the outcome on disk until a manager has stored it.

@@ -1,4 +1,4 @@
-//! The pages of a login through the identity provider (docs/single-sign-on.md).
+//! The pages of a login through the identity provider (docs/security/single-sign-on.md).
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
 //! Waits for the execution of another deployment on behalf of an operation, which then needs no process and no slot
-//! (docs/composition.md#waiting-and-failover).
+//! (docs/applications/composition.md#waiting-and-failover).
 
 use std::time::Duration;
 

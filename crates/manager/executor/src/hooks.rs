@@ -1,4 +1,4 @@
-//! Event hooks: Python functions that run when an execution is queued, starts or ends (docs/workflows.md#event-hooks).
+//! Event hooks: Python functions that run when an execution is queued, starts or ends (docs/applications/workflows.md#event-hooks).
 
 use std::path::Path;
 use std::time::Duration;

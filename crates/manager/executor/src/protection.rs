@@ -1,4 +1,4 @@
-//! Keeps built-in workflows from uninstalling protected instances (docs/deletion-protection.md).
+//! Keeps built-in workflows from uninstalling protected instances (docs/applications/deletion-protection.md).
 
 use conclave_model::DeploymentId;
 use conclave_store::Protections;

@@ -1,4 +1,4 @@
-//! Parses paths under `/resources` and determines their access rules (docs/permissions.md#visibility). Performs no I/O.
+//! Parses paths under `/resources` and determines their access rules (docs/security/permissions.md#visibility). Performs no I/O.
 
 use conclave_filesync::FilePath;
 use percent_encoding::percent_decode_str;

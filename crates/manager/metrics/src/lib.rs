@@ -1,5 +1,5 @@
 //! Consumes metrics from all brokers, stores them in this node's InfluxDB, feeds them to policies, and serves queries
-//! (docs/metrics.md).
+//! (docs/applications/metrics.md).
 //!
 //! Every node stores all metrics, and no copy is authoritative. Points that cannot be stored are dropped and counted.
 //! Policies keep working without InfluxDB.

@@ -1,4 +1,4 @@
-//! Users, user groups, tenants, tokens and permissions (docs/permissions.md).
+//! Users, user groups, tenants, tokens and permissions (docs/security/permissions.md).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Single sign-on through OpenID Connect (docs/single-sign-on.md).
+//! Single sign-on through OpenID Connect (docs/security/single-sign-on.md).
 
 use conclave_types::Credential;
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! Plugins and updates of plugins (docs/plugins.md).
+//! Plugins and updates of plugins (docs/applications/plugins.md).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Schedules of deployments (docs/schedules.md).
+//! Schedules of deployments (docs/applications/schedules.md).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Secrets and their providers (docs/secrets.md).
+//! Secrets and their providers (docs/applications/secrets.md).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The webhooks of tenants, and their deliveries (docs/webhooks.md).
+//! The webhooks of tenants, and their deliveries (docs/applications/webhooks.md).
 
 use conclave_types::{Credential, WebhookFormat};
 use schemars::JsonSchema;

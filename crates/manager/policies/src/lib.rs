@@ -1,4 +1,4 @@
-//! Evaluates policies, which start workflows based on a deployment's metrics (docs/policies.md). This crate does no
+//! Evaluates policies, which start workflows based on a deployment's metrics (docs/applications/policies.md). This crate does no
 //! I/O.
 //!
 //! [`parse_policies`] builds the policies from a plan. An [`Engine`] receives points and clock ticks, and reports when

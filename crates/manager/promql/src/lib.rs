@@ -1,5 +1,5 @@
 //! A PromQL engine. It determines which samples a query needs and evaluates the query over them
-//! (docs/metrics.md#promql). This crate does no I/O.
+//! (docs/applications/metrics.md#promql). This crate does no I/O.
 //!
 //! All times are milliseconds since 1970. Each subexpression is evaluated once, for all steps together.
 //!

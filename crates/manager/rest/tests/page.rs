@@ -1,4 +1,4 @@
-//! Checks that the table in docs/permissions.md matches the routes. `CONCLAVE_WRITE=1` updates the page.
+//! Checks that the table in docs/security/permissions.md matches the routes. `CONCLAVE_WRITE=1` updates the page.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -17,7 +17,7 @@ const END: &str = "<!-- End of the generated table. -->\n";
 /// Returns the path of the page. It is resolved at run time, because clones that share a target directory also share
 /// test binaries.
 fn page() -> PathBuf {
-    PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../../docs/permissions.md")
+    PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../../docs/security/permissions.md")
 }
 
 fn line(route: &Route) -> String {
@@ -73,7 +73,7 @@ fn the_page_shows_every_route_and_its_permissions() {
     };
     assert!(
         actual == expected,
-        "docs/permissions.md is out of date; rerun with CONCLAVE_WRITE=1.\nMissing rows:\n{}\nExtra rows:\n{}",
+        "docs/security/permissions.md is out of date; rerun with CONCLAVE_WRITE=1.\nMissing rows:\n{}\nExtra rows:\n{}",
         only_in(&expected, &actual),
         only_in(&actual, &expected)
     );

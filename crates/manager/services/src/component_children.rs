@@ -1,4 +1,4 @@
-//! The rules for a deployment that a component creates (docs/composition.md).
+//! The rules for a deployment that a component creates (docs/applications/composition.md).
 
 use conclave_blueprint::deployment::check_value;
 use conclave_blueprint::functions::{EvaluationContext, is_call};

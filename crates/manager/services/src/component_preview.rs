@@ -1,4 +1,4 @@
-//! Follows an update into the deployment's components, at every depth (docs/composition.md#updates). It validates each
+//! Follows an update into the deployment's components, at every depth (docs/applications/composition.md#updates). It validates each
 //! child's new blueprint and inputs, and collects what will happen to the child's instances. Nothing is changed.
 
 use std::collections::{BTreeMap, HashSet};

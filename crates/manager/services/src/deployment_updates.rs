@@ -1,4 +1,4 @@
-//! Deployment updates and their previews (docs/deployment-updates.md).
+//! Deployment updates and their previews (docs/applications/deployment-updates.md).
 
 use conclave_auth::Permission;
 use conclave_executor::{ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};

@@ -1,4 +1,4 @@
-//! Uploads the plugins that a blueprint imports from the operator's catalog (docs/plugins.md#the-catalog).
+//! Uploads the plugins that a blueprint imports from the operator's catalog (docs/applications/plugins.md#the-catalog).
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! Validates and stores uploaded plugins (docs/plugins.md).
+//! Validates and stores uploaded plugins (docs/applications/plugins.md).
 
 use std::path::PathBuf;
 

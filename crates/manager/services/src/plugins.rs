@@ -1,4 +1,4 @@
-//! Stored plugins, and their installation on managers and agents (docs/plugins.md).
+//! Stored plugins, and their installation on managers and agents (docs/applications/plugins.md).
 
 use conclave_auth::Permission;
 use conclave_model::{

@@ -1,4 +1,4 @@
-//! Updates the plugins of a blueprint's deployments (docs/plugins.md#updating-plugins).
+//! Updates the plugins of a blueprint's deployments (docs/applications/plugins.md#updating-plugins).
 
 use std::collections::{BTreeMap, HashMap};
 

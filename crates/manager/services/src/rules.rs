@@ -1,4 +1,4 @@
-//! Parses filter rules and search constraints (docs/labels-and-filters.md#filters).
+//! Parses filter rules and search constraints (docs/applications/labels-and-filters.md#filters).
 
 use conclave_model::{ErrorCode, Filter, Search, Strictness};
 use conclave_store::{FilterRule, LabelOperator, ListQuery, Operator, Resource, Store};

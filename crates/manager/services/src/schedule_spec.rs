@@ -1,4 +1,4 @@
-//! Parses schedule definitions from requests and blueprints (docs/schedules.md).
+//! Parses schedule definitions from requests and blueprints (docs/applications/schedules.md).
 
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, PutSchedule, Strictness, non_empty};
 use conclave_schedules::{Rule, Timetable, parse_schedule_time};

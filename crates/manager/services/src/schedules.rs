@@ -1,4 +1,4 @@
-//! Schedules of deployments (docs/schedules.md).
+//! Schedules of deployments (docs/applications/schedules.md).
 
 use conclave_auth::Permission;
 use conclave_model::{DeploymentId, New, OfDeployment, PutSchedule, Schedule, ScheduleId};

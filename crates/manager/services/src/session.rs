@@ -204,7 +204,7 @@ impl Session {
         }))
     }
 
-    /// Widens the visibility of a resource (docs/permissions.md#visibility).
+    /// Widens the visibility of a resource (docs/security/permissions.md#visibility).
     pub async fn visibility_set<T: View>(&self, id: T::Id, request: SetVisibility) -> Result<T>
     where
         T::Id: ObjectId,

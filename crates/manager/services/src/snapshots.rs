@@ -1,4 +1,4 @@
-//! Snapshots of the manager (docs/snapshots.md).
+//! Snapshots of the manager (docs/operations/snapshots.md).
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
 //! Downloads the files that a blueprint imports by URL, and stores them among its own files
-//! (docs/blueprints.md#imports-by-url).
+//! (docs/applications/blueprints.md#imports-by-url).
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Proofs of authorization (docs/security.md#authorization).
+//! Proofs of authorization (docs/security/overview.md#authorization).
 //!
 //! Only a connection from [`Store::writer`] can write, and that function takes an [`Authority`]. A write for a user
 //! takes one of the `Writable` types, which only `conclave_auth::Principal` may create; `clippy.toml` enforces that.

@@ -1,4 +1,4 @@
-//! The directories of deployments (docs/working-directories.md).
+//! The directories of deployments (docs/applications/working-directories.md).
 //!
 //! Each version of a deployment's directories is one tree of `conclave-trees`, whose root is a row in the database
 //! (`storage`). A node has local copies of the directories that its operations have recently used. [`Workdirs::run`]

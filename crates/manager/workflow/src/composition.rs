@@ -1,4 +1,4 @@
-//! Instances that stand for another deployment: components and shared resources (docs/composition.md).
+//! Instances that stand for another deployment: components and shared resources (docs/applications/composition.md).
 //!
 //! Uninstalling such an instance can destroy that deployment, so no workflow does it to recover from a failure.
 

@@ -521,7 +521,7 @@ fn write_config(node: &NodeLayout, rest_port: u16, config: &Map<String, Value>) 
         node.dir.display()
     )))?;
     let mut text = format!(
-        "# Written by `conclave local up`. The keys are explained in docs/configuration.md.\n\
+        "# Written by `conclave local up`. The keys are explained in docs/reference/configuration.md.\n\
          node:\n  name: {name}\n  address: {address}\n\
          data_dir: {data_dir}\n\
          ports:\n  rest: {rest_port}\n",

@@ -154,8 +154,8 @@ mod tests {
 
     #[test]
     fn citations_exclude_trailing_punctuation() {
-        let source = "// See docs/testing.md#seeds.\n// (`docs/glossary.md`), https://example.org/docs/a.md";
-        let expected = [(1, "docs/testing.md#seeds"), (2, "docs/glossary.md")];
+        let source = "// See docs/development/testing.md#seeds.\n// (`docs/development/glossary.md`), https://example.org/docs/a.md";
+        let expected = [(1, "docs/development/testing.md#seeds"), (2, "docs/development/glossary.md")];
         assert_eq!(citations(source), expected);
     }
 

@@ -1,6 +1,6 @@
 //! Authorization tests. They call every route as every role, in the user's own tenant and in another one. They call
 //! every route for a single resource with a private, a tenant and a global resource. The expected results come only
-//! from docs/permissions.md.
+//! from docs/security/permissions.md.
 
 mod permissions_doc;
 mod resources;
@@ -81,7 +81,7 @@ async fn authorization_matches_the_documentation() {
         let is_route = |line: &Route| line.method == route.method.as_str() && line.path == route.path;
         assert!(
             doc.routes.iter().any(is_route),
-            "docs/permissions.md has no line for {} {}",
+            "docs/security/permissions.md has no line for {} {}",
             route.method,
             route.path
         );

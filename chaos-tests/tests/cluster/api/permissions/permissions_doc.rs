@@ -1,4 +1,4 @@
-//! Parses the tables in docs/permissions.md.
+//! Parses the tables in docs/security/permissions.md.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ fn parse_table(text: &str, first: &str) -> Vec<TableRow> {
     let mut lines = text
         .lines()
         .skip_while(|line| cells(line)[0] != first || !line.starts_with('|'));
-    let headings = cells(lines.next().expect("docs/permissions.md must contain the table"));
+    let headings = cells(lines.next().expect("docs/security/permissions.md must contain the table"));
     let rows = lines.skip(1).take_while(|line| line.starts_with('|'));
     rows.map(|row| headings.iter().cloned().zip(cells(row)).collect())
         .collect()
@@ -52,8 +52,8 @@ fn parse_table(text: &str, first: &str) -> Vec<TableRow> {
 
 impl PermissionsDoc {
     pub fn read() -> Self {
-        let text = std::fs::read_to_string(package_dir().join("../docs/permissions.md"))
-            .expect("docs/permissions.md must be readable");
+        let text = std::fs::read_to_string(package_dir().join("../docs/security/permissions.md"))
+            .expect("docs/security/permissions.md must be readable");
         let route = |line: TableRow| {
             let (method, path) = line["Route"].split_once(' ').expect("a method and a path");
             Route {
@@ -81,7 +81,7 @@ impl PermissionsDoc {
             UserRelation::Member => "Other roles in the tenant",
             UserRelation::OtherTenant => "Other tenants",
         };
-        match line.expect("docs/permissions.md must list each visibility")[column].as_str() {
+        match line.expect("docs/security/permissions.md must list each visibility")[column].as_str() {
             "read, write" => AccessLevel::Write,
             "read" => AccessLevel::Read,
             _ => AccessLevel::NoAccess,

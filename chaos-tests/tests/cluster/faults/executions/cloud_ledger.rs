@@ -1,5 +1,5 @@
 //! Installs, cancels and uninstalls deployments of `blueprints/ledger` during faults. The mock cloud's ledger must show
-//! that every created resource was destroyed exactly once. See docs/testing.md#the-ledger-suite.
+//! that every created resource was destroyed exactly once. See docs/development/testing.md#the-ledger-suite.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;

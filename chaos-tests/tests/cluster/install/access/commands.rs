@@ -52,13 +52,13 @@ fn required_arguments(help: &str, file: &str, token: &str) -> Vec<String> {
         .collect()
 }
 
-/// Checks the commands against the table in docs/permissions.md. A command that reads a node's configuration must fail
+/// Checks the commands against the table in docs/security/permissions.md. A command that reads a node's configuration must fail
 /// for every account except the manager's.
 pub async fn check_only_operators_can_run(test: &TestCluster) {
     if !require(Capability::Root) {
         return;
     }
-    let page = std::fs::read_to_string(package_dir().join("../docs/permissions.md")).unwrap();
+    let page = std::fs::read_to_string(package_dir().join("../docs/security/permissions.md")).unwrap();
     let table = page.split_once("\n## Commands\n").unwrap().1;
     let (conclave, config) = (test.dir().join("conclave"), test.dir().join("node.yaml"));
     std::fs::copy(program(), &conclave).unwrap();
@@ -75,7 +75,7 @@ pub async fn check_only_operators_can_run(test: &TestCluster) {
         let group = format!("`{}`", words.split(' ').next().unwrap());
         let row = table.lines().find(|row| row.starts_with('|') && row.contains(&group));
         let is_open = row
-            .unwrap_or_else(|| panic!("docs/permissions.md has no row for {group}"))
+            .unwrap_or_else(|| panic!("docs/security/permissions.md has no row for {group}"))
             .ends_with("✓ | ✓ |");
         assert_eq!(is_open, !help.contains("CONCLAVE_CONFIG"), "{words}");
         for name in ACCOUNTS.iter().filter(|_| !is_open) {

@@ -19,9 +19,9 @@ use crate::faults::nodes::removed_node::is_rejected;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the ports that docs/configuration.md lists, each with its configuration key.
+/// Returns the ports that docs/reference/configuration.md lists, each with its configuration key.
 fn documented_ports() -> BTreeMap<u16, String> {
-    let text = std::fs::read_to_string(package_dir().join("../docs/configuration.md")).unwrap();
+    let text = std::fs::read_to_string(package_dir().join("../docs/reference/configuration.md")).unwrap();
     let port = |line: &str| {
         let (key, rest) = line.strip_prefix("| `ports.")?.split_once("` | ")?;
         Some((rest.split(' ').next()?.parse().ok()?, key.to_owned()))
@@ -110,7 +110,7 @@ async fn ports_and_commands_reject_unauthenticated_clients() {
     for port in open_ports {
         let key = documented_ports.get(&port).map(String::as_str);
         let url = |path: &str| format!("https://{host}:{port}{path}");
-        let is_protected = match key.unwrap_or_else(|| panic!("docs/configuration.md does not name port {port}")) {
+        let is_protected = match key.unwrap_or_else(|| panic!("docs/reference/configuration.md does not name port {port}")) {
             "rest" | "internal" => status(&client, url("/api/v3.1/blueprints")).await == 401,
             "status" => status(&client, url("/v1/kv/key")).await == 403,
             "peer" | "gossip" | "database" | "files" => is_rejected(&foreign_identity, 1, &host, port).await,

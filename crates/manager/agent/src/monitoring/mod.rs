@@ -1,5 +1,5 @@
 //! Collects host metrics. It implements the operations of the Diamond plugin without running Diamond
-//! (docs/metrics.md#collecting-host-metrics).
+//! (docs/applications/metrics.md#collecting-host-metrics).
 
 mod collectors;
 mod processes;

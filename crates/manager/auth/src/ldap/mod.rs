@@ -1,4 +1,4 @@
-//! Authentication of users whose passwords and groups are stored in an LDAP server (docs/ldap.md).
+//! Authentication of users whose passwords and groups are stored in an LDAP server (docs/security/ldap.md).
 
 mod active_directory;
 mod session;

@@ -10,7 +10,7 @@ const MAX_NESTED_LEVELS: i32 = 10;
 const MAX_SERVERS: usize = 4;
 const STARTTLS_SCHEME: &str = "ldap+tls://";
 
-/// LDAP connection and search settings. Fields that are `None` use the defaults in docs/ldap.md.
+/// LDAP connection and search settings. Fields that are `None` use the defaults in docs/security/ldap.md.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct LdapSettings {
     /// `ldap://HOST[:PORT]`, `ldap+tls://…` or `ldaps://…`. Several servers are separated by commas or spaces.

@@ -1,4 +1,4 @@
-//! Single sign-on through one OpenID Connect provider (docs/single-sign-on.md).
+//! Single sign-on through one OpenID Connect provider (docs/security/single-sign-on.md).
 //!
 //! A login ends in an ordinary API token, so no later request contacts the provider.
 

@@ -1,4 +1,4 @@
-//! The sandbox, which is the only way to start a process on behalf of a tenant (docs/security.md#tenants).
+//! The sandbox, which is the only way to start a process on behalf of a tenant (docs/security/overview.md#tenants).
 //!
 //! [`Sandboxes`] detects which protections this machine provides, and describes a [`Sandbox`] for each use.
 //! [`Sandbox::command`] starts a program in it. The tenant's own account is the boundary between tenants. The other

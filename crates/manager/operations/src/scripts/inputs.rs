@@ -1,4 +1,4 @@
-//! Parses the inputs of the script runner (docs/scripts.md#inputs). Does no I/O.
+//! Parses the inputs of the script runner (docs/applications/scripts.md#inputs). Does no I/O.
 
 use std::collections::BTreeMap;
 

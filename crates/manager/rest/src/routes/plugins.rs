@@ -1,4 +1,4 @@
-//! Routes for plugins and their updates (docs/plugins.md).
+//! Routes for plugins and their updates (docs/applications/plugins.md).
 
 use axum::extract::Request;
 use conclave_model::{

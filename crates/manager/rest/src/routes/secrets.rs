@@ -1,4 +1,4 @@
-//! Routes for secrets and their providers (docs/secrets.md).
+//! Routes for secrets and their providers (docs/applications/secrets.md).
 
 use axum::http::StatusCode;
 use conclave_model::{CreateProvider, ErrorCode, ExportSecrets, ExportedSecret, Secret, SecretsProvider};

@@ -1,4 +1,4 @@
-//! Routes for snapshots (docs/snapshots.md) and log bundles.
+//! Routes for snapshots (docs/operations/snapshots.md) and log bundles.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Routes for the webhooks of a tenant (docs/webhooks.md).
+//! Routes for the webhooks of a tenant (docs/applications/webhooks.md).
 
 use conclave_model::Webhook;
 use conclave_services::Session;

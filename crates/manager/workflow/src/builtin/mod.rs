@@ -1,4 +1,4 @@
-//! The built-in workflows (docs/workflows.md). Each is a program that chooses its next phase when the previous one
+//! The built-in workflows (docs/applications/workflows.md). Each is a program that chooses its next phase when the previous one
 //! ends.
 //!
 //! The choice depends only on the outcomes of the earlier phases. A manager that takes over an execution therefore

@@ -1,4 +1,4 @@
-//! The workflow that updates a deployment to a new blueprint or new inputs (docs/deployment-updates.md).
+//! The workflow that updates a deployment to a new blueprint or new inputs (docs/applications/deployment-updates.md).
 //!
 //! During the update, the added and the removed instances both exist. A failed update is rolled back: the deployment
 //! returns to its previous state, and the instances that were running before run again.

@@ -135,7 +135,7 @@ fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
     let Some(backup) = &config.backup else {
         bail!(
             "no backup target is configured: set `backup.target` to the same value on all nodes \
-             (docs/configuration.md)"
+             (docs/reference/configuration.md)"
         );
     };
     Ok(BackupTarget::new(backup)?)

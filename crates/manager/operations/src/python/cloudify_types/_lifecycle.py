@@ -1,4 +1,4 @@
-"""The lifecycle of a component's child as a state machine without I/O (docs/composition.md#the-lifecycle).
+"""The lifecycle of a component's child as a state machine without I/O (docs/applications/composition.md#the-lifecycle).
 
 An operation has a goal. It observes the child, performs the step that `decide` returns, and repeats that until the step
 is `DONE` or `FAIL`. Only the goals `UNINSTALLED` and `DELETED` lead to a step that removes anything.

@@ -1,4 +1,4 @@
-//! Metrics query routes that are compatible with InfluxDB and Prometheus (docs/metrics.md#queries).
+//! Metrics query routes that are compatible with InfluxDB and Prometheus (docs/applications/metrics.md#queries).
 
 mod discovery;
 mod influxdb;
