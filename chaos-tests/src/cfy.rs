@@ -3,8 +3,9 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -111,7 +112,7 @@ impl Cfy {
     /// If the command cannot be started.
     #[must_use]
     pub fn run(&self, arguments: &[&str]) -> (bool, String) {
-        let idle = || self.launchers.lock().expect("another thread panicked");
+        let idle = || self.launchers.lock();
         let launcher = idle().pop();
         let mut launcher = launcher.unwrap_or_else(Launcher::start);
         let response = launcher.run(&self.home, arguments).expect("the cfy launcher failed");

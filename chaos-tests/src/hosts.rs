@@ -12,11 +12,11 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
 use conclave_testkit::{Capability, require};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
+use parking_lot::Mutex;
 
 /// The address of `node1`. The other hosts use the following addresses.
 pub const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
@@ -122,7 +122,7 @@ impl Hosts {
 
     /// Drops all packets from host `from` to host `to`.
     pub fn cut(&self, from: u8, to: u8) {
-        let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cuts = self.cuts.lock();
         if cuts.insert((from, to)) {
             blackhole_rule("add", from, to);
         }
@@ -143,7 +143,7 @@ impl Hosts {
 
     /// Heals all partitions.
     pub fn heal(&self) {
-        let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cuts = self.cuts.lock();
         for (from, to) in std::mem::take(&mut *cuts) {
             blackhole_rule("del", from, to);
         }

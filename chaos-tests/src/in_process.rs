@@ -1,7 +1,7 @@
 //! Managers that run inside the test process, on a database cloned from the template.
 
 use std::io::Write;
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use conclave_localcluster::{ClusterSpec, LocalCluster};
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use conclave_store::{Store, StoreOptions};
 use conclave_testkit::{TestDatabase, TestPostgres};
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use crate::addresses::reserve_range;
@@ -28,7 +29,7 @@ struct LogWriter;
 impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         eprint!("{}", String::from_utf8_lossy(bytes));
-        LOG.lock().unwrap_or_else(PoisonError::into_inner).write(bytes)
+        LOG.lock().write(bytes)
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
@@ -45,7 +46,7 @@ fn capture_log() {
 }
 
 pub(crate) fn log() -> String {
-    String::from_utf8_lossy(&LOG.lock().unwrap_or_else(PoisonError::into_inner)).into_owned()
+    String::from_utf8_lossy(&LOG.lock()).into_owned()
 }
 
 #[derive(Clone, Copy)]

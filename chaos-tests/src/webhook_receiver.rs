@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -90,7 +91,7 @@ impl Receiver {
 
     #[must_use]
     pub fn accepted(&self) -> Vec<Delivery> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.accepted.lock().clone()
     }
 
     /// Returns the first accepted request whose body contains `text`.
@@ -124,10 +125,7 @@ impl Receiver {
         }
         if status < 300 {
             let body = String::from_utf8_lossy(&body).into_owned();
-            self.accepted
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(Delivery { headers, body });
+            self.accepted.lock().push(Delivery { headers, body });
         }
         write!(
             reader.get_mut(),

@@ -1,8 +1,8 @@
 //! Clients that write continuously, one on each host, and record which writes were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use conclave_chaos_tests::hosts::Hosts;
 use conclave_chaos_tests::ledger::open;
 use conclave_chaos_tests::poll_until;
+use parking_lot::Mutex;
 use tokio_postgres::{Client, Config};
 
 use crate::subject::{NODES, Subject, WAIT_TIMEOUT};
@@ -46,8 +47,8 @@ struct WorkloadState {
 }
 
 impl WorkloadState {
-    fn written(&self) -> std::sync::MutexGuard<'_, Vec<AcknowledgedWrite>> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+    fn written(&self) -> parking_lot::MutexGuard<'_, Vec<AcknowledgedWrite>> {
+        self.written.lock()
     }
 }
 

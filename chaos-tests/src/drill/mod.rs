@@ -6,10 +6,10 @@ mod network;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use conclave_localcluster::{Process, Signal};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -431,8 +431,8 @@ impl Drill {
         others
     }
 
-    fn random(&self) -> std::sync::MutexGuard<'_, StdRng> {
-        self.random.lock().unwrap_or_else(PoisonError::into_inner)
+    fn random(&self) -> parking_lot::MutexGuard<'_, StdRng> {
+        self.random.lock()
     }
 
     /// Keeps the fault in place for a random number of milliseconds from `range`.
@@ -441,8 +441,8 @@ impl Drill {
         tokio::time::sleep(Duration::from_millis(time)).await;
     }
 
-    fn frozen(&self) -> std::sync::MutexGuard<'_, FrozenProcesses> {
-        self.frozen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn frozen(&self) -> parking_lot::MutexGuard<'_, FrozenProcesses> {
+        self.frozen.lock()
     }
 
     fn suspend(&self, manager: Option<Process>) {

@@ -1,7 +1,7 @@
 //! A configured backup target: its ID, its key, and the comparison with the target that the cluster remembers.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use age::secrecy::ExposeSecret;
@@ -12,6 +12,7 @@ use conclave_cluster_state::backup::KnownTarget;
 use conclave_config::BackupSection;
 use conclave_net::ClusterKey;
 use conclave_runtime::DetachedThreads;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::encryption::TargetKey;
@@ -271,7 +272,7 @@ impl BackupTarget {
     }
 
     async fn unwrap_key(&self, wrapped: String, passphrase: &Passphrase) -> Result<Arc<TargetKey>, BackupError> {
-        let last_unwrapped = || self.last_unwrapped.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_unwrapped = || self.last_unwrapped.lock();
         let cached = last_unwrapped().clone();
         let unwrapped = match cached.filter(|cached| cached.wrapped == wrapped && cached.passphrase == *passphrase) {
             Some(cached) => cached,

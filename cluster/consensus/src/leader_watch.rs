@@ -15,12 +15,13 @@
 //! but the followers cannot forward their writes. The same protocol replaces such a leader once a majority has failed
 //! to reach it for [`UNREACHABLE_TIMEOUT`].
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::{FailureTimeout, Shutdown};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::log_store::LogStore;
@@ -42,11 +43,11 @@ pub(crate) struct UnreachableLeader(Arc<Mutex<Option<Vote>>>);
 
 impl UnreachableLeader {
     fn set(&self, leader: Option<Vote>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = leader;
+        *self.0.lock() = leader;
     }
 
     pub(crate) fn get(&self) -> Option<Vote> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Access control for port 8300: only current members of this cluster may send requests.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::{Request, State};
@@ -9,6 +9,7 @@ use axum::middleware::Next;
 use axum::response::IntoResponse;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_net::PeerIdentity;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -86,7 +87,7 @@ impl MembersOnly {
 
     /// Returns whether a rejection of this peer should be logged now, and records the time if so.
     fn should_log(&self, client: &str) -> bool {
-        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_logged = self.last_logged.lock();
         if last_logged.get(client).is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
             return false;
         }

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::raft_client::RaftClient;
 use conclave_proto::consensus::{AttendRequest, ConfirmLossRequest, ReadIndexRequest};
 use conclave_runtime::{FailureTimeout, Tasks};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
@@ -65,7 +65,7 @@ impl GrpcPeers {
     }
 
     fn proposal_stream(&self, peer: &Peer) -> Result<ProposalStream, PeerError> {
-        let mut proposal_streams = self.proposal_streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut proposal_streams = self.proposal_streams.lock();
         if let Some(proposal_stream) = proposal_streams.get(peer) {
             return Ok(proposal_stream.clone());
         }

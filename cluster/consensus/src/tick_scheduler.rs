@@ -7,12 +7,13 @@
 //!
 //! Only liveness depends on this module: openraft's own timers still decide elections and leases at each tick.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::Shutdown;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, ServerState};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::state_machine::Raft;
@@ -26,12 +27,12 @@ pub(crate) struct LastLeaderContact(Arc<Mutex<Option<Instant>>>);
 
 impl LastLeaderContact {
     pub(crate) fn record(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     /// Returns the time since the last contact, or `None` if there has been none.
     pub(crate) fn elapsed(&self) -> Option<Duration> {
-        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.0.lock();
         last.map(|last| last.elapsed())
     }
 }

@@ -3,11 +3,12 @@
 //! Requests wait through an election, because the client would otherwise just retry. A node that has had no leader for
 //! longer than the timeout fails requests immediately, so that a minority never looks like a slow majority.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_consensus::Consensus;
 use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Timeout for waiting for a leader. It is longer than an election and shorter than client timeouts (Patroni's default
@@ -42,7 +43,7 @@ impl LeaderTimeout {
                 now.leader.is_some() && now.has_quorum
             };
             {
-                let mut since = self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut since = self.leaderless_since.lock();
                 if has_leader {
                     *since = None;
                 } else {
@@ -57,7 +58,7 @@ impl LeaderTimeout {
 
     /// Returns the time since which there has been no leader, or `None` if there is one.
     pub(crate) fn leaderless_since(&self) -> Option<Instant> {
-        *self.leaderless_since.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.leaderless_since.lock()
     }
 
     /// Returns the time until which a new request waits for a leader.

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Consensus;
 use conclave_net::{AcceptedStream, NetError, NodeIdentity, PeerConnector, PeerIdentity, ServerTls, accept_peers};
 use conclave_runtime::{FailureTimeout, Shutdown, Tasks, progress};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
@@ -115,7 +116,7 @@ impl Shared {
 
     fn detector(&self) -> MutexGuard<'_, Detector> {
         // The detector does not panic. Even if it did, its state would still be valid.
-        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+        self.detector.lock()
     }
 
     fn step(&self, input: Input) -> Vec<Output> {

@@ -1,6 +1,6 @@
 //! Combines the nodes' reports into the cluster status.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use conclave_cluster_state::database::ChangeKind;
@@ -11,6 +11,7 @@ use conclave_status::clock_skew::skews;
 use conclave_status::{Assessment, CauseCode, ClusterStatus, Health, LeaderStatus, NodeStatus, UpgradeStatus};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared, join_all};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -68,7 +69,7 @@ impl StatusCollector {
 
     /// Returns the collection that is in progress, or starts one.
     pub(crate) fn shared(&self) -> Shared<Collection> {
-        let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_progress = self.in_progress.lock();
         let running = in_progress.as_ref().and_then(WeakShared::upgrade);
         if let Some(running) = running.filter(|running| running.peek().is_none()) {
             return running;

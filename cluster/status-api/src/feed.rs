@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -14,6 +14,7 @@ use conclave_cluster_state::NodeId;
 use conclave_consensus::{Consensus, Leadership};
 use conclave_runtime::{Shutdown, clock, progress};
 use futures::{Stream, StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
@@ -49,7 +50,7 @@ impl ClusterEventFeed {
     }
 
     fn publish(&self, pending: PendingEvent) {
-        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.history.lock();
         let event = Arc::new(ClusterEvent {
             number: history.back().map_or(1, |last| last.number + 1),
             at: clock::now(),
@@ -111,7 +112,7 @@ impl ClusterEventFeed {
     /// only later events.
     pub fn history(&self, after: Option<&str>) -> Vec<(String, Arc<ClusterEvent>)> {
         let seen = after.and_then(|id| self.number(id));
-        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let history = self.history.lock();
         let events = events_after(&history, seen).into_iter();
         events.map(|event| (id(self.run, event.number), event)).collect()
     }
@@ -121,7 +122,7 @@ impl ClusterEventFeed {
     pub(crate) fn sse_response(&self, last_id: Option<&str>) -> Response {
         let seen = last_id.and_then(|id| self.number(id));
         let (missed, receiver) = {
-            let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+            let history = self.history.lock();
             (events_after(&history, seen), self.sender.subscribe())
         };
         let shutdown = self.shutdown.clone();

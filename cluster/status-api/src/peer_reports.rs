@@ -2,7 +2,6 @@
 //! is asked in the background, so that it delays no status.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_cluster_state::{NodeId, NodeRecord};
@@ -10,6 +9,7 @@ use conclave_consensus::Consensus;
 use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::NodeReport;
 use conclave_status::clock_skew::ClockReading;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -128,7 +128,7 @@ impl PeerReports {
     }
 
     fn peer(&self, node: NodeId) -> watch::Sender<Peer> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         peers.entry(node).or_default().clone()
     }
 

@@ -2,9 +2,9 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
 
 use conclave_chaos_tests::{cached, package_dir};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// The accessibility rules to check.
@@ -44,7 +44,7 @@ impl Browser {
     /// Runs Playwright code, which can use `page` and receives `values` as `a` and `b`.
     #[track_caller]
     pub(crate) fn run(&self, code: &str, values: &[&str]) -> Value {
-        let (mut driver, mut line) = (self.0.lock().unwrap(), String::new());
+        let (mut driver, mut line) = (self.0.lock(), String::new());
         writeln!(driver.stdin.as_mut().unwrap(), "{}", json!([code, values])).unwrap();
         BufReader::new(driver.stdout.as_mut().unwrap())
             .read_line(&mut line)

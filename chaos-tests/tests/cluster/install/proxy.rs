@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_chaos_tests::{TestCluster, poll_until};
 use conclave_runtime::Tasks;
 use conclave_testkit::TestServer;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -19,7 +20,7 @@ async fn start_proxy() -> (String, Arc<Mutex<BTreeSet<String>>>) {
     let hosts = Arc::new(Mutex::new(BTreeSet::new()));
     let seen = Arc::clone(&hosts);
     let record = async move |uri: http::Uri| {
-        seen.lock().unwrap().insert(uri.host().unwrap().to_owned());
+        seen.lock().insert(uri.host().unwrap().to_owned());
         http::StatusCode::FORBIDDEN
     };
     let router = axum::Router::new().fallback(record);
@@ -84,9 +85,6 @@ async fn all_requests_to_other_servers_use_the_proxy_and_those_within_the_cluste
 
     let expected = ["blueprints", "check", "manager", "s3", "vault", "webhook"].map(|name| format!("{name}.test"));
     let expected = BTreeSet::from(expected);
-    poll_until(TIMEOUT, || async {
-        hosts.lock().unwrap().is_superset(&expected).then_some(())
-    })
-    .await;
-    assert_eq!(*hosts.lock().unwrap(), expected);
+    poll_until(TIMEOUT, || async { hosts.lock().is_superset(&expected).then_some(()) }).await;
+    assert_eq!(*hosts.lock(), expected);
 }

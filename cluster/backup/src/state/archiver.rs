@@ -39,7 +39,7 @@ pub(crate) struct StateArchiver {
     flush_target: watch::Sender<Lsn>,
     status: watch::Receiver<StateStatus>,
     /// The task's archived position when a flush last timed out.
-    stalled_at: std::sync::Mutex<Option<Lsn>>,
+    stalled_at: parking_lot::Mutex<Option<Lsn>>,
 }
 
 impl StateArchiver {
@@ -53,7 +53,7 @@ impl StateArchiver {
         let archiver = Self {
             flush_target: flush_target.clone(),
             status: status.subscribe(),
-            stalled_at: std::sync::Mutex::default(),
+            stalled_at: parking_lot::Mutex::default(),
         };
         let task = StateArchiverTask {
             options: options.clone(),
@@ -76,11 +76,7 @@ impl StateArchiver {
     /// accumulate in the meantime.
     pub(crate) async fn flush(&self, position: Lsn) {
         self.flush_target.send_replace(position);
-        let stalled_at = || {
-            self.stalled_at
-                .lock()
-                .unwrap_or_else(std::sync::PoisonError::into_inner)
-        };
+        let stalled_at = || self.stalled_at.lock();
         let mut status = self.status.clone();
         let before = status.borrow().details.archived_until;
         if *stalled_at() == Some(before) {

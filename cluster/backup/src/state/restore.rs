@@ -1,13 +1,13 @@
 //! Reads the archived state for the point in time to which a database was restored.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::files::{ContentHash, FilePath};
 use conclave_filesync::StoppedChunkStore;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 use super::chunks::{Visitor, walk};
 use super::replay::Snapshot;
@@ -116,7 +116,7 @@ impl Download<'_> {
     async fn store(&self, chunk: Option<Bytes>, minimum: usize) -> Result<(), BackupError> {
         let Some(store) = self.store.clone() else { return Ok(()) };
         let batch = {
-            let mut batch = self.batch.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut batch = self.batch.lock();
             batch.extend(chunk);
             if batch.len() < minimum {
                 return Ok(());

@@ -1,7 +1,7 @@
 //! Writes samples of the state to the backup repository, and removes objects that no backup needs.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_cluster_state::ClusterState;
@@ -9,6 +9,7 @@ use conclave_cluster_state::files::{ContentHash, FilePath};
 use conclave_consensus::Backup;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::chunks::{CONCURRENCY, ChunkName, Visitor, walk};
 use super::keys;
@@ -42,7 +43,7 @@ pub(super) struct Writer<'a> {
 }
 
 fn lock(chunks: &Mutex<HashSet<ChunkName>>) -> MutexGuard<'_, HashSet<ChunkName>> {
-    chunks.lock().unwrap_or_else(PoisonError::into_inner)
+    chunks.lock()
 }
 
 impl<'a> Writer<'a> {

@@ -1,7 +1,7 @@
 //! Credentials and missing features, with a mock of S3 and of the instance metadata service on loopback.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
@@ -12,6 +12,7 @@ use conclave_config::{BackupSection, S3Section};
 use conclave_net::ClusterKey;
 use conclave_runtime::Tasks;
 use http::{HeaderMap, Method, StatusCode, Uri};
+use parking_lot::Mutex;
 
 use crate::user;
 
@@ -33,7 +34,7 @@ async fn respond(
     headers: HeaderMap,
     body: Bytes,
 ) -> (StatusCode, [(&'static str, &'static str); 2], Bytes) {
-    let mut store = store.lock().unwrap();
+    let mut store = store.lock();
     let conditional_status = store
         .conditional_status
         .filter(|_| headers.contains_key("if-none-match"));
@@ -86,7 +87,7 @@ impl Mock {
     }
 
     fn assert_signed_with(&self, key: &str, token: &str) {
-        let headers = &self.store.lock().unwrap().last_headers;
+        let headers = &self.store.lock().last_headers;
         let authorization = headers["authorization"].to_str().unwrap();
         assert!(authorization.contains(&format!("Credential={key}/")), "{authorization}");
         assert_eq!(headers["x-amz-security-token"], token);
@@ -145,7 +146,7 @@ async fn a_store_that_lacks_features_is_rejected_with_their_names() {
         (None, "overwrote an existing object"),
         (Some(StatusCode::NOT_IMPLEMENTED), "501"),
     ] {
-        mock.store.lock().unwrap().conditional_status = status;
+        mock.store.lock().conditional_status = status;
         let error = target.adopt(user(&cluster_key, "7")).await.unwrap_err().to_string();
         for expected in [
             "does not support conditional writes",
@@ -155,6 +156,6 @@ async fn a_store_that_lacks_features_is_rejected_with_their_names() {
             assert!(error.contains(expected), "{error}");
         }
     }
-    let objects = &mock.store.lock().unwrap().objects;
+    let objects = &mock.store.lock().objects;
     assert!(objects.keys().all(|name| name.contains("target.check-")), "{objects:?}");
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command as Process, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -14,6 +14,7 @@ use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::propose_response::Outcome as Proposed;
 use conclave_proto::consensus::{ProposeRequest, ProposeResponse};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -71,7 +72,7 @@ impl Node {
 
     /// Sends a command to the node and blocks until it responds.
     pub(crate) fn send_command(&self, command: &str) -> anyhow::Result<Value> {
-        let mut pipes = self.pipes.lock().expect("the pipe lock is not poisoned");
+        let mut pipes = self.pipes.lock();
         writeln!(pipes.0, "{command}")?;
         pipes.0.flush()?;
         let mut response = String::new();
@@ -228,7 +229,7 @@ impl Cluster {
 
     pub(crate) fn stop(self) {
         for node in self.nodes.values() {
-            let mut pipes = node.pipes.lock().expect("the pipe lock is not poisoned");
+            let mut pipes = node.pipes.lock();
             // The node may have exited already.
             let _already_gone = writeln!(pipes.0, "stop").and_then(|()| pipes.0.flush());
         }

@@ -11,11 +11,12 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use conclave_wal::{Disk, Options};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::timings::DurationStats;
@@ -116,11 +117,11 @@ impl LogStore {
     }
 
     fn read<T>(&self, reader: impl FnOnce(&Cache) -> T) -> T {
-        reader(&self.cache.read().unwrap_or_else(PoisonError::into_inner))
+        reader(&self.cache.read())
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Cache) -> T) -> T {
-        change(&mut self.cache.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.cache.write())
     }
 
     async fn enqueue(&self, write: Write) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! Pipelined appends to one member: a stream of requests, and a stream of responses in the same order.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_proto::consensus::AppendRequest;
@@ -13,6 +13,7 @@ use openraft::OptionalSend;
 use openraft::errors::{RPCError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tonic::transport::Channel;
 
@@ -100,7 +101,7 @@ struct InFlight(Arc<Mutex<VecDeque<Instant>>>);
 
 impl InFlight {
     fn lock(&self) -> MutexGuard<'_, VecDeque<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

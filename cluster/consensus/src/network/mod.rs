@@ -9,7 +9,7 @@ pub(crate) mod purged;
 mod snapshot;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_net::PeerConnector;
@@ -25,6 +25,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
@@ -69,7 +70,7 @@ impl ChannelCache {
 
     /// Returns the cached channel, creating it if necessary. `address` is `host:port`.
     pub(crate) fn get(&self, node: u64, address: &str, class: TrafficClass) -> Result<Channel, conclave_net::NetError> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         let key = (node, address.to_owned(), class);
         if let Some(channel) = cache.get(&key) {
             return Ok(channel.clone());

@@ -7,12 +7,13 @@
 use std::cell::Cell;
 use std::future::Future;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{AsyncRuntime, OptionalSend, OptionalSync, TokioRuntime};
+use parking_lot::{RwLock, RwLockReadGuard};
 use rand_core_next::SeedableRng;
 use rand_core_next::rngs::SmallRng;
 
@@ -127,7 +128,7 @@ impl<T> Deref for OrderedRef<'_, T> {
 
 impl<T> Shared<T> {
     fn read(&self) -> OrderedRef<'_, T> {
-        OrderedRef(self.value.read().unwrap_or_else(PoisonError::into_inner))
+        OrderedRef(self.value.read())
     }
 }
 
@@ -196,7 +197,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for OrderedSen
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        let modified = modify(&mut self.0.value.write().unwrap_or_else(PoisonError::into_inner));
+        let modified = modify(&mut self.0.value.write());
         if modified {
             self.0.version.fetch_add(1, Ordering::SeqCst);
             self.0.changed.notify_waiters();

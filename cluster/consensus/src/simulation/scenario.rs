@@ -2,12 +2,13 @@
 //! results.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, Command, JoinToken, NodeId, NodePorts, Proposal, Response, TokenId};
 use openraft::BasicNode;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::linearizability::{Action, OPERATIONS_MAX, Operation, is_linearizable};
@@ -46,7 +47,7 @@ struct SharedHistory(Arc<Mutex<History>>);
 
 impl SharedHistory {
     fn with<T>(&self, change: impl FnOnce(&mut History) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock())
     }
 
     fn begin(&self) -> u64 {

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use conclave_cluster_state::{Command, NodePorts};
@@ -18,6 +18,7 @@ use conclave_consensus::{
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
 use conclave_runtime::Tasks;
 use nix::sched::{CloneFlags, unshare};
+use parking_lot::{Mutex, MutexGuard};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 8300;
@@ -217,7 +218,7 @@ struct Group {
 impl Group {
     fn of_three() -> Self {
         // The lock is poisoned if the other test failed, which does not affect this test.
-        let lock = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = TEST_LOCK.lock();
         conclave_net::install_crypto_provider();
         let (switch, dir) = (Switch::new(), tempfile::tempdir().unwrap());
         let mut members = vec![bootstrap_member(&switch, dir.path())];

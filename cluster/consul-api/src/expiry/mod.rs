@@ -9,7 +9,7 @@ mod renew;
 mod timers;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::consul::{CheckStatus, ConsulCommand, ConsulState};
@@ -17,6 +17,7 @@ use conclave_cluster_state::{ClusterState, Command};
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_runtime::{Shutdown, progress};
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 pub(crate) use renew::{Renewer, router};
@@ -55,7 +56,7 @@ impl ExpiryManager {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<LeaderTimers>> {
-        self.leader_timers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leader_timers.lock()
     }
 
     fn now(&self) -> MonotonicTime {

@@ -6,11 +6,12 @@
 
 mod topics;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::consul::ConsulState;
 use conclave_runtime::Shutdown;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 pub(crate) use topics::Topic;
@@ -31,7 +32,7 @@ pub(crate) struct Waiter {
 
 impl WatchHub {
     fn lock(&self) -> MutexGuard<'_, Topics> {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
+        self.topics.lock()
     }
 
     /// Subscribes to `topic`. Every later change wakes the waiter, so the caller must read the state after this call.

@@ -13,12 +13,13 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_cluster_state::files::ContentHash;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::FileSyncError;
@@ -129,7 +130,7 @@ impl ChunkStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ContentHash, IndexEntry>> {
-        self.inner.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.index.lock()
     }
 
     pub(crate) fn path(&self, hash: ContentHash) -> PathBuf {

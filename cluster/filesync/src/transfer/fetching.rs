@@ -1,10 +1,11 @@
 //! Fetches chunks in the background by sending the requests that [`FetchScheduler`] schedules.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::files::ContentHash;
 use conclave_runtime::{Shutdown, Tasks};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -76,12 +77,12 @@ impl BackgroundFetcher {
 
     /// Returns the number of chunks still to fetch and their total size, as far as it is known.
     pub(crate) fn backlog(&self) -> (usize, u64) {
-        *self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.backlog.lock()
     }
 
     /// Returns the error that currently prevents storing fetched chunks, if any.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.failure.lock().clone()
     }
 }
 
@@ -114,7 +115,7 @@ async fn run(
         let mut requests = scheduler.step(now, FetchEvent::Peers(driver.peers.alive()));
         requests.extend(scheduler.step(now, input));
         let remaining = scheduler.backlog();
-        let before = std::mem::replace(&mut *backlog.lock().unwrap_or_else(PoisonError::into_inner), remaining);
+        let before = std::mem::replace(&mut *backlog.lock(), remaining);
         if before.0 > 0 && remaining.0 == 0 {
             // A task that waits for the last chunk was notified when it arrived, but may have read the backlog before
             // this update.
@@ -176,7 +177,7 @@ impl Driver {
 
     /// Sets or clears the error that prevents storing chunks.
     fn set_failure(&self, reason: Option<String>) {
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *self.failure.lock() = reason;
     }
 
     async fn store_chunks(&self, chunks: Vec<crate::chunk::Chunk>) -> bool {

@@ -1,8 +1,8 @@
 //! The gRPC client for chunk transfers to and from the other nodes.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
@@ -13,6 +13,7 @@ use conclave_proto::files::contents_client::ContentsClient;
 use conclave_proto::files::{FetchRequest, MissingRequest};
 use conclave_runtime::FailureTimeout;
 use futures::stream;
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use super::{MESSAGE_BYTES_MAX, hash_from_proto, hash_to_proto, messages};
@@ -101,7 +102,7 @@ impl Peers {
         let state = self.consensus.state().borrow().clone();
         let record = state.nodes().get(&node).ok_or("the node has left the cluster")?;
         let key = (node, record.address.clone(), record.ports.files, class);
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         channels.retain(|(id, ..), _| state.nodes().contains_key(id));
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),

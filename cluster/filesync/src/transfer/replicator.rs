@@ -1,12 +1,13 @@
 //! Replicates the chunks of a write to this node's disk and to enough peers to form a majority.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 use conclave_runtime::{TaskHandle, Tasks};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -103,7 +104,7 @@ impl ChunkReplicator {
                 let transfer = transfer.await;
                 if let Err(reason) = &transfer {
                     tracing::debug!(%node, reason, "failed to send chunks to a peer");
-                    let mut last_error = last_error.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut last_error = last_error.lock();
                     *last_error = format!("node {node}: {reason}");
                 }
                 transfer.map(|()| node)
@@ -150,7 +151,7 @@ impl ChunkReplicator {
                 Some(Ok(Ok(node))) if complete.contains(&node) => stored += 1,
                 Some(_) => {}
                 None => {
-                    let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                    let last_error = self.last_error.lock().clone();
                     let majority = self.majority;
                     return Err(FileSyncError::TooFewCopies {
                         stored,

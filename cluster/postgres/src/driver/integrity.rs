@@ -3,13 +3,14 @@
 //! A scheduled scan finds damage in pages that nobody reads, and the server's own counter reveals it in all others.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::settings::DATABASE_REBUILD;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_runtime::{Shutdown, allow_blocking, clock, progress};
 use conclave_status::details::{ChecksumDetails, Role};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -116,7 +117,7 @@ impl Integrity {
     }
 
     fn store(&self) -> Result<(), DatabaseError> {
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.stored.lock();
         let record = self.record.borrow().clone();
         let write = || conclave_runtime::durable::write(&self.file, &serde_json::to_vec(&record)?, 0o644);
         write().map_err(DatabaseError::file("write", &self.file))?;

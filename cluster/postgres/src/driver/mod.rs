@@ -26,7 +26,7 @@ mod timelines;
 mod upgrade;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, TryLockError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::database::{ChangeKind, DatabaseState};
@@ -36,6 +36,7 @@ use conclave_runtime::process::StartMonitor;
 use conclave_runtime::{Tasks, WaitTimer};
 use conclave_status::details::ManagedPostgres;
 use conclave_types::Credential;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -185,23 +186,16 @@ impl Driver {
             return Ok(());
         }
         // The coordinator repeats a command until it takes effect, so waiting here would only accumulate threads.
-        let file = match self.shared.promise_file.try_lock() {
-            Ok(file) => file,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return Err(DatabaseError::Timeout("writing the previous command")),
+        let Some(file) = self.shared.promise_file.try_lock() else {
+            return Err(DatabaseError::Timeout("writing the previous command"));
         };
-        let mut next = self
-            .shared
-            .promise
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let mut next = self.shared.promise.lock().clone();
         if !next.accept(command) {
             return Ok(());
         }
         file.write(&next)?;
         tracing::info!(?command, "accepted a database command");
-        let mut promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut promise = self.shared.promise.lock();
         *promise = next;
         // The gates must close before the response is sent, so that no traffic from an older epoch passes after it.
         let goal = promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me);
@@ -370,7 +364,7 @@ impl Shared {
 
     fn goal(&self) -> (Goal, u64) {
         let database_state = self.database_state();
-        let promise = self.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        let promise = self.promise.lock();
         let goal = promise.goal(database_state.replication_config.as_ref(), self.me);
         let stale = !*self.confirmed.borrow()
             && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });

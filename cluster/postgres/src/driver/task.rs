@@ -2,7 +2,7 @@
 //! repeats.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
@@ -360,7 +360,7 @@ impl DriverTask {
     /// goal takes the lock that is held here before it closes the gates.
     fn open_gate(&self, epoch: u64, open: impl FnOnce(&mut Gates)) {
         let database = self.shared.database_state();
-        let promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        let promise = self.shared.promise.lock();
         let goal = promise.goal(database.replication_config.as_ref(), self.shared.me);
         let is_still_primary = match goal {
             Goal::Primary { epoch: goal_epoch, .. } | Goal::Promote { epoch: goal_epoch, .. } => goal_epoch == epoch,
@@ -377,7 +377,7 @@ impl DriverTask {
 
     /// Opens the gate to the upstream, unless a command has changed the goal in the meantime.
     fn open_upstream(&self, goal: &Goal, promised_epoch: u64) {
-        let promise = self.shared.promise.lock().unwrap_or_else(PoisonError::into_inner);
+        let promise = self.shared.promise.lock();
         if promise.epoch == promised_epoch
             && promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me) == *goal
         {

@@ -1,9 +1,9 @@
 //! Forwards bytes between a client and a server, and can close the connection between two transactions.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use conclave_runtime::Shutdown;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
 use tokio::sync::{Notify, watch};
 
@@ -147,7 +147,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let protocol = Mutex::new(protocol);
-    let protocol = || protocol.lock().unwrap_or_else(PoisonError::into_inner);
+    let protocol = || protocol.lock();
     let response_delivered = Notify::new();
     let (from_client, to_client) = tokio::io::split(client);
     let (from_server, to_server) = tokio::io::split(server);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -17,6 +17,7 @@ use conclave_consensus::Consensus;
 use conclave_net::{HttpsClient, InvalidWebhook, NetError, WebhookFailure, WebhookMessage, WebhookReceiver};
 use conclave_runtime::Backoff;
 use conclave_types::{Credential, WebhookFormat};
+use parking_lot::Mutex;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
@@ -47,7 +48,7 @@ pub struct WebhookStatus(Arc<Mutex<BTreeMap<usize, String>>>);
 impl WebhookStatus {
     /// Describes the failing webhooks. The status is public, so it omits their URLs, which often contain a token.
     pub fn cause(&self) -> Option<String> {
-        let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = self.0.lock();
         let texts: Vec<_> = failures
             .iter()
             .map(|(index, why)| format!("status_api.webhooks[{index}]: {why}"))
@@ -56,7 +57,7 @@ impl WebhookStatus {
     }
 
     fn set(&self, index: usize, failure: Option<String>) {
-        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.0.lock();
         match failure {
             Some(failure) => failures.insert(index, failure),
             None => failures.remove(&index),

@@ -37,7 +37,8 @@ fn configuration_reference_is_up_to_date() {
     let schema = settings.into_generator().into_root_schema_for::<NodeConfig>();
     let mut table = String::new();
     describe(schema.as_value(), "", &mut table);
-    let path = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../../docs/reference/configuration.md");
+    let path =
+        PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../../docs/reference/configuration.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (introduction, stored) = page.split_once(HEADER).unwrap();
     if std::env::var_os("CONCLAVE_WRITE").is_some() {

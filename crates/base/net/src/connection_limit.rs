@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_runtime::process::open_file_limit;
+use parking_lot::Mutex;
 
 const MAX_CONNECTIONS: u64 = 4096;
 /// A limiter allows one connection per this many file descriptors. The rest are left for other listeners and for the
@@ -54,7 +55,7 @@ impl ConnectionLimiter {
     /// Acquires a permit for a connection from `from`, or returns `None` if a limit has been reached.
     pub(crate) fn try_acquire(&self, from: IpAddr) -> Option<ConnectionPermit> {
         let client = client_key(from);
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock();
         let client_count = usage.by_client.get(&client).copied().unwrap_or_default();
         if usage.total >= self.max_connections || client_count >= self.max_connections.div_ceil(ADDRESSES_TO_EXHAUST) {
             if usage
@@ -76,7 +77,7 @@ impl ConnectionLimiter {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut usage = self.limiter.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.limiter.usage.lock();
         usage.total -= 1;
         if let Some(client_count) = usage.by_client.get_mut(&self.client) {
             *client_count -= 1;
@@ -114,6 +115,6 @@ mod tests {
         permits.remove(0);
         assert!(take("10.0.0.1").is_some(), "a released permit can be acquired again");
         permits.clear();
-        assert!(limiter.usage.lock().unwrap().by_client.is_empty());
+        assert!(limiter.usage.lock().by_client.is_empty());
     }
 }

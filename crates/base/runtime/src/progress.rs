@@ -6,9 +6,10 @@
 
 use std::fmt::Display;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::FailureTimeout;
@@ -57,7 +58,7 @@ struct State {
 
 impl Tracker {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn progress(&self) -> TaskProgress {
@@ -119,7 +120,7 @@ impl Registry {
     }
 
     fn trackers(&self) -> MutexGuard<'_, Vec<Arc<Tracker>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

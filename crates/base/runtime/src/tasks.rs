@@ -1,9 +1,10 @@
 //! Task ownership: a component holds a [`Tasks`], spawns through it, and stops it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
@@ -225,8 +226,8 @@ impl Tasks {
 }
 
 impl Inner {
-    fn lock_running(&self) -> std::sync::MutexGuard<'_, Vec<(u64, &'static str)>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_running(&self) -> parking_lot::MutexGuard<'_, Vec<(u64, &'static str)>> {
+        self.running.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! Measures how long a probe waits, including a wait that has not ended.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// How long a finished wait is remembered.
@@ -24,7 +25,7 @@ struct Waits {
 
 impl WaitTimer {
     fn waits(&self) -> MutexGuard<'_, Waits> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Starts a wait unless one is in progress, or ends it.

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_agent_protocol::ClusterEndpoints;
@@ -10,6 +10,7 @@ use conclave_messaging::{AgentRoute, Broker, BrokerAddress, BrokerCredentials, P
 use conclave_runtime::{Tasks, progress};
 use conclave_secrets::Secrets;
 use conclave_store::{AgentRow, Store};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, watch};
 use uuid::Uuid;
@@ -104,7 +105,7 @@ impl AgentManager {
     }
 
     pub(crate) fn routes(&self) -> MutexGuard<'_, HashMap<String, AgentRoute>> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.routes.lock()
     }
 
     /// Returns the route to the agent with this queue, if it is connected to a broker.

@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use conclave_operations::{OperationCall, OperationError};
 use conclave_plugins::PackageSource;
 use conclave_types::{Credential, Wagon};
 use conclave_worker::{ManagerClient, ManagerError, ManagerRequest};
+use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::os::unix::process::CommandExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_agent_protocol::{ClusterEndpoints, Heartbeat, HeartbeatResponse};
@@ -18,6 +18,7 @@ use conclave_runtime::process::Process;
 use conclave_runtime::{Backoff, Tasks};
 use conclave_worker::{ManagerClient, ManagerRequest};
 use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, Semaphore, watch};
 use uuid::Uuid;
@@ -64,7 +65,7 @@ pub(crate) struct Agent {
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Runs the agent until it receives SIGTERM or a task stops, restarts or removes it.

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// Serializes work that has the same key. Keys that are no longer in use are removed.
@@ -23,7 +24,7 @@ impl<K: Hash + Eq> KeyedLock<K> {
     }
 
     fn mutex(&self, key: K) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         if let Some(mutex) = locks.get(&key).and_then(Weak::upgrade) {
             return mutex;
         }

@@ -1,8 +1,9 @@
 //! A pool of slots in which one tenant can take only its share.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 /// Limits concurrent work in total and for each tenant.
@@ -40,7 +41,7 @@ impl TenantPool {
     }
 
     fn share_of(&self, tenant: &str) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         shares.retain(|_, share| Arc::strong_count(share) > 1);
         let create = || Arc::new(Semaphore::new(self.share));
         Arc::clone(shares.entry(tenant.to_owned()).or_insert_with(create))

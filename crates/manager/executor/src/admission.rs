@@ -3,9 +3,10 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use conclave_types::ExecutionId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// Fair queue of waiting and running operations, keyed by tenant `T` and execution `K`. It does no I/O: `W` is the
@@ -132,7 +133,7 @@ impl Admission {
     }
 
     fn lock(&self) -> MutexGuard<'_, OperationQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn admit(&self) {

@@ -1,7 +1,7 @@
 //! The executor's handle, options and shared state.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use conclave_events::EventSink;
 use conclave_secrets::Secrets;
@@ -10,6 +10,7 @@ use conclave_store::Store;
 use conclave_types::ExecutionId;
 use conclave_worker::ManagementWorker;
 use conclave_workflow::Settings;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::admission::Admission;
@@ -130,12 +131,12 @@ impl Executor {
         &self.inner.options.store
     }
 
-    pub(crate) fn lock_running(&self) -> std::sync::MutexGuard<'_, HashMap<ExecutionId, Arc<Notify>>> {
-        self.inner.running.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock_running(&self) -> parking_lot::MutexGuard<'_, HashMap<ExecutionId, Arc<Notify>>> {
+        self.inner.running.lock()
     }
 
-    pub(crate) fn lock_recorders(&self) -> std::sync::MutexGuard<'_, HashMap<ExecutionId, WorkflowRecorder>> {
-        self.inner.recorders.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock_recorders(&self) -> parking_lot::MutexGuard<'_, HashMap<ExecutionId, WorkflowRecorder>> {
+        self.inner.recorders.lock()
     }
 
     /// Returns the recorder of an execution if this manager runs it as a plugin workflow.

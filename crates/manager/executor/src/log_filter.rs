@@ -1,13 +1,13 @@
 //! Prepares the log lines of operations for storage: masks secrets and rate-limits each tenant's log volume.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use conclave_events::LineFilter;
 use conclave_secrets::Secrets;
 use conclave_store::{Store, StoreError};
 use conclave_types::{EventKind, EventRecord};
+use parking_lot::Mutex;
 
 use crate::secret_mask::SecretMask;
 
@@ -132,10 +132,7 @@ impl LineFilter for LogFilter {
                 }
             }
         }
-        let (mut buckets, now) = (
-            self.buckets.lock().unwrap_or_else(PoisonError::into_inner),
-            Instant::now(),
-        );
+        let (mut buckets, now) = (self.buckets.lock(), Instant::now());
         lines.retain_mut(|line| {
             let Some((tenant, mask)) = contexts.get(&line.execution_id) else {
                 return false;

@@ -1,6 +1,6 @@
 //! Finds and claims executions to run.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_auth::{new_secret, secret_hash};
@@ -8,6 +8,7 @@ use conclave_runtime::{Backoff, Shutdown, Tasks, progress};
 use conclave_store::{StoreError, StoreNotification};
 use conclave_worker::WorkerTask;
 use futures::StreamExt;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::Instrument;
 

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use conclave_blueprint::functions::EvaluationContext;
 use conclave_executor::{DeploymentData, Section};
@@ -16,6 +16,7 @@ use conclave_testkit::TestDatabase;
 use conclave_testkit::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
 use imbl::OrdMap;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -28,7 +29,7 @@ struct Keys(Mutex<OrdMap<String, Value>>);
 #[async_trait::async_trait]
 impl SettingsStore for Keys {
     fn local(&self) -> OrdMap<String, Value> {
-        self.0.lock().unwrap().clone()
+        self.0.lock().clone()
     }
 
     async fn latest(&self) -> Result<OrdMap<String, Value>, SecretError> {
@@ -36,7 +37,7 @@ impl SettingsStore for Keys {
     }
 
     async fn put(&self, name: String, value: Value) -> Result<(), SecretError> {
-        self.0.lock().unwrap().insert(name, value);
+        self.0.lock().insert(name, value);
         Ok(())
     }
 }

@@ -7,14 +7,15 @@
 //! deduplicate.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use conclave_runtime::{Backoff, Shutdown, Tasks};
 use futures::future::join_all;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::{Channel, Confirmation};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use crate::access::{BrokerAddress, BrokerCredentials};
@@ -167,7 +168,7 @@ impl Publisher {
 
 impl Inner {
     fn lock_links(&self) -> MutexGuard<'_, BTreeMap<BrokerAddress, Arc<BrokerLink>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.links.lock()
     }
 
     fn usable_link(&self, address: &BrokerAddress) -> Option<Arc<BrokerLink>> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use conclave_executor::Executor;
 use conclave_messaging::{BrokerAddress, BrokerCredentials};
@@ -12,6 +12,7 @@ use conclave_runtime::process::StartMonitor;
 use conclave_runtime::{Tasks, progress};
 use conclave_status::details::MetricsDetails;
 use conclave_store::Store;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::influx::{Influx, MetricsError, ResponseFormat};
@@ -87,7 +88,7 @@ pub struct Metrics {
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl Metrics {

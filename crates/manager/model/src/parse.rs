@@ -6,8 +6,8 @@
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
 use serde::de::DeserializeOwned;
@@ -40,11 +40,11 @@ pub enum Strictness {
 pub fn schema_of<T: JsonSchema + 'static>() -> &'static Value {
     static SCHEMAS: RwLock<BTreeMap<TypeId, &'static Value>> = RwLock::new(BTreeMap::new());
     let id = TypeId::of::<T>();
-    let cached = SCHEMAS.read().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
+    let cached = SCHEMAS.read().get(&id).copied();
     cached.unwrap_or_else(|| {
         let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
         let schema = settings.into_generator().into_root_schema_for::<T>().to_value();
-        let mut schemas = SCHEMAS.write().unwrap_or_else(PoisonError::into_inner);
+        let mut schemas = SCHEMAS.write();
         schemas.entry(id).or_insert_with(|| Box::leak(Box::new(schema)))
     })
 }

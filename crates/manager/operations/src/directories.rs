@@ -12,10 +12,11 @@ use std::fs::Permissions;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use conclave_runtime::account::Account;
 use conclave_runtime::remove_tree;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::call::OperationContext;
 use crate::sandbox::TenantAccounts;
@@ -239,7 +240,7 @@ impl Directories {
     }
 
     fn lock(&self) -> MutexGuard<'_, ()> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock.lock()
     }
 
     fn number_file(&self, name: &DirectoryName) -> PathBuf {

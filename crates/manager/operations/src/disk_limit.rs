@@ -3,8 +3,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::directories::Area;
 use crate::outcome::OperationError;
@@ -77,7 +79,7 @@ impl DiskLimit {
             return Ok(None);
         }
         let measurement = {
-            let mut all = self.measurements.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.measurements.lock();
             Arc::clone(all.entry(tenant.to_owned()).or_default())
         };
         let mut measurement = measurement.lock().await;

@@ -1,11 +1,12 @@
 //! Suspends and resumes the processes of operations.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_runtime::process::{self, Process};
 use nix::sys::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::sandbox::{signal_group, with_signal_rights};
 
@@ -42,7 +43,7 @@ impl OperationProcesses {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

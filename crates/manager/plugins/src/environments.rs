@@ -5,7 +5,7 @@ mod validation;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_blueprint::compare_versions;
@@ -17,6 +17,7 @@ use conclave_runtime::{Tasks, progress};
 use conclave_types::Wagon;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 use uuid::Uuid;
@@ -368,8 +369,8 @@ impl Inner {
         found.ok_or_else(|| recoverable("the uploaded plugins changed during the installation"))
     }
 
-    fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> std::sync::MutexGuard<'a, T> {
-        mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> parking_lot::MutexGuard<'a, T> {
+        mutex.lock()
     }
 
     /// Returns the interpreter of an environment, and builds the environment if it is missing or invalid. Concurrent

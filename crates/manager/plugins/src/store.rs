@@ -8,11 +8,12 @@
 use std::collections::HashSet;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use conclave_runtime::durable::{self, Durability, FileOptions};
 use conclave_runtime::remove_tree;
 use conclave_types::Wagon;
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::interpreter_selection::Version;
@@ -307,8 +308,8 @@ impl EnvironmentStore {
         }
     }
 
-    fn lock_in_progress(&self) -> std::sync::MutexGuard<'_, HashSet<String>> {
-        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_in_progress(&self) -> parking_lot::MutexGuard<'_, HashSet<String>> {
+        self.in_progress.lock()
     }
 }
 

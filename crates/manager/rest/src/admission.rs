@@ -2,10 +2,11 @@
 //! overloaded node responds with 503 before it reads the request body.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use conclave_services::{Error, Result};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent requests per user and route.
@@ -47,14 +48,14 @@ impl Admission {
     }
 
     fn write_queue(&self, writer: Writer) -> Arc<Semaphore> {
-        let mut queues = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.writers.lock();
         queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         let create = || Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES));
         Arc::clone(queues.entry(writer).or_insert_with(create))
     }
 
     fn queue(&self, user: i32, path: &'static str) -> Result<Arc<Semaphore>> {
-        let mut queues = self.expensive.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.expensive.lock();
         queues.retain(|_, queue| queue.strong_count() > 0);
         let total: usize = queues.values().map(Weak::strong_count).sum();
         let user_queues = queues.iter().filter(|((other, _), _)| *other == user);

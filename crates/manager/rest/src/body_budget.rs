@@ -3,13 +3,13 @@
 //! Parsed JSON can take 70 times as much memory as its text, so a body is charged for its values as well as its bytes.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use conclave_services::{Error, Result};
 use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The memory that one parsed JSON value takes, with the copies that handlers make.
 const BYTES_PER_VALUE: usize = 160;
@@ -85,7 +85,7 @@ impl BodyBudget {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Payer, usize>> {
-        self.charged.lock().unwrap_or_else(PoisonError::into_inner)
+        self.charged.lock()
     }
 }
 

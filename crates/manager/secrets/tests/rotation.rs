@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::settings::SECRETS_ROTATION;
@@ -12,6 +12,7 @@ use conclave_store::{EncryptedValueKind, EncryptedValueLocation, NewSecret, Stor
 use conclave_testkit::TestDatabase;
 use conclave_testkit::proofs;
 use imbl::OrdMap;
+use parking_lot::Mutex;
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -31,21 +32,21 @@ struct Node {
 #[async_trait::async_trait]
 impl SettingsStore for Node {
     fn local(&self) -> OrdMap<String, Value> {
-        self.local.lock().unwrap().clone()
+        self.local.lock().clone()
     }
 
     async fn latest(&self) -> Result<OrdMap<String, Value>, SecretError> {
-        let latest = self.cluster.0.lock().unwrap().clone();
-        *self.local.lock().unwrap() = latest.clone();
+        let latest = self.cluster.0.lock().clone();
+        *self.local.lock() = latest.clone();
         Ok(latest)
     }
 
     async fn put(&self, name: String, value: Value) -> Result<(), SecretError> {
-        let mut remaining_puts = self.remaining_puts.lock().unwrap();
+        let mut remaining_puts = self.remaining_puts.lock();
         *remaining_puts = remaining_puts
             .checked_sub(1)
             .ok_or_else(|| SecretError::Unavailable("cut off".into()))?;
-        self.cluster.0.lock().unwrap().insert(name, value);
+        self.cluster.0.lock().insert(name, value);
         Ok(())
     }
 }
@@ -82,15 +83,11 @@ impl Fixture {
 
     fn request_rotation(&self) {
         let request_id = Value::String(Uuid::new_v4().to_string());
-        self.cluster
-            .0
-            .lock()
-            .unwrap()
-            .insert(SECRETS_ROTATION.key().into(), request_id);
+        self.cluster.0.lock().insert(SECRETS_ROTATION.key().into(), request_id);
     }
 
     fn keys(&self) -> usize {
-        let settings = self.cluster.0.lock().unwrap();
+        let settings = self.cluster.0.lock();
         settings.keys().filter(|name| name.starts_with("secrets.key.")).count()
     }
 }

@@ -1,7 +1,7 @@
 //! Uploads the plugins that a blueprint imports from the operator's catalog (docs/applications/plugins.md#the-catalog).
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_auth::Permission;
@@ -11,6 +11,7 @@ use conclave_net::EgressFilter;
 use conclave_operations::{DownloadLimits, download};
 use conclave_plugins::UploadJob;
 use conclave_store::request_transaction;
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::isolated::in_parser_slot;
@@ -56,17 +57,14 @@ impl MissingPlugins {
             .entries_of(package)
             .filter(|entry| accepted.contains(&entry.version));
         let newest = suitable.max_by(|entry, other| compare_versions(&entry.version, &other.version));
-        self.matches
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(newest.cloned());
+        self.matches.lock().push(newest.cloned());
     }
 }
 
 impl Session {
     /// Takes one step toward providing the missing plugins. Returns whether the blueprint should be parsed again.
     pub(crate) async fn consult_catalog(&self, missing: &mut MissingPlugins) -> Result<bool> {
-        let matches = std::mem::take(&mut *missing.matches.lock().unwrap_or_else(PoisonError::into_inner));
+        let matches = std::mem::take(&mut *missing.matches.lock());
         let Some(url) = self.uploads.plugin_catalog.as_deref().filter(|_| !matches.is_empty()) else {
             return Ok(false);
         };

@@ -1,11 +1,11 @@
 //! Request coalescing (single-flight) for database queries that several callers make concurrently.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::StoreError;
 
@@ -112,7 +112,7 @@ impl<T: Clone + Send + Sync + 'static> Coalescer<T> {
 
 impl<T: Clone> Coalescer<T> {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, InFlight<T>>> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock()
     }
 }
 

@@ -5,12 +5,13 @@
 //! in another task takes part only through [`inherit`].
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use conclave_runtime::FailureTimeout;
 use deadpool_postgres::Object;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 use crate::StoreError;
 use crate::connection::send_without_waiting;
@@ -102,7 +103,7 @@ impl RequestTransaction {
 
     /// Rolls back unless the transaction has committed, releases the connection, and runs the callbacks.
     async fn finish(mut self, outcome: Outcome) {
-        let callbacks = std::mem::take(self.callbacks.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let callbacks = std::mem::take(self.callbacks.get_mut());
         self.roll_back().await;
         for callback in callbacks {
             callback(outcome).await;
@@ -180,7 +181,7 @@ where
     let Some(transaction) = RequestTransaction::current() else {
         return callback(Outcome::Committed).await;
     };
-    let mut callbacks = transaction.callbacks.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut callbacks = transaction.callbacks.lock();
     callbacks.push(callback);
 }
 

@@ -7,7 +7,6 @@ use std::fs::{self, Permissions};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -17,6 +16,7 @@ use conclave_trees::{
     Change, Checkout, Commit, CommitReport, Conflicts, Head, ObjectReader, ObjectStore, ObjectWriter, Pauser, Proposal,
     Purpose, Quota, QuotaExceeded, Repository, Result, Tree, WorkingCopy, WorkingCopyOptions, mark_reachable,
 };
+use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng};
 
 #[derive(Clone, Copy, PartialEq)]
@@ -95,7 +95,7 @@ struct WriterLock(Mutex<()>);
 
 impl Pauser for WriterLock {
     fn while_paused(&self, work: &mut dyn FnMut() -> Result<()>) -> Result<()> {
-        let _paused = self.0.lock().unwrap();
+        let _paused = self.0.lock();
         work()
     }
 }
@@ -380,7 +380,7 @@ fn a_checkpoint_is_a_state_that_existed_at_one_instant() {
                 .take_while(|_| !is_done.load(Ordering::Relaxed))
             {
                 std::thread::sleep(std::time::Duration::from_micros(200));
-                let _running = lock.0.lock().unwrap();
+                let _running = lock.0.lock();
                 fs::write(directory.join("local.log"), (step / names.len()).to_string()).unwrap();
                 fs::rename(directory.join("local.log"), directory.join(name)).unwrap();
             }

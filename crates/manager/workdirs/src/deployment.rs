@@ -1,11 +1,12 @@
 //! The checkout of one deployment, and the sessions in which operations use it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use conclave_filesync::{FileSyncError, parse_path, run_blocking};
 use conclave_operations::{Area, DirectoryName};
 use conclave_trees::{Checkout, CommitReport, Purpose};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::checkpoints::CheckpointSchedule;
@@ -208,7 +209,7 @@ impl Deployment {
     }
 
     fn writers(&self) -> MutexGuard<'_, Vec<Arc<StoredDirectories>>> {
-        self.writers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writers.lock()
     }
 
     /// Runs `work` on a blocking thread. It completes even if the caller is dropped.

@@ -2,12 +2,13 @@
 //! the operation, and not while the directories are being pulled.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_events::EventSink;
 use conclave_runtime::progress;
 use conclave_store::{Store, StoreError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Attempts that finish sooner never renew their lease.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(1500);
@@ -64,7 +65,7 @@ impl LeaseRenewal {
 
     pub(crate) fn is_current(&self) -> bool {
         let limit = 2 * RENEWAL_INTERVAL * conclave_runtime::timeout_scale();
-        let renewed_at = *self.renewed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let renewed_at = *self.renewed_at.lock();
         renewed_at.is_some_and(|time| time.elapsed() < limit)
     }
 
@@ -90,7 +91,7 @@ impl LeaseRenewal {
         if !due.is_empty() {
             store.leases_renew(&due).await?;
         }
-        *self.renewed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.renewed_at.lock() = Some(Instant::now());
         for token_hash in abandoned {
             store.directory_release(&token_hash).await?;
             self.lock().remove(&token_hash);
@@ -99,6 +100,6 @@ impl LeaseRenewal {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, LeaseState>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 }

@@ -2,8 +2,10 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Shares one value per key among concurrent users. Unlike a cache, it never evicts a value that is in use.
 pub(crate) struct Registry<K, V>(Mutex<HashMap<K, (Arc<V>, Instant)>>);
@@ -63,6 +65,6 @@ impl<K: Eq + Hash + Clone, V> Registry<K, V> {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<K, (Arc<V>, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -44,7 +44,11 @@ fn parse_table(text: &str, first: &str) -> Vec<TableRow> {
     let mut lines = text
         .lines()
         .skip_while(|line| cells(line)[0] != first || !line.starts_with('|'));
-    let headings = cells(lines.next().expect("docs/security/permissions.md must contain the table"));
+    let headings = cells(
+        lines
+            .next()
+            .expect("docs/security/permissions.md must contain the table"),
+    );
     let rows = lines.skip(1).take_while(|line| line.starts_with('|'));
     rows.map(|row| headings.iter().cloned().zip(cells(row)).collect())
         .collect()

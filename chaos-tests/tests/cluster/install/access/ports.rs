@@ -110,37 +110,38 @@ async fn ports_and_commands_reject_unauthenticated_clients() {
     for port in open_ports {
         let key = documented_ports.get(&port).map(String::as_str);
         let url = |path: &str| format!("https://{host}:{port}{path}");
-        let is_protected = match key.unwrap_or_else(|| panic!("docs/reference/configuration.md does not name port {port}")) {
-            "rest" | "internal" => status(&client, url("/api/v3.1/blueprints")).await == 401,
-            "status" => status(&client, url("/v1/kv/key")).await == 403,
-            "peer" | "gossip" | "database" | "files" => is_rejected(&foreign_identity, 1, &host, port).await,
-            "broker" => is_guest_rejected(&member, &host, port).await,
-            "database_proxy" => requires_password(&host, port).await,
-            "metrics" => {
-                status(
-                    &HttpsClient::for_external(None, true).unwrap(),
-                    format!("http://{host}:{port}/query"),
-                )
-                .await
-                    == 401
-            }
-            "logs_probe" => std::io::read_to_string(std::net::TcpStream::connect((host.as_str(), port)).unwrap())
-                .unwrap()
-                .is_empty(),
-            "redirect" => {
-                let client = HttpsClient::for_external(None, true).unwrap();
-                status(&client, format!("http://{host}:{port}/api/v3.1/blueprints")).await == 400
-            }
-            "broker_management" => status(&client, url("/api/overview")).await == 401,
-            // This port only listens on loopback, which is also the node's address in this test.
-            "broker_distribution" => test
-                .cluster
-                .node(1)
-                .address
-                .parse()
-                .is_ok_and(|ip: IpAddr| ip.is_loopback()),
-            other => panic!("add a check that ports.{other} rejects unauthenticated clients"),
-        };
+        let is_protected =
+            match key.unwrap_or_else(|| panic!("docs/reference/configuration.md does not name port {port}")) {
+                "rest" | "internal" => status(&client, url("/api/v3.1/blueprints")).await == 401,
+                "status" => status(&client, url("/v1/kv/key")).await == 403,
+                "peer" | "gossip" | "database" | "files" => is_rejected(&foreign_identity, 1, &host, port).await,
+                "broker" => is_guest_rejected(&member, &host, port).await,
+                "database_proxy" => requires_password(&host, port).await,
+                "metrics" => {
+                    status(
+                        &HttpsClient::for_external(None, true).unwrap(),
+                        format!("http://{host}:{port}/query"),
+                    )
+                    .await
+                        == 401
+                }
+                "logs_probe" => std::io::read_to_string(std::net::TcpStream::connect((host.as_str(), port)).unwrap())
+                    .unwrap()
+                    .is_empty(),
+                "redirect" => {
+                    let client = HttpsClient::for_external(None, true).unwrap();
+                    status(&client, format!("http://{host}:{port}/api/v3.1/blueprints")).await == 400
+                }
+                "broker_management" => status(&client, url("/api/overview")).await == 401,
+                // This port only listens on loopback, which is also the node's address in this test.
+                "broker_distribution" => test
+                    .cluster
+                    .node(1)
+                    .address
+                    .parse()
+                    .is_ok_and(|ip: IpAddr| ip.is_loopback()),
+                other => panic!("add a check that ports.{other} rejects unauthenticated clients"),
+            };
         assert!(is_protected, "{port}: {key:?}");
     }
 

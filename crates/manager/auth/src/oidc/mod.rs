@@ -10,7 +10,7 @@ mod tests;
 mod transport;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_model::{AuditSubject, OidcSettings, TenantName};
@@ -22,6 +22,7 @@ use conclave_store::{
     ExternalLogin, LoginRefusal, NewToken, Store, StoreError, WritableCluster, retry_on_unavailable,
 };
 use jiff::SignedDuration;
+use parking_lot::Mutex;
 
 use crate::{ApiToken, Ldap};
 pub use provider::PendingLogin;
@@ -259,7 +260,7 @@ impl Oidc {
     async fn provider(&self) -> Result<Arc<Provider>, OidcError> {
         let stored = with_retries(|| self.store.identity_provider_get(PROVIDER_NAME)).await?;
         let ciphertext = stored.ok_or(OidcError::NotConfigured)?;
-        let cached = || self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = || self.cached.lock();
         if let Some((_, provider)) = cached().as_ref().filter(|(known, _)| *known == ciphertext) {
             return Ok(Arc::clone(provider));
         }

@@ -32,21 +32,21 @@ struct Fake {
 #[async_trait::async_trait]
 impl Transport for Fake {
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, Unreachable> {
-        let status = *self.status.lock().unwrap();
+        let status = *self.status.lock();
         if status == 0 {
             std::future::pending::<()>().await;
         }
         let body = match request.uri().path() {
             "/keys" => {
                 self.key_requests.fetch_add(1, Ordering::Relaxed);
-                let point = self.key.lock().unwrap().public_key().as_ref().to_vec();
+                let point = self.key.lock().public_key().as_ref().to_vec();
                 let [x, y] = [&point[1..33], &point[33..]].map(|part| URL_SAFE_NO_PAD.encode(part));
                 json!({"keys": [{"kty": "EC", "crv": "P-256", "x": x, "y": y}]})
             }
             "/token" => {
-                json!({"access_token": "a", "token_type": "bearer", "id_token": *self.id_token.lock().unwrap()})
+                json!({"access_token": "a", "token_type": "bearer", "id_token": *self.id_token.lock()})
             }
-            "/userinfo" => self.user_info.lock().unwrap().clone(),
+            "/userinfo" => self.user_info.lock().clone(),
             _ => json!({
                 "issuer": ISSUER, "authorization_endpoint": format!("{ISSUER}/login"), "jwks_uri": format!("{ISSUER}/keys"),
                 "token_endpoint": format!("{ISSUER}/token"), "userinfo_endpoint": format!("{ISSUER}/userinfo"),
@@ -89,7 +89,7 @@ impl Flow {
 
     async fn log_in(&self, changes: Value) -> Result<Person, OidcError> {
         let sign = |text: &[u8]| {
-            let signature = self.fake.key.lock().unwrap().sign(&SystemRandom::new(), text);
+            let signature = self.fake.key.lock().sign(&SystemRandom::new(), text);
             signature.unwrap().as_ref().to_vec()
         };
         self.log_in_signed(changes, "ES256", sign).await
@@ -121,7 +121,7 @@ impl Flow {
         let parts = [json!({"alg": algorithm}), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         let signed = parts.join(".");
         let signature = URL_SAFE_NO_PAD.encode(sign(signed.as_bytes()));
-        *self.fake.id_token.lock().unwrap() = format!("{signed}.{signature}");
+        *self.fake.id_token.lock() = format!("{signed}.{signature}");
         let tokens = self.provider.exchange(&pending, "code").await?;
         self.provider.person(&pending, &tokens).await
     }
@@ -174,7 +174,7 @@ async fn every_kind_of_invalid_token_is_refused() {
 async fn a_rotated_key_is_fetched_once_and_a_foreign_key_is_refused() {
     let flow = Flow::new();
     flow.log_in(json!({})).await.unwrap();
-    *flow.fake.key.lock().unwrap() = new_key();
+    *flow.fake.key.lock() = new_key();
     flow.log_in(json!({})).await.unwrap();
     assert_eq!(flow.fake.key_requests.load(Ordering::Relaxed), 2);
     let foreign = new_key();
@@ -206,13 +206,13 @@ async fn groups_are_found_wherever_a_provider_puts_them() {
     let missing = groups(json!({"groups": null}), "groups").await.unwrap_err();
     assert!(missing.contains("no claim `groups`"), "{missing}");
 
-    *flow.fake.user_info.lock().unwrap() = json!({"sub": "42", "groups": ["okta"]});
+    *flow.fake.user_info.lock() = json!({"sub": "42", "groups": ["okta"]});
     assert_eq!(groups(json!({"groups": null}), "groups").await.unwrap(), ["okta"]);
     let overage = flow
         .log_in(json!({"groups": null, "_claim_names": {"groups": "src1"}}))
         .await;
     assert!(overage.unwrap().claims.is_omitted("groups"));
-    *flow.fake.user_info.lock().unwrap() = json!({"sub": "43", "groups": ["okta"]});
+    *flow.fake.user_info.lock() = json!({"sub": "43", "groups": ["okta"]});
     let other = flow.log_in(json!({"groups": null})).await.unwrap_err();
     assert!(other.to_string().contains("another person"), "{other}");
 }
@@ -225,7 +225,7 @@ async fn a_provider_that_fails_or_hangs_is_unavailable() {
             if is_discovered {
                 flow.provider.begin().await.unwrap();
             }
-            *flow.fake.status.lock().unwrap() = status;
+            *flow.fake.status.lock() = status;
             let result = flow.log_in(json!({})).await;
             assert!(matches!(result, Err(OidcError::Unavailable(_))), "{result:?}");
         }

@@ -11,7 +11,7 @@ mod group;
 mod runtime_properties;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use conclave_agent_manager::{AgentManagerError, TokenAccess, fill_install_tokens};
 use conclave_auth::Principal;
@@ -28,6 +28,7 @@ use conclave_types::InstallToken;
 use conclave_types::{ExecutionId, OperationId};
 use conclave_workflow::OperationTask;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 
@@ -296,7 +297,7 @@ impl DeploymentData {
         owner: Option<&'a str>,
     ) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
-            let masked = || self.masked.lock().unwrap_or_else(PoisonError::into_inner);
+            let masked = || self.masked.lock();
             if let Some(id) = self.audience.execution()
                 && !masked().contains(value)
             {
@@ -434,22 +435,14 @@ impl DeploymentData {
     /// deployment's ID, so the plan does not always name it.
     async fn store_dependencies(&self, used: HashSet<String>, task: &OperationTask) -> Result<(), StoreError> {
         for target in used {
-            if self
-                .stored_dependencies
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .contains(&target)
-            {
+            if self.stored_dependencies.lock().contains(&target) {
                 continue;
             }
             let creator = format!("nodes.{}.operations.{}.get_capability", task.node, task.operation);
             self.store
                 .dependency_record(self.facts.row_id, &creator, &target)
                 .await?;
-            self.stored_dependencies
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(target);
+            self.stored_dependencies.lock().insert(target);
         }
         Ok(())
     }

@@ -9,11 +9,12 @@ mod workflow_link;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::durable::{self, Durability, FileOptions};
 use conclave_runtime::{Shutdown, Tasks};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::api::ApiAccess;
@@ -284,7 +285,7 @@ impl Inner {
     /// Updates the CA certificates file if the certificates have changed, and returns its path.
     fn certificates(&self) -> PathBuf {
         let current = self.options.api.authorities.pem();
-        let mut published = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut published = self.certificates.lock();
         if *published != current {
             match write_shared(&self.options.files, CERTIFICATES_FILE, &current) {
                 Ok(_) => *published = current,

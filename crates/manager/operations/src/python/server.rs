@@ -395,7 +395,7 @@ pub(super) struct ForkServerPool {
     template: ServerSpec,
     execution_environment: Arc<ExecutionEnvironment>,
     tasks: Tasks,
-    running: std::sync::Mutex<HashMap<ServerKey, Slot>>,
+    running: parking_lot::Mutex<HashMap<ServerKey, Slot>>,
 }
 
 /// An interpreter and a tenant.
@@ -411,7 +411,7 @@ impl ForkServerPool {
             template,
             execution_environment,
             tasks,
-            running: std::sync::Mutex::default(),
+            running: parking_lot::Mutex::default(),
         }
     }
 
@@ -465,7 +465,7 @@ impl ForkServerPool {
         Ok(server.insert(started).clone())
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<ServerKey, Slot>> {
-        self.running.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<ServerKey, Slot>> {
+        self.running.lock()
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use conclave_runtime::account::Account;
+use parking_lot::{Mutex, MutexGuard};
 
 const DEFAULT_TENANT: &str = "default_tenant";
 
@@ -79,7 +80,7 @@ impl TenantAccounts {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Account>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }
 

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The prefixes of the types of file systems that depend on a server or on another process.
@@ -14,7 +16,7 @@ const NETWORK_TYPES: [&str; 9] = ["nfs", "cifs", "smb", "fuse", "9p", "ceph", "l
 static HUNG: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 fn hung() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    HUNG.lock().unwrap_or_else(PoisonError::into_inner)
+    HUNG.lock()
 }
 
 /// Removes the paths that are mount points of shares that hang or fail.

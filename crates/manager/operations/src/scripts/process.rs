@@ -5,13 +5,14 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_runtime::account::Account;
 use futures::{SinkExt, StreamExt};
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::process::{ChildStderr, ChildStdout};
@@ -74,7 +75,7 @@ impl Spawner {
         text: Bytes,
     ) -> std::io::Result<RunningProcess> {
         let pooled = {
-            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut idle = self.idle.lock();
             idle.iter()
                 .rposition(|supervisor| supervisor.account == *account)
                 .map(|index| idle.remove(index))
@@ -102,7 +103,7 @@ impl Spawner {
             // The pipes must stay open here until the supervisor has taken over reading them.
             let _closed = tokio::time::timeout(KILL_GRACE_PERIOD, supervisor.connection.0.next()).await;
         } else {
-            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut idle = self.idle.lock();
             if idle.len() == MAX_IDLE_SUPERVISORS {
                 idle.remove(0);
             }

@@ -5,7 +5,7 @@ mod directories;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use conclave_runtime::account::Account;
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use conclave_testkit::{Capability, require};
 use conclave_types::Credential;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use crate::support::{
@@ -38,11 +39,11 @@ pub struct Recorder {
 #[async_trait::async_trait]
 impl OperationServices for Recorder {
     async fn log(&self, level: &str, text: &str) {
-        self.lines.lock().unwrap().push(format!("{level} {text}"));
+        self.lines.lock().push(format!("{level} {text}"));
     }
 
     async fn event(&self, text: &str) {
-        self.lines.lock().unwrap().push(format!("event {text}"));
+        self.lines.lock().push(format!("event {text}"));
     }
 
     async fn resource(&self, path: &str, _: Origin) -> Result<Bytes, ServiceError> {
@@ -68,7 +69,6 @@ impl OperationServices for Recorder {
         }
         self.updates
             .lock()
-            .unwrap()
             .push((id.into(), version, Value::Object(properties.clone())));
         Ok(version + 1)
     }
@@ -76,7 +76,7 @@ impl OperationServices for Recorder {
 
 impl Recorder {
     fn has_line(&self, line: &str) -> bool {
-        self.lines.lock().unwrap().iter().any(|recorded| recorded == line)
+        self.lines.lock().iter().any(|recorded| recorded == line)
     }
 }
 
@@ -199,7 +199,7 @@ async fn a_script_reads_and_sets_its_context() {
         outcome,
         Outcome::Succeeded(json!({"done": true})),
         "{:?}",
-        fixture.recorder.lines.lock().unwrap()
+        fixture.recorder.lines.lock()
     );
     for line in [
         "info port is 8080",
@@ -210,14 +210,11 @@ async fn a_script_reads_and_sets_its_context() {
         assert!(
             fixture.recorder.has_line(line),
             "{line} in {:?}",
-            fixture.recorder.lines.lock().unwrap()
+            fixture.recorder.lines.lock()
         );
     }
     let stored = json!({"before": 1, "url": "http://localhost:8080/", "nested": {"count": 3}});
-    assert_eq!(
-        *fixture.recorder.updates.lock().unwrap(),
-        [("web_abc123".to_owned(), 7, stored)]
-    );
+    assert_eq!(*fixture.recorder.updates.lock(), [("web_abc123".to_owned(), 7, stored)]);
 }
 
 #[tokio::test]
@@ -239,7 +236,7 @@ async fn failed_script_is_recoverable_and_saves_runtime_properties() {
     );
     // Setting a property returns nothing, so `ctx` prints nothing.
     assert_eq!(rest, "3, stdout: out\n, stderr: err\n");
-    assert_eq!(fixture.recorder.updates.lock().unwrap().len(), 1);
+    assert_eq!(fixture.recorder.updates.lock().len(), 1);
 }
 
 #[tokio::test]
@@ -253,7 +250,6 @@ async fn explicit_update_writes_immediately_and_increments_version() {
         .recorder
         .updates
         .lock()
-        .unwrap()
         .iter()
         .map(|(_, version, _)| *version)
         .collect();
@@ -389,7 +385,7 @@ async fn templates_are_rendered_with_ctx() {
         ctx get-resource-and-render wrong 2>&1 || true
         ctx get-resource-and-render endless 2>&1 || true"#;
     let outcome = fixture.run(script).await;
-    let lines = fixture.recorder.lines.lock().unwrap().join("\n");
+    let lines = fixture.recorder.lines.lock().join("\n");
     assert_eq!(outcome, Outcome::Succeeded(Value::Null), "{lines}");
     for part in [
         "<out> web for all: 10.0.0.9",
@@ -414,7 +410,7 @@ async fn refresh_loads_concurrent_changes() {
     assert_eq!(fixture.run(script).await, Outcome::Succeeded(Value::Null));
     let stored = json!({"before": 2, "after": "2"});
     assert_eq!(
-        *fixture.recorder.updates.lock().unwrap(),
+        *fixture.recorder.updates.lock(),
         [("web_abc123".to_owned(), 20, stored)]
     );
 }
@@ -518,7 +514,7 @@ async fn scripts_run_as_their_account() {
                 .recorder
                 .has_line(&format!("info <out> {user} home {}", home.display()))
         );
-        let lines = fixture.recorder.lines.lock().unwrap().join("\n");
+        let lines = fixture.recorder.lines.lock().join("\n");
         assert_eq!(lines.matches("ermission denied").count(), 3, "{lines}");
         assert_eq!(read(&secret), "secret");
         let error = failure(
@@ -619,10 +615,7 @@ async fn cancelled_script_cleans_up_and_saves_runtime_properties() {
     );
     assert_eq!(outcome, Outcome::Cancelled);
     let stored = json!({"before": 1, "made": "disk-7", "cleaned": "yes"});
-    assert_eq!(
-        *fixture.recorder.updates.lock().unwrap(),
-        [("web_abc123".to_owned(), 7, stored)]
-    );
+    assert_eq!(*fixture.recorder.updates.lock(), [("web_abc123".to_owned(), 7, stored)]);
     assert!(
         !is_alive(&read(&pid_file)),
         "the child exits before the operation finishes"
@@ -681,7 +674,7 @@ async fn process_options_are_applied() {
         assert!(
             fixture.recorder.has_line(line),
             "{line} in {:?}",
-            fixture.recorder.lines.lock().unwrap()
+            fixture.recorder.lines.lock()
         );
     }
     let mut other = call(json!({}));

@@ -122,7 +122,7 @@ impl PackageSource for MockPackageSource {
     }
 
     async fn report_state(&self, _: Uuid, state: &str, _: Option<&str>) {
-        self.reported_states.lock().unwrap().push(state.into());
+        self.reported_states.lock().push(state.into());
     }
 }
 
@@ -134,7 +134,7 @@ impl OperationServices for EventRecorder {
     async fn log(&self, _: &str, _: &str) {}
 
     async fn event(&self, text: &str) {
-        self.0.lock().unwrap().push(text.into());
+        self.0.lock().push(text.into());
     }
 
     async fn resource(&self, path: &str, _: Origin) -> Result<bytes::Bytes, ServiceError> {
@@ -265,7 +265,7 @@ def build_wheel(folder, *_):
     let first = provided[0].as_ref().unwrap();
     assert!(provided.iter().all(|other| other.as_ref().unwrap() == first));
     assert_eq!(
-        *package_source.reported_states.lock().unwrap(),
+        *package_source.reported_states.lock(),
         ["installing", "installed"],
         "ten concurrent requests share one installation"
     );
@@ -274,7 +274,7 @@ def build_wheel(folder, *_):
         run_python(&first.python, "import whole, cloudify.dispatch; print(whole.x)"),
         "1"
     );
-    let events = recorder.0.lock().unwrap().join("\n");
+    let events = recorder.0.lock().join("\n");
     assert!(
         events.contains("Installed plugin whole on node1: Python 3."),
         "{events}"

@@ -2,9 +2,9 @@
 //! lists are counted with a query, and large totals are cached.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{Conditions, ListQuery, Resource, classify_query_error, conditions};
@@ -157,6 +157,6 @@ impl TotalsCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, CachedTotal>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -1,7 +1,6 @@
 //! Changes that clients make to a deployment's directories. They need no lease; running operations merge them.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
 use conclave_attempts::CommitVerdict;
 use conclave_cluster_state::files::{ActualPathState, FilesRejection};
@@ -9,6 +8,7 @@ use conclave_filesync::{Entry, Expected, FilePath, FileSyncError, Namespace, New
 use conclave_store::DirectoryHead;
 use conclave_trees::Quota;
 use conclave_trees::{Change, Conflicts, ObjectWriter, Tree, import};
+use parking_lot::Mutex;
 
 use super::rules;
 use super::{Location, ResourceTree};
@@ -32,7 +32,7 @@ impl Storage {
         rules::check_names(changes)?;
         let key = DeploymentKey::of(start);
         let lock = &EDIT_LOCKS[key.number as usize % EDIT_LOCKS.len()];
-        let _turn = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = lock.lock();
         loop {
             let head = self.head(&self.node, &key)?;
             let old = base(&head)?;

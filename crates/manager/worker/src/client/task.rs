@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use conclave_operations::{
 use conclave_runtime::Shutdown;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -196,7 +197,7 @@ impl Session<'_> {
                 match reader.receive().await?.0 {
                     FromWorker::Lines(lines, end) => {
                         let position = self.services.queue_lines(lines).await;
-                        let mut unconfirmed = self.unconfirmed.lock().unwrap_or_else(PoisonError::into_inner);
+                        let mut unconfirmed = self.unconfirmed.lock();
                         unconfirmed.push_back((position, end));
                     }
                     FromWorker::Request(number, query) => drop(query_sender.send((number, query)).await),
@@ -290,7 +291,7 @@ impl Session<'_> {
 
     /// Returns the number of the task's lines that are stored, or 0 if it has not grown.
     fn confirm_lines(&self) -> u64 {
-        let mut unconfirmed = self.unconfirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unconfirmed = self.unconfirmed.lock();
         let stored = self.services.stored_position();
         let count = unconfirmed.partition_point(|(position, _)| *position <= stored);
         unconfirmed.drain(..count).next_back().map_or(0, |(_, end)| end)

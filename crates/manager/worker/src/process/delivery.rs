@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_agent_protocol::TaskRequest;
 use conclave_operations::{Outcome, SubmittedOperation, WorkflowMessage};
 use conclave_runtime::FailureTimeout;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::lease::{RENEWAL_INTERVAL, renew_workflow};
@@ -70,7 +71,7 @@ async fn send(
             biased;
             Some((query, respond)) = requests.recv() => {
                 number += 1;
-                pending.lock().unwrap_or_else(PoisonError::into_inner).insert(number, respond);
+                pending.lock().insert(number, respond);
                 FromWorker::Request(number, query)
             }
             Some(operation) = handed_over.recv() => FromWorker::HandedOver(operation),
@@ -118,7 +119,7 @@ async fn receive(
             }
             FromManager::Cancel => task.cancel.fire(),
             FromManager::Response(number, result) => {
-                let respond = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+                let respond = pending.lock().remove(&number);
                 let result = result.map_err(|(status, message)| ManagerError::Rejected { status, message });
                 if let Some(respond) = respond {
                     // The operation may have been cancelled meanwhile.

@@ -1,12 +1,13 @@
 //! Renews the leases of operations, and suspends an operation before another node may repeat it.
 
 use std::convert::Infallible;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_agent_protocol::{LeaseRequest, LeaseResponse};
 use conclave_attempts::LeaseTimes;
 use conclave_operations::Suspension;
+use parking_lot::MutexGuard;
 
 use super::Worker;
 use super::task::Task;
@@ -37,7 +38,7 @@ impl Lease {
 }
 
 fn lease(task: &Task) -> MutexGuard<'_, Lease> {
-    task.lease.lock().unwrap_or_else(PoisonError::into_inner)
+    task.lease.lock()
 }
 
 /// Renews the lease of a workflow's code, whose manager was responsive at `time`.

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use conclave_operations::{OperationProcesses, Suspension};
+use parking_lot::Mutex;
 
 use super::delivery::PING_TIMEOUT;
 use super::task::Task;
@@ -41,7 +42,7 @@ impl Pauses {
     }
 
     fn deployment(&self, number: i64) -> Arc<DeploymentProcesses> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, deployment| deployment.strong_count() > 0);
         let deployment = all.get(&number).and_then(Weak::upgrade).unwrap_or_default();
         all.insert(number, Arc::downgrade(&deployment));

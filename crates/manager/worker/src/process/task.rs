@@ -1,13 +1,14 @@
 //! The state of one operation in the worker, and its requests to the managers.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
 use conclave_agent_protocol::{TaskLogLine, TaskRequest};
 use conclave_operations::{Environment, OperationError, OperationProcesses, Outcome, PluginSpec};
 use conclave_runtime::{Shutdown, ShutdownTrigger, clock};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::lease::Lease;

@@ -1,10 +1,11 @@
 //! Prints the progress of a restore to standard error.
 
 use std::mem::{Discriminant, discriminant};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_backup::{ProgressFn, RestoreProgress};
+use parking_lot::Mutex;
 
 use crate::cluster::NodeArgs;
 
@@ -18,7 +19,7 @@ pub(super) fn printer(node: &NodeArgs) -> Arc<ProgressFn> {
     let last_printed = Mutex::new(None::<(Discriminant<RestoreProgress>, Instant)>);
     Arc::new(move |progress| {
         let step = discriminant(&progress);
-        let mut last = last_printed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = last_printed.lock();
         if last.is_none_or(|(last_step, at)| last_step != step || at.elapsed() >= PRINT_INTERVAL) {
             eprintln!("{}", describe(progress));
             *last = Some((step, Instant::now()));

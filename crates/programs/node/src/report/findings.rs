@@ -1,7 +1,6 @@
 //! The problem and the details of each component, and the task whose success is its evidence.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::Instant;
 
 use conclave_net::Validity;
@@ -129,7 +128,7 @@ impl HealthReporter {
         }
         let version = self.consensus.state().borrow().files().version();
         let latest = (status.missing > 0 || status.applied < version).then_some(version);
-        let mut backlog = self.memory.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut backlog = self.memory.backlog.lock();
         // Until the database is ready, a starting node may not know about all the files that it is missing.
         let is_late = if !*self.schema.borrow() {
             latest.is_some()

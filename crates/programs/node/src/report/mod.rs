@@ -4,7 +4,7 @@ mod evidence;
 mod findings;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_consensus::Consensus;
@@ -19,6 +19,7 @@ use conclave_secrets::Secrets;
 use conclave_status::details::ConfigurationDetails;
 use conclave_status::{Components, NodeReport};
 use conclave_status_api::WebhookStatus;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::backlog::Backlog;
@@ -79,11 +80,7 @@ pub(crate) struct Memory {
 impl HealthReporter {
     /// Returns the number of unhealthy components.
     pub(crate) fn unhealthy_count(&self) -> u64 {
-        let mut known = self
-            .memory
-            .unhealthy_count
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.memory.unhealthy_count.lock();
         known.take_if(|(_, at)| at.elapsed() >= COUNT_LIFETIME);
         let count = || self.components().health().filter(|(_, health)| !health.healthy).count() as u64;
         known.get_or_insert_with(|| (count(), Instant::now())).0
@@ -109,7 +106,7 @@ impl HealthReporter {
     }
 
     fn components(&self) -> Components {
-        let mut changes = self.memory.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changes = self.memory.changes.lock();
         let mut judge = Judge {
             tasks: self.task_groups.iter().flat_map(Tasks::progress).collect(),
             changes: &mut changes,

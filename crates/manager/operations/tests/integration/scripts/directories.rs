@@ -49,7 +49,7 @@ async fn deployments_are_isolated_from_each_other_and_the_manager() {
         run("d1", json!({"script_source": script})).await,
         Outcome::Succeeded(Value::Null)
     );
-    let lines = fixture.recorder.lines.lock().unwrap().join("\n");
+    let lines = fixture.recorder.lines.lock().join("\n");
     // The other deployment's process is hidden where the host allows that, and otherwise unreadable.
     let hidden = lines
         .lines()
