@@ -1,5 +1,6 @@
 //! Errors from the secrets crate.
 
+use conclave_net::NetError;
 use conclave_store::StoreError;
 
 /// An error from encrypting, decrypting or fetching a secret. It never includes the secret's value.
@@ -19,8 +20,54 @@ pub enum SecretError {
     Unreadable(String),
     /// The secrets provider did not return the secret.
     #[error("secrets provider `{name}`: {reason}")]
-    Provider { name: String, reason: String },
+    Provider { name: String, reason: ProviderError },
+    /// A key in the cluster settings is damaged, or was encrypted with another cluster key.
+    #[error("failed to encrypt a secret: the setting {setting} does not contain a valid key: {reason}")]
+    InvalidKey { setting: String, reason: KeyError },
     /// A key could not be generated or used, which indicates a problem with this machine.
     #[error("failed to encrypt a secret: {0}")]
     Encryption(String),
+}
+
+/// An error from a request to a secrets provider. It never includes a part of the response body, which is secret.
+#[derive(Debug, thiserror::Error)]
+pub enum ProviderError {
+    /// The provider's settings or the secret's options are invalid.
+    #[error("{0}")]
+    InvalidSettings(String),
+    /// The `cert` parameter of a Vault provider cannot be used.
+    #[error("connection parameter cert: {0}")]
+    InvalidCertificate(NetError),
+    /// The URL or a header value is not valid in HTTP.
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    /// TLS could not be configured, the connection failed, or the request timed out.
+    #[error(transparent)]
+    Network(#[from] NetError),
+    /// The provider responded with a status other than 200.
+    #[error("{url} responded with status {status}")]
+    HttpStatus { url: String, status: u16 },
+    /// The response has an unexpected form. The JSON parser's error is not kept, because it may quote the response.
+    #[error("{url} did not respond with the expected JSON: line {line}, column {column} is invalid")]
+    InvalidResponse { url: String, line: usize, column: usize },
+    /// The provider has no value for this key.
+    #[error("it has no {0}")]
+    MissingKey(String),
+}
+
+/// The reason why a stored encryption key cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    /// The setting's name does not end with a UUID.
+    #[error(transparent)]
+    Id(#[from] uuid::Error),
+    /// The setting's value lacks a field, or has one of the wrong type.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The encrypted key is not valid Base64.
+    #[error(transparent)]
+    Base64(#[from] base64::DecodeError),
+    /// The cluster key does not decrypt the value, or the result is not a key.
+    #[error(transparent)]
+    Decryption(#[from] NetError),
 }

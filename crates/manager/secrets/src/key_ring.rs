@@ -14,6 +14,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::settings_store::Settings;
+use crate::{KeyError, SecretError};
 
 const KEYS: SettingFamily<StoredKey> = secrets_key();
 const ID_BYTES: usize = 16;
@@ -41,35 +42,20 @@ pub(crate) struct KeyRing(BTreeMap<Uuid, Key>);
 
 impl KeyRing {
     /// Loads and decrypts the keys in the settings.
-    pub(crate) fn load(settings: &Settings, cluster_key: &ClusterKey) -> Result<Self, String> {
+    pub(crate) fn load(settings: &Settings, cluster_key: &ClusterKey) -> Result<Self, SecretError> {
         let first = KEYS.prefix().to_owned();
         let stored = settings
             .range(first..)
             .map_while(|(name, value)| Some((name.strip_prefix(KEYS.prefix())?, value)));
-        let keys = stored.map(|(id, value)| {
-            let invalid = |reason: String| {
-                format!(
-                    "the setting {} does not contain a valid key: {reason}",
-                    KEYS.of(id).key()
-                )
-            };
-            let id: Uuid = id.parse().map_err(|error: uuid::Error| invalid(error.to_string()))?;
-            let stored: StoredKey =
-                serde_json::from_value(value.clone()).map_err(|error| invalid(error.to_string()))?;
-            let encrypted_key = STANDARD
-                .decode(&stored.sealed)
-                .map_err(|error| invalid(error.to_string()))?;
-            let bytes = cluster_key
-                .open(&encrypted_key)
-                .map_err(|error| invalid(error.to_string()))?;
-            let key = Key {
-                generation: stored.generation,
-                request_id: stored.request_id,
-                key: EncryptionKey::from_bytes(&bytes).map_err(|error| invalid(error.to_string()))?,
-            };
-            Ok((id, key))
-        });
-        keys.collect::<Result<_, String>>().map(Self)
+        let mut keys = BTreeMap::new();
+        for (id, value) in stored {
+            let (key_id, key) = load_key(id, value, cluster_key).map_err(|reason| SecretError::InvalidKey {
+                setting: KEYS.of(id).key().to_owned(),
+                reason,
+            })?;
+            keys.insert(key_id, key);
+        }
+        Ok(Self(keys))
     }
 
     /// Generates a key of the next generation, and returns the name and value of its setting.
@@ -122,6 +108,20 @@ impl KeyRing {
         let key = self.0.get(&Uuid::from_bytes(*id))?;
         Some(key.key.open(ciphertext, associated_data))
     }
+}
+
+/// Parses and decrypts the setting of one key.
+fn load_key(id: &str, value: &Value, cluster_key: &ClusterKey) -> Result<(Uuid, Key), KeyError> {
+    let id = Uuid::parse_str(id)?;
+    let stored: StoredKey = serde_json::from_value(value.clone())?;
+    let encrypted_key = STANDARD.decode(&stored.sealed)?;
+    let bytes = cluster_key.open(&encrypted_key)?;
+    let key = Key {
+        generation: stored.generation,
+        request_id: stored.request_id,
+        key: EncryptionKey::from_bytes(&bytes)?,
+    };
+    Ok((id, key))
 }
 
 #[cfg(test)]

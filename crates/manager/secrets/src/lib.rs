@@ -17,7 +17,7 @@ mod settings_store;
 mod token_renewal;
 mod vault;
 
-pub use error::SecretError;
+pub use error::{KeyError, ProviderError, SecretError};
 pub use key_rotation::SecretsDetails;
 pub use offline::{first_key, undecryptable_values};
 pub use passphrase::Passphrase;

@@ -30,7 +30,7 @@ pub async fn undecryptable_values(
     settings: &Settings,
     cluster_key: &ClusterKey,
 ) -> Result<Vec<String>, SecretError> {
-    let ring = KeyRing::load(settings, cluster_key).map_err(SecretError::Encryption)?;
+    let ring = KeyRing::load(settings, cluster_key)?;
     let mut undecryptable = Vec::new();
     for kind in EncryptedValueKind::ALL {
         let mut batch = store.encrypted_values(kind, None, BATCH_SIZE).await?;

@@ -6,6 +6,7 @@ use conclave_net::{CaBundle, HttpsClient};
 use http::{Request, header};
 use serde_json::{Map, Value};
 
+use crate::ProviderError;
 use crate::provider_http::{encode_path, parse_response, send};
 use crate::vault::Vault;
 
@@ -103,7 +104,7 @@ impl Provider {
     ///
     /// # Errors
     /// Returns the reason why the value could not be fetched.
-    pub(crate) async fn fetch(&self, key: &str, options: &Map<String, Value>) -> Result<String, String> {
+    pub(crate) async fn fetch(&self, key: &str, options: &Map<String, Value>) -> Result<String, ProviderError> {
         let option = |name: &str| {
             options
                 .get(name)
@@ -111,7 +112,10 @@ impl Provider {
                 .filter(|text| !text.is_empty())
         };
         let found = match self {
-            Self::Local => return Err("a local provider has no external values".into()),
+            Self::Local => {
+                let reason = "a local provider has no external values";
+                return Err(ProviderError::InvalidSettings(reason.into()));
+            }
             Self::Vault(vault) => vault.read(option("path"), key).await?,
             Self::Manager(manager) => {
                 let name = option("name").unwrap_or(key);
@@ -121,7 +125,7 @@ impl Provider {
         };
         match found {
             Some(Value::String(text)) => Ok(text),
-            None | Some(Value::Null) => Err(format!("it has no {key}")),
+            None | Some(Value::Null) => Err(ProviderError::MissingKey(key.to_owned())),
             Some(other) => Ok(other.to_string()),
         }
     }
@@ -130,7 +134,7 @@ impl Provider {
     ///
     /// # Errors
     /// Returns the reason why the check failed.
-    pub async fn check(&self) -> Result<(), String> {
+    pub async fn check(&self) -> Result<(), ProviderError> {
         match self {
             Self::Local => Ok(()),
             Self::Vault(vault) => vault.check().await,
@@ -140,15 +144,15 @@ impl Provider {
 }
 
 impl Manager {
-    async fn get(&self, path: &str) -> Result<Value, String> {
+    async fn get(&self, path: &str) -> Result<Value, ProviderError> {
         let client = match &self.certificate {
-            Some(pem) => CaBundle::new(pem).and_then(|authorities| HttpsClient::for_other_cluster(&authorities)),
-            None => HttpsClient::for_external(None, true),
+            Some(pem) => HttpsClient::for_other_cluster(&CaBundle::new(pem)?)?,
+            None => HttpsClient::for_external(None, true)?,
         };
         let request = Request::get(format!("{}/{path}", self.url))
             .header(&self.credentials.0, &self.credentials.1)
             .header("tenant", &self.tenant);
-        let response = send(&client.map_err(|error| error.to_string())?, request).await?;
+        let response = send(&client, request).await?;
         parse_response(&self.url, &response)
     }
 }
@@ -202,7 +206,7 @@ mod tests {
         let vault = Provider::parse("vault", connection.as_object().unwrap()).unwrap();
         let options = json!({"path": "a/../../other"});
         let error = vault.fetch("key", options.as_object().unwrap()).await;
-        assert_eq!(error.unwrap_err(), "a path must not contain `..`");
+        assert_eq!(error.unwrap_err().to_string(), "a path must not contain `..`");
         assert_eq!(encode_path("%2e%2e/a b").unwrap(), "%252e%252e/a%20b");
     }
 

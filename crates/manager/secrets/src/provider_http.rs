@@ -7,34 +7,39 @@ use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 
+use crate::ProviderError;
+
 /// Timeout for a request, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The characters that are percent-encoded in a path segment.
 const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Sends a request without a body.
-pub(crate) async fn send(client: &HttpsClient, request: http::request::Builder) -> Result<BufferedResponse, String> {
-    let request = request.body(Full::default()).map_err(|error| error.to_string())?;
-    let response = client.send(request, REQUEST_TIMEOUT).await;
-    response.map_err(|error| error.to_string())
+pub(crate) async fn send(
+    client: &HttpsClient,
+    request: http::request::Builder,
+) -> Result<BufferedResponse, ProviderError> {
+    let request = request.body(Full::default())?;
+    Ok(client.send(request, REQUEST_TIMEOUT).await?)
 }
 
-pub(crate) fn parse_response<T: DeserializeOwned>(url: &str, response: &BufferedResponse) -> Result<T, String> {
+pub(crate) fn parse_response<T: DeserializeOwned>(url: &str, response: &BufferedResponse) -> Result<T, ProviderError> {
     if response.status != 200 {
-        return Err(format!("{url} responded with status {}", response.status));
+        return Err(ProviderError::HttpStatus {
+            url: url.to_owned(),
+            status: response.status,
+        });
     }
-    serde_json::from_slice(&response.body).map_err(|error| {
-        format!(
-            "{url} did not respond with the expected JSON: line {}, column {} is invalid",
-            error.line(),
-            error.column()
-        )
+    serde_json::from_slice(&response.body).map_err(|error| ProviderError::InvalidResponse {
+        url: url.to_owned(),
+        line: error.line(),
+        column: error.column(),
     })
 }
 
-pub(crate) fn encode_path(path: &str) -> Result<String, String> {
+pub(crate) fn encode_path(path: &str) -> Result<String, ProviderError> {
     if path.split('/').any(|part| part == "..") {
-        return Err("a path must not contain `..`".into());
+        return Err(ProviderError::InvalidSettings("a path must not contain `..`".into()));
     }
     let parts = path.split('/').filter(|part| !part.is_empty());
     let parts: Vec<String> = parts

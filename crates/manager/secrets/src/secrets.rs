@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use crate::key_ring::KeyRing;
-use crate::{Provider, SecretError, SecretsDetails, SettingsStore};
+use crate::{Provider, ProviderError, SecretError, SecretsDetails, SettingsStore};
 
 /// The cluster's secrets. It is cheap to clone.
 #[derive(Clone)]
@@ -112,7 +112,7 @@ impl Secrets {
         let connection = self.decrypt_object(&location, row.connection.as_deref()).await?;
         Provider::parse(&row.kind, &connection).map_err(|reason| SecretError::Provider {
             name: row.name.clone(),
-            reason,
+            reason: ProviderError::InvalidSettings(reason),
         })
     }
 
@@ -178,6 +178,6 @@ impl Secrets {
     }
 
     pub(crate) fn ring(&self, settings: &crate::settings_store::Settings) -> Result<KeyRing, SecretError> {
-        KeyRing::load(settings, &self.cluster_key).map_err(SecretError::Encryption)
+        KeyRing::load(settings, &self.cluster_key)
     }
 }

@@ -45,7 +45,7 @@ impl Secrets {
     /// Returns the time until the next attempt.
     async fn renew_token(&self, row: &ProviderRow) -> Duration {
         let renewed = match self.provider(row).await {
-            Ok(Provider::Vault(vault)) => vault.renew_token().await,
+            Ok(Provider::Vault(vault)) => vault.renew_token().await.map_err(|error| error.to_string()),
             Ok(_) => Ok(None),
             Err(error) => Err(error.to_string()),
         };

@@ -8,6 +8,7 @@ use http::{Method, Request, header};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::ProviderError;
 use crate::provider_http::{encode_path, parse_response, send};
 
 const LOOKUP_PATH: &str = "v1/auth/token/lookup-self";
@@ -49,10 +50,11 @@ struct Lease {
 
 impl Vault {
     /// Returns the value of `key` in the secret at `path`, which is relative to the provider's path.
-    pub(crate) async fn read(&self, path: Option<&str>, key: &str) -> Result<Option<Value>, String> {
+    pub(crate) async fn read(&self, path: Option<&str>, key: &str) -> Result<Option<Value>, ProviderError> {
         let parts: Vec<&str> = self.path.as_deref().into_iter().chain(path).collect();
         if parts.is_empty() {
-            return Err("neither the provider nor the secret names a path".into());
+            let reason = "neither the provider nor the secret names a path";
+            return Err(ProviderError::InvalidSettings(reason.into()));
         }
         let response = self.request(Method::GET, &data_path(&parts.join("/"))?).await?;
         let mut secret: Envelope<Envelope<Map<String, Value>>> = parse_response(&self.url, &response)?;
@@ -60,7 +62,7 @@ impl Vault {
     }
 
     /// Checks that Vault accepts the token, and lets it read the provider's path.
-    pub(crate) async fn check(&self) -> Result<(), String> {
+    pub(crate) async fn check(&self) -> Result<(), ProviderError> {
         if let Some(path) = &self.path {
             // Vault responds with 404 to a token that may read a path that is only a prefix of secrets.
             let response = self.request(Method::GET, &data_path(path)?).await?;
@@ -72,7 +74,7 @@ impl Vault {
     }
 
     /// Extends the life of the token. Returns its new TTL, or `None` if it is not renewable.
-    pub(crate) async fn renew_token(&self) -> Result<Option<Duration>, String> {
+    pub(crate) async fn renew_token(&self) -> Result<Option<Duration>, ProviderError> {
         if !self.token_status().await?.renewable {
             return Ok(None);
         }
@@ -81,17 +83,17 @@ impl Vault {
         Ok(Some(Duration::from_secs(renewal.auth.lease_duration)))
     }
 
-    async fn token_status(&self) -> Result<TokenStatus, String> {
+    async fn token_status(&self) -> Result<TokenStatus, ProviderError> {
         let response = self.request(Method::GET, LOOKUP_PATH).await?;
         parse_response::<Envelope<TokenStatus>>(&self.url, &response).map(|status| status.data)
     }
 
     /// Sends a request, and follows the one redirect with which a standby server names the active one.
-    async fn request(&self, method: Method, path: &str) -> Result<BufferedResponse, String> {
+    async fn request(&self, method: Method, path: &str) -> Result<BufferedResponse, ProviderError> {
         // A redirect must not send the token without TLS if the configured URL has TLS.
         let allow_http = self.url.starts_with("http://");
         let client = HttpsClient::for_external_pem(self.certificate.as_ref().map(String::as_bytes), allow_http);
-        let client = client.map_err(|error| format!("connection parameter cert: {error}"))?;
+        let client = client.map_err(ProviderError::InvalidCertificate)?;
         let request = |url: &str| {
             let request = Request::builder()
                 .method(&method)
@@ -109,6 +111,6 @@ impl Vault {
     }
 }
 
-fn data_path(path: &str) -> Result<String, String> {
+fn data_path(path: &str) -> Result<String, ProviderError> {
     Ok(format!("v1/secret/data/{}", encode_path(path)?))
 }

@@ -246,7 +246,9 @@ impl From<SecretError> for Error {
             SecretError::Store(error) => error.into(),
             SecretError::Unavailable(_) => Self::unavailable(message),
             SecretError::Provider { .. } => Self::new(ErrorCode::FailedDependency, message),
-            SecretError::Unreadable(_) | SecretError::Encryption(_) => Self::internal(message),
+            SecretError::Unreadable(_) | SecretError::InvalidKey { .. } | SecretError::Encryption(_) => {
+                Self::internal(message)
+            }
         }
     }
 }
