@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_net::{BufferedResponse, CaBundle, HttpsClient};
+use conclave_net::{BufferedResponse, CaBundle, HttpsClient, NetError};
 use conclave_runtime::Backoff;
 use http::{Method, Request, header};
 use http_body_util::Full;
@@ -65,12 +65,12 @@ impl ApiAccess {
 pub(crate) struct ManagerApi {
     access: ApiAccess,
     /// The client, or the error from creating it. The error is reported when a request is sent.
-    client: Result<HttpsClient, String>,
+    client: Result<HttpsClient, NetError>,
 }
 
 impl ManagerApi {
     pub(crate) fn new(access: ApiAccess) -> Self {
-        let client = HttpsClient::trusting(&access.authorities).map_err(|error| error.to_string());
+        let client = HttpsClient::trusting(&access.authorities);
         Self { access, client }
     }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_operations::{DownloadLimits, download};
+use conclave_operations::{DownloadError, DownloadLimits, download};
 use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
@@ -19,6 +19,17 @@ const MAX_FILES: usize = 50;
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Timeout for all downloads of one blueprint.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An error from downloading a file that a blueprint imports.
+#[derive(Debug, thiserror::Error)]
+enum ImportError {
+    #[error("a blueprint may import at most {MAX_FILES} files by URL")]
+    TooManyFiles,
+    #[error("the imports by URL took more than {} s", TIMEOUT.as_secs())]
+    Timeout,
+    #[error(transparent)]
+    Download(#[from] DownloadError),
+}
 
 pub(crate) fn is_http_url(location: &str) -> bool {
     location.starts_with("http://") || location.starts_with("https://")
@@ -54,15 +65,15 @@ impl MissingUrls {
     }
 
     /// Counts a download, and returns the time that is left for it.
-    fn begin_download(&self) -> Result<Duration, String> {
+    fn begin_download(&self) -> Result<Duration, ImportError> {
         let mut state = self.lock();
         state.attempts += 1;
         if state.attempts > MAX_FILES {
-            return Err(format!("a blueprint may import at most {MAX_FILES} files by URL"));
+            return Err(ImportError::TooManyFiles);
         }
         let deadline = *state.deadline.get_or_insert_with(|| Instant::now() + TIMEOUT);
         let remaining = deadline.checked_duration_since(Instant::now());
-        remaining.ok_or_else(|| format!("the imports by URL took more than {} s", TIMEOUT.as_secs()))
+        remaining.ok_or(ImportError::Timeout)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -78,20 +89,20 @@ impl Services {
         for url in &wanted {
             match self.download_import(missing, url).await {
                 Ok(content) => store_copy(root, url, content).await?,
-                Err(reason) => drop(missing.lock().failed.insert(url.clone(), reason)),
+                Err(error) => drop(missing.lock().failed.insert(url.clone(), error.to_string())),
             }
         }
         Ok(!wanted.is_empty())
     }
 
-    async fn download_import(&self, missing: &MissingUrls, url: &str) -> Result<Vec<u8>, String> {
+    async fn download_import(&self, missing: &MissingUrls, url: &str) -> Result<Vec<u8>, ImportError> {
         let limits = DownloadLimits {
             max_bytes: MAX_FILE_BYTES,
             timeout: missing.begin_download()?,
         };
         let mut content = Vec::new();
-        let downloaded = download(url, None, limits, self.egress_filter().await, &mut content).await;
-        downloaded.map(|()| content).map_err(|error| error.to_string())
+        download(url, None, limits, self.egress_filter().await, &mut content).await?;
+        Ok(content)
     }
 }
 
