@@ -14,7 +14,11 @@ pub(crate) fn status_line(icon: StatusIcon, status: impl Render, details: impl R
 
 /// Renders the error of a form. The element always exists, so that a live update keeps the fields after it.
 pub(crate) fn alert(error: Option<impl Render>) -> Markup {
-    html! { div.alert role="alert" { @if let Some(error) = error { p.say { (StatusIcon::Failed.decorative()) span { (error) } } } } }
+    html! {
+        div.alert role="alert" {
+            @if let Some(error) = error { p.say { (StatusIcon::Failed.decorative()) span { (error) } } }
+        }
+    }
 }
 
 pub(crate) fn checkbox(name: &str, caption: &str, is_checked: bool) -> Markup {
@@ -23,7 +27,12 @@ pub(crate) fn checkbox(name: &str, caption: &str, is_checked: bool) -> Markup {
 
 /// Renders a field that makes the user type `name` before the form can be submitted.
 pub(crate) fn confirmation_field(name: &str) -> Markup {
-    html! { label.field { "Type " (name) " to confirm" input name="confirmation" required autocomplete="off" pattern=(name.escape_unicode()); } }
+    html! {
+        label.field {
+            "Type " (name) " to confirm"
+            input name="confirmation" required autocomplete="off" pattern=(name.escape_unicode());
+        }
+    }
 }
 
 /// Renders a `datetime-local` field. The script fills in the browser's offset from UTC.

@@ -71,7 +71,11 @@ pub(crate) fn ago(at: Timestamp, now: Timestamp) -> String {
 
 /// Renders a date and time, which the script converts to the user's time zone.
 pub(crate) fn render_time(at: Timestamp) -> Markup {
-    html! { time.nowrap datetime=(at) title={(at.strftime("%Y-%m-%d %H:%M:%S")) " UTC"} { (at.strftime("%-d %b %Y, %H:%M:%S")) } }
+    html! {
+        time.nowrap datetime=(at) title={(at.strftime("%Y-%m-%d %H:%M:%S")) " UTC"} {
+            (at.strftime("%-d %b %Y, %H:%M:%S"))
+        }
+    }
 }
 
 /// Converts the value of a `datetime-local` field, given the browser's offset from UTC in minutes.

@@ -74,7 +74,16 @@ pub(crate) fn error_page(error: &ApiError) -> Page {
         tab: None,
         is_active: false,
         main: html! {
-            div.head { div { h1 { (title) } @if is_maintenance { p { "An administrator can end it on the Cluster page." } } @else { p { (error) } } } }
+            div.head {
+                div {
+                    h1 { (title) }
+                    @if is_maintenance {
+                        p { "An administrator can end it on the Cluster page." }
+                    } @else {
+                        p { (error) }
+                    }
+                }
+            }
         },
     }
 }
@@ -123,9 +132,16 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
                 }
                 (render_menu(visitor, permissions, "Resources", Tab::Resources, aria_current(Tab::Resources)))
                 (render_menu(visitor, permissions, "Access", Tab::Access, aria_current(Tab::Access)))
-                a href=(visitor.page_url("/cluster")) aria-current=[aria_current(Tab::Cluster)] { "Cluster " (render_node_icons(cluster)) }
+                a href=(visitor.page_url("/cluster")) aria-current=[aria_current(Tab::Cluster)] {
+                    "Cluster "
+                    (render_node_icons(cluster))
+                }
             }
-            p.notice role="status" { @if let Some(cluster) = cluster.filter(|_| visitor.is_failed_over) { "Connected to " (cluster.answered_by) } }
+            p.notice role="status" {
+                @if let Some(cluster) = cluster.filter(|_| visitor.is_failed_over) {
+                    "Connected to " (cluster.answered_by)
+                }
+            }
             button.quiet.wideonly type="button" popovertarget="go-to" { "Search " kbd { "Ctrl K" } }
             details.drop name="menu" {
                 summary.dim { (visitor.tenant) " / " (username) }

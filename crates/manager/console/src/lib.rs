@@ -65,7 +65,8 @@ pub struct ConsoleOptions {
     pub write_availability: watch::Receiver<WriteAvailability>,
     /// The database, which is polled for changes.
     pub store: Store,
-    /// A secret that all nodes of the cluster share. The keys for failover tokens and pending logins are derived from it.
+    /// A secret that all nodes of the cluster share.
+    /// The keys for failover tokens and pending logins are derived from it.
     pub secret: Credential,
 }
 

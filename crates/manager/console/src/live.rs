@@ -40,8 +40,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Content Security Policy. It allows only the console's own scripts and styles, forbids framing, and permits a single
 /// Trusted Types policy.
-const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; \
-     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types conclave; connect-src 'self'";
+const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; form-action 'self'; \
+                   base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+                   trusted-types conclave; connect-src 'self'";
 
 /// A function that renders a page.
 pub(crate) type Render = fn(Arc<Visitor>) -> BoxFuture<'static, Result<Page, ApiError>>;

@@ -67,7 +67,8 @@ fn render_login_form(username: &str, to: &str, error: Option<&str>, has_single_s
                 }
                 div.field {
                     label for="password" { "Password" }
-                    input #password name="password" type="password" autocomplete="current-password" required aria-describedby="fault";
+                    input #password name="password" type="password" autocomplete="current-password" required
+                        aria-describedby="fault";
                 }
                 @if let Some(error) = error { p #fault .ill role="alert" { (error) } }
                 button.main { "Log in" }
@@ -95,7 +96,10 @@ async fn render_outage(console: &Console) -> Markup {
     let status = console.cluster.status_or_stale().await;
     html! {
         @if let Some(status) = status.filter(|status| status.status == conclave_status::Health::Unavailable) {
-            aside.outage.stack aria-label="Cluster status" { (crate::pages::render_cluster_status(&status)) (crate::pages::render_causes(&status)) }
+            aside.outage.stack aria-label="Cluster status" {
+                (crate::pages::render_cluster_status(&status))
+                (crate::pages::render_causes(&status))
+            }
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The cookies of logins that wait for the identity provider. Each login has its own, so that two tabs do not disturb each
-//! other. It is encrypted with a cluster-wide key, so any node can finish the login and none stores anything.
+//! The cookies of logins that wait for the identity provider. Each login has its own, so that two tabs do not disturb
+//! each other. It is encrypted with a cluster-wide key, so any node can finish the login and none stores anything.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -97,7 +97,8 @@ async fn finish(console: &Console, pending: &Pending, fields: &FormData, client_
         Ok(token) => token,
         Err(error) => return error_page(&error, to),
     };
-    // After a redirect that began on another site, the browser would not send the new cookie. This page navigates itself.
+    // After a redirect that began on another site, the browser would not send the new cookie.
+    // This page navigates itself.
     let onward = html! { main.alone { h1 { "Logged in" } p { a href=(to) { "Continue" } } } };
     let headers = AppendHeaders([
         (header::SET_COOKIE, session_cookie(&token.value(), SESSION_SECONDS)),

@@ -20,18 +20,39 @@ pub(crate) enum StatusIcon {
 }
 
 /// The SVG sprite with all icons, included once per page.
-const SPRITE: &str = r##"<svg class="sprite">
-<symbol id="run" viewBox="0 0 12 12"><rect class="f" x="1" y="1" width="10" height="10" rx="2"/></symbol>
-<symbol id="come" viewBox="0 0 12 12"><rect class="o" x="1.75" y="1.75" width="8.5" height="8.5" rx="1.5"/><path class="f" d="M2 2h4v8H2z"/></symbol>
-<symbol id="go" viewBox="0 0 12 12"><rect class="o" x="1.75" y="1.75" width="8.5" height="8.5" rx="1.5"/><path class="f" d="M2 7.5h8V10H2z"/></symbol>
-<symbol id="none" viewBox="0 0 12 12"><rect class="o" x="1.75" y="1.75" width="8.5" height="8.5" rx="1.5"/></symbol>
-<symbol id="ill" viewBox="0 0 12 12"><rect class="f" width="12" height="12" rx="2.5"/><path class="x" d="M3.5 3.5l5 5M8.5 3.5l-5 5"/></symbol>
-<symbol id="retry" viewBox="0 0 12 12"><path class="o" d="M10.2 6.6A4.3 4.3 0 1 1 8.6 2.7"/><path class="f" d="M7.2 4.9h4.3V.6z"/></symbol>
-<symbol id="drift" viewBox="0 0 12 12"><path class="f" d="M6 .8 11.8 11H.2z"/></symbol>
-<symbol id="done" viewBox="0 0 12 12"><path class="o" d="M1.8 6.4 4.8 9.4 10.2 2.9"/></symbol>
-<symbol id="stop" viewBox="0 0 12 12"><path class="o" d="M2 6h8"/></symbol>
-<symbol id="wait" viewBox="0 0 12 12"><circle class="o" cx="6" cy="6" r="4.5"/><path class="o" d="M6 3.6V6l1.8 1.2"/></symbol>
-</svg>"##;
+const SPRITE: &str = concat!(
+    r#"<svg class="sprite">"#,
+    "\n",
+    r#"<symbol id="run" viewBox="0 0 12 12"><rect class="f" x="1" y="1" width="10" height="10" rx="2"/></symbol>"#,
+    "\n",
+    r#"<symbol id="come" viewBox="0 0 12 12">"#,
+    r#"<rect class="o" x="1.75" y="1.75" width="8.5" height="8.5" rx="1.5"/>"#,
+    r#"<path class="f" d="M2 2h4v8H2z"/></symbol>"#,
+    "\n",
+    r#"<symbol id="go" viewBox="0 0 12 12">"#,
+    r#"<rect class="o" x="1.75" y="1.75" width="8.5" height="8.5" rx="1.5"/>"#,
+    r#"<path class="f" d="M2 7.5h8V10H2z"/></symbol>"#,
+    "\n",
+    r#"<symbol id="none" viewBox="0 0 12 12">"#,
+    r#"<rect class="o" x="1.75" y="1.75" width="8.5" height="8.5" rx="1.5"/></symbol>"#,
+    "\n",
+    r#"<symbol id="ill" viewBox="0 0 12 12">"#,
+    r#"<rect class="f" width="12" height="12" rx="2.5"/><path class="x" d="M3.5 3.5l5 5M8.5 3.5l-5 5"/></symbol>"#,
+    "\n",
+    r#"<symbol id="retry" viewBox="0 0 12 12">"#,
+    r#"<path class="o" d="M10.2 6.6A4.3 4.3 0 1 1 8.6 2.7"/><path class="f" d="M7.2 4.9h4.3V.6z"/></symbol>"#,
+    "\n",
+    r#"<symbol id="drift" viewBox="0 0 12 12"><path class="f" d="M6 .8 11.8 11H.2z"/></symbol>"#,
+    "\n",
+    r#"<symbol id="done" viewBox="0 0 12 12"><path class="o" d="M1.8 6.4 4.8 9.4 10.2 2.9"/></symbol>"#,
+    "\n",
+    r#"<symbol id="stop" viewBox="0 0 12 12"><path class="o" d="M2 6h8"/></symbol>"#,
+    "\n",
+    r#"<symbol id="wait" viewBox="0 0 12 12">"#,
+    r#"<circle class="o" cx="6" cy="6" r="4.5"/><path class="o" d="M6 3.6V6l1.8 1.2"/></symbol>"#,
+    "\n",
+    "</svg>",
+);
 
 pub(crate) fn sprite() -> Markup {
     PreEscaped(SPRITE.to_owned())

@@ -22,7 +22,12 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 fn render(visitor: &Visitor, content: &Markup) -> Page {
     let main = html! {
         p.crumb { a.plain href=(visitor.page_url("/cluster")) { "Cluster" } }
-        div.head { div { h1 { "Add node" } p.dim { "First install Conclave on the new machine, and set its name and address in node.yaml." } } }
+        div.head {
+            div {
+                h1 { "Add node" }
+                p.dim { "First install Conclave on the new machine, and set its name and address in node.yaml." }
+            }
+        }
         (content)
     };
     Page::new("Add node", Tab::Cluster, main)
@@ -33,7 +38,10 @@ fn render_form(fields: &FormData, error: Option<&ApiError>) -> Markup {
         form.form method="post" {
             (alert(error.map(ApiError::to_string)))
             @for (name, caption) in [("name", "Name"), ("address", "Address")] {
-                div.field { label for=(name) { (caption) } input id=(name) name=(name) value=(fields.get(name)) required autocomplete="off"; }
+                div.field {
+                    label for=(name) { (caption) }
+                    input id=(name) name=(name) value=(fields.get(name)) required autocomplete="off";
+                }
             }
             div.row { button.main { "Create join token" } }
         }

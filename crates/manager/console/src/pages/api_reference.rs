@@ -109,15 +109,25 @@ async fn render(visitor: &Visitor, trial: Option<Trial<'_>>) -> Result<Page, Api
         .cloned()
         .unwrap_or_else(|| groups.values().flatten().copied().filter(is_match).collect());
     let main = html! {
-        div.head { div { h1 { "REST API " span.dim { (selected) } } } a.button href=(DOCUMENT) download { "OpenAPI 3.1" } }
+        div.head {
+            div { h1 { "REST API " span.dim { (selected) } } }
+            a.button href=(DOCUMENT) download { "OpenAPI 3.1" }
+        }
         form.find method="get" {
-            input type="search" name="search" value=(search) placeholder="Search routes" aria-label="Search routes" aria-keyshortcuts="/";
+            input type="search" name="search" value=(search) placeholder="Search routes" aria-label="Search routes"
+                aria-keyshortcuts="/";
             button { "Search" }
         }
         div.split {
             @if shown.is_empty() { p.dim { "No matching routes." } }
-            @else { ul.todo { @for operation in shown { li { (render_operation(visitor, &document, operation, trial.as_ref())) } } } }
-            aside.area aria-label="Resources" { ul.many { @for name in groups.keys() { li { a href=(visitor.with_param("search", name)) { (name) } } } } }
+            @else {
+                ul.todo {
+                    @for operation in shown { li { (render_operation(visitor, &document, operation, trial.as_ref())) } }
+                }
+            }
+            aside.area aria-label="Resources" {
+                ul.many { @for name in groups.keys() { li { a href=(visitor.with_param("search", name)) { (name) } } } }
+            }
         }
     };
     Ok(Page {
@@ -166,7 +176,8 @@ fn render_operation(visitor: &Visitor, document: &Value, operation: &Value, tria
             @if method == "GET" && !response.is_null() {
                 form.find.foot method="post" {
                     input type="hidden" name="operation" value=(text(operation, "operationId"));
-                    input name="path" value=(trial.map_or(example_path.as_str(), |trial| trial.path)) aria-label="Path and query" required;
+                    input name="path" value=(trial.map_or(example_path.as_str(), |trial| trial.path))
+                        aria-label="Path and query" required;
                     button { "Send request" }
                 }
                 @if let Some(trial) = trial { pre.area role="status" { (trial.response) } }
@@ -174,11 +185,18 @@ fn render_operation(visitor: &Visitor, document: &Value, operation: &Value, tria
             (render_fields("Request body", &body["schema"]))
             @if parameters("query").next().is_some() {
                 h3 { "Query parameters" }
-                dl.pairs { @for parameter in parameters("query") { dt { code { (text(parameter, "name")) } } dd { (render_description(parameter)) } } }
+                dl.pairs {
+                    @for parameter in parameters("query") {
+                        dt { code { (text(parameter, "name")) } }
+                        dd { (render_description(parameter)) }
+                    }
+                }
             }
             (render_fields(if item.is_some() { "Response items" } else { "Response" }, item.unwrap_or(response)))
             h3 { "Statuses" }
-            dl.pairs { @for (status, response) in responses() { dt { (status) } dd { (render_description(response)) } } }
+            dl.pairs {
+                @for (status, response) in responses() { dt { (status) } dd { (render_description(response)) } }
+            }
         }
     }
 }
@@ -208,7 +226,12 @@ fn render_fields(title: &str, schema: &Value) -> Markup {
             h3 { (title) }
             dl.pairs { @for (name, field) in fields {
                 dt { code { (name) } }
-                dd { (conclave_model::json_type(field).unwrap_or("any")) @if !is_required(name) { ", optional" } ". " (render_description(field)) }
+                dd {
+                    (conclave_model::json_type(field).unwrap_or("any"))
+                    @if !is_required(name) { ", optional" }
+                    ". "
+                    (render_description(field))
+                }
             } }
         }
     }

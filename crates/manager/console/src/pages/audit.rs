@@ -39,24 +39,37 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let main = html! {
         div.head { div { h1 { "Audit log" } p.dim { (capitalize(&pluralize(list.total, "request"))) } } }
         form.find method="get" {
-            @for (name, caption) in FILTERS { input name=(name) value=(visitor.param(name)) placeholder=(caption) aria-label=(caption); }
+            @for (name, caption) in FILTERS {
+                input name=(name) value=(visitor.param(name)) placeholder=(caption) aria-label=(caption);
+            }
             button { "Filter" }
         }
         @if list.items.is_empty() { (list.empty_state(&visitor, &html! { h2 { "No requests yet" } })) } @else {
             div.scroll tabindex="0" role="region" aria-label="Audit log" { table {
-                thead { tr { th { "Result" } th { "Time" } th { "User" } th { "Action" } th { "Resource" } th { "Source" } } }
+                thead {
+                    tr { th { "Result" } th { "Time" } th { "User" } th { "Action" } th { "Resource" } th { "Source" } }
+                }
                 tbody { @for entry in &list.items {
                     @let id = entry.ref_identifier.id.as_deref().unwrap_or_default();
                     @let execution = executions.iter().find(|execution| execution.id.to_string() == id);
                     tr {
-                        td { @if entry.status < 400 { (StatusIcon::Succeeded.with_label("Done")) } @else { (StatusIcon::Failed.with_label(&format!("Rejected ({})", entry.status))) } }
+                        td {
+                            @if entry.status < 400 {
+                                (StatusIcon::Succeeded.with_label("Done"))
+                            } @else {
+                                (StatusIcon::Failed.with_label(&format!("Rejected ({})", entry.status)))
+                            }
+                        }
                         td.dim { @if let Ok(at) = format!("{}Z", entry.created_at).parse() { (render_time(at)) } }
                         td { strong { (entry.creator_name) } }
                         td title=(entry.request) { @match execution.filter(|_| entry.operation == "create") {
                             Some(execution) => { "start " (execution.workflow_id) },
                             None => { (entry.operation) " " (entry.ref_table.replace('_', " ")) },
                         } }
-                        td { (execution.map_or(id, target_name)) @if let Some(tenant) = &entry.ref_identifier.tenant_name { span.dim { " in " (tenant) } } }
+                        td {
+                            (execution.map_or(id, target_name))
+                            @if let Some(tenant) = &entry.ref_identifier.tenant_name { span.dim { " in " (tenant) } }
+                        }
                         td.dim { (entry.source) }
                     }
                 } }

@@ -55,11 +55,19 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 h1 { (blueprint.id) }
                 @if let Some(error) = &blueprint.error { (status_line(StatusIcon::Failed, "Invalid:", error)) }
                 @if let Some(description) = &blueprint.description { p { (description) } }
-                p.dim { (capitalize(&pluralize(plan.nodes.len(), "node"))) " · Uploaded " (render_time(blueprint.created_at.0)) " by " (blueprint.owner.created_by.as_deref().unwrap_or_default()) }
+                p.dim {
+                    (capitalize(&pluralize(plan.nodes.len(), "node"))) " · Uploaded "
+                    (render_time(blueprint.created_at.0))
+                    " by " (blueprint.owner.created_by.as_deref().unwrap_or_default())
+                }
             }
             div.row {
-                @if is_usable && permissions.allows("deployment_create") { a.button.main href={(url) "/deploy"} { "Create deployment" } }
-                @if is_usable && permissions.allows("blueprint_download") { a.button href={(url) "/archive"} download { "Download" } }
+                @if is_usable && permissions.allows("deployment_create") {
+                    a.button.main href={(url) "/deploy"} { "Create deployment" }
+                }
+                @if is_usable && permissions.allows("blueprint_download") {
+                    a.button href={(url) "/archive"} download { "Download" }
+                }
                 @if permissions.allows("blueprint_delete") {
                     (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted."))
                 }
@@ -68,13 +76,19 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         @if is_usable {
             nav.tabs aria-label="Views" {
                 a href=(url) aria-current=[source.is_none().then_some("page")] { "Topology" }
-                a href={(url) "?file=" (encode(blueprint.main_file_name.as_deref().unwrap_or_default()))} aria-current=[source.is_some().then_some("page")] { "Source" }
+                a href={(url) "?file=" (encode(blueprint.main_file_name.as_deref().unwrap_or_default()))}
+                    aria-current=[source.is_some().then_some("page")]
+                {
+                    "Source"
+                }
             }
         }
         @if let Some(source) = source { (source) } @else { div.split {
             section aria-label="Topology" {
                 @if plan.nodes.is_empty() { p.dim { "No nodes." } }
-                @else if plan.nodes.len() > MAX_DRAWN_NODES { p.dim { "The topology is too large to display (" (plan.nodes.len()) " nodes)." } }
+                @else if plan.nodes.len() > MAX_DRAWN_NODES {
+                    p.dim { "The topology is too large to display (" (plan.nodes.len()) " nodes)." }
+                }
                 @else { (render_topology(&plan, None)) }
             }
             aside.stack aria-label="Details" {
@@ -83,14 +97,23 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         h2 #missing { "Missing dependencies" }
                         table { tbody { @for key in &missing_keys { tr {
                             td { code { (key) } } td.dim { "Secret" }
-                            td.num { @if permissions.allows("secret_create") { a.button href={(visitor.page_url("/secrets")) "?new=New%20secret&key=" (encode(key))} { "Create" } } }
+                            td.num {
+                                @if permissions.allows("secret_create") {
+                                    @let secrets_url = visitor.page_url("/secrets");
+                                    a.button href={(secrets_url) "?new=New%20secret&key=" (encode(key))} { "Create" }
+                                }
+                            }
                         } } } }
                     }
                 }
                 section aria-labelledby="inputs" { h2 #inputs { "Inputs" } (render_inputs(&declared["inputs"])) }
                 section aria-labelledby="made" {
                     h2 #made { "Deployments" }
-                    @if deployments.is_empty() { p.dim { "No deployments yet." } } @else { (render_links(&visitor, &deployments)) }
+                    @if deployments.is_empty() {
+                        p.dim { "No deployments yet." }
+                    } @else {
+                        (render_links(&visitor, &deployments))
+                    }
                 }
             }
         } }
@@ -119,13 +142,23 @@ async fn render_source(visitor: &Visitor, blueprint: &Blueprint, file: &str) -> 
         section aria-labelledby="file" {
             h2.mono #file { (file) }
             @match content {
-                Some(content) => ol.source tabindex="0" aria-label=(file) { @for (number, line) in (1..).zip(content.lines()) { li data-n=(number) { span { (line) } } } },
+                Some(content) => ol.source tabindex="0" aria-label=(file) {
+                    @for (number, line) in (1..).zip(content.lines()) { li data-n=(number) { span { (line) } } }
+                },
                 None => p.dim { "This file is binary or too large to display. Download the blueprint to see it." },
             }
         }
         aside.area aria-labelledby="files" {
             h2 #files { "Files" }
-            ul.files { @for name in files.keys().take(1000) { li { a href=(visitor.with_param("file", name)) aria-current=[(name == file).then_some("true")] { (name) } } } }
+            ul.files {
+                @for name in files.keys().take(1000) {
+                    li {
+                        a href=(visitor.with_param("file", name)) aria-current=[(name == file).then_some("true")] {
+                            (name)
+                        }
+                    }
+                }
+            }
         }
     } })
 }

@@ -18,7 +18,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let main = html! {
         div.head {
             div { h1 { "Blueprints" } p.dim { (capitalize(&pluralize(list.total, "blueprint"))) } }
-            @if permissions.allows("blueprint_upload") { a.button.main[list.total == 0] href=(visitor.page_url("/upload")) { "Upload blueprint" } }
+            @if permissions.allows("blueprint_upload") {
+                a.button.main[list.total == 0] href=(visitor.page_url("/upload")) { "Upload blueprint" }
+            }
         }
         (list.search(&visitor, "Search by name"))
         @if list.items.is_empty() {
@@ -28,16 +30,31 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             }))
         } @else {
             div.scroll { table {
-                thead { tr { th { "Blueprint" } th { "Status" } th { "Description" } th { "Uploaded" } th.wideonly { "Uploaded by" } th { span.sr { "Actions" } } } }
+                thead {
+                    tr {
+                        th { "Blueprint" }
+                        th { "Status" }
+                        th { "Description" }
+                        th { "Uploaded" }
+                        th.wideonly { "Uploaded by" }
+                        th { span.sr { "Actions" } }
+                    }
+                }
                 tbody { @for blueprint in &list.items {
-                    @let (url, is_usable) = (visitor.resource_url("blueprints", &blueprint.id), blueprint.state == BlueprintState::Uploaded);
+                    @let url = visitor.resource_url("blueprints", &blueprint.id);
+                    @let is_usable = blueprint.state == BlueprintState::Uploaded;
+                    @let icon = if is_usable { StatusIcon::Succeeded } else { StatusIcon::Failed };
                     tr {
                         td.nowrap { a href=(url) { (blueprint.id) } }
-                        td { ((if is_usable { StatusIcon::Succeeded } else { StatusIcon::Failed }).with_label(&capitalize(blueprint.state.as_str()))) }
+                        td { (icon.with_label(&capitalize(blueprint.state.as_str()))) }
                         td { (blueprint.error.as_deref().or(blueprint.description.as_deref()).unwrap_or_default()) }
                         td.dim { (render_time(blueprint.created_at.0)) }
                         td.dim.wideonly.nowrap { (blueprint.owner.created_by.as_deref().unwrap_or_default()) }
-                        td.num { @if is_usable && permissions.allows("deployment_create") { a.button.quiet href={(url) "/deploy"} { "Create deployment" } } }
+                        td.num {
+                            @if is_usable && permissions.allows("deployment_create") {
+                                a.button.quiet href={(url) "/deploy"} { "Create deployment" }
+                            }
+                        }
                     }
                 } }
             } }

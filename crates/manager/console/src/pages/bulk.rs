@@ -68,7 +68,9 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
     if selected.is_empty() && visitor.param("all").is_empty() {
         let main = html! {
             (visitor.breadcrumbs("deployments", None))
-            div.head { div { h1 { "Run workflow" } p.dim { "No deployments are selected. Select some in the list first." } } }
+            div.head {
+                div { h1 { "Run workflow" } p.dim { "No deployments are selected. Select some in the list first." } }
+            }
         };
         return Ok((Page::new("Run workflow", Tab::Deployments, main), None));
     }
@@ -122,8 +124,12 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
         div.head { div {
             h1 { "Run workflow on " (pluralize(found.len(), "deployment")) }
             p.dim {
-                "They have " (pluralize(instances, "instance")) ". The workflow runs with its default parameters, on 5 deployments at a time."
-                @if total(&list) > found.len() { " Only the first matches are included (" (format_number(total(&list))) " in total). Filter the list to select the others." }
+                "They have " (pluralize(instances, "instance"))
+                ". The workflow runs with its default parameters, on 5 deployments at a time."
+                @if total(&list) > found.len() {
+                    " Only the first matches are included (" (format_number(total(&list)))
+                    " in total). Filter the list to select the others."
+                }
             }
         } }
         div.stack {
@@ -138,7 +144,10 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
                 }
                 (loss_confirmation(loss.as_deref(), &count))
                 div #count data-derived { @if loss.is_none() { (confirmation_field(&count)) } }
-                div.row { button.main { "Run on " (pluralize(found.len(), "deployment")) } a.button href=(visitor.page_url("/deployments")) { "Cancel" } }
+                div.row {
+                    button.main { "Run on " (pluralize(found.len(), "deployment")) }
+                    a.button href=(visitor.page_url("/deployments")) { "Cancel" }
+                }
                 (render_form_commands(visitor, current_request.as_slice()))
                 @for health in found { input type="hidden" name={(SELECTION_PREFIX) (health.deployment.id)}; }
             }

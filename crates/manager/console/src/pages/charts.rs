@@ -83,7 +83,8 @@ async fn section(visitor: &Visitor, database: &str, prefix: &str, charts: &[Char
     let from = clock::now().as_second() / step * step - seconds;
     let query = |(_, value, series, condition): &Chart| {
         format!(
-            "SELECT {value} FROM \"{prefix}{series}\" WHERE {condition} AND time >= {from}s GROUP BY time({step}s), instance fill(none);"
+            "SELECT {value} FROM \"{prefix}{series}\" WHERE {condition} AND time >= {from}s GROUP BY time({step}s), \
+             instance fill(none);"
         )
     };
     let queries: String = charts.iter().map(query).collect();
@@ -103,7 +104,11 @@ async fn section(visitor: &Visitor, database: &str, prefix: &str, charts: &[Char
                 div.title {
                     h2 #measured { "Metrics" }
                     nav.tabs.spans aria-label="Time range" { @for (name, caption, _) in TIME_RANGES {
-                        a href={(visitor.with_param("span", name)) "#charts"} aria-current=[(name == span).then_some("true")] { (caption) }
+                        a href={(visitor.with_param("span", name)) "#charts"}
+                            aria-current=[(name == span).then_some("true")]
+                        {
+                            (caption)
+                        }
                     } }
                 }
                 div.charts { @for (title, series) in found { (chart(title, series, from, step)) } }
@@ -141,7 +146,8 @@ fn chart(title: &str, series: &[Value], from: i64, step: i64) -> Markup {
             }
             p.legend { @for (name, stroke, points) in &lines { span {
                 svg width="16" height="8" aria-hidden="true" { path.path stroke-dasharray=(stroke) d="M0 4h16" {} }
-                (name) @if let Some((_, last)) = points.last() { " " b { (format!("{last:.0$}", usize::from(top < 50.0))) } }
+                (name)
+                @if let Some((_, last)) = points.last() { " " b { (format!("{last:.0$}", usize::from(top < 50.0))) } }
             } } }
         }
     }

@@ -72,7 +72,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             @if may("cluster_config_update") && is_up && !is_active && !is_drained {
                 (cluster_actions::switchover_button(&node.name, last_pause.as_deref()))
             }
-            @if may("cluster_node_config_update") && is_up && status.nodes.len() > 1 { (cluster_actions::drain_button(&node.name, is_drained)) }
+            @if may("cluster_node_config_update") && is_up && status.nodes.len() > 1 {
+                (cluster_actions::drain_button(&node.name, is_drained))
+            }
             @if may("cluster_node_remove") && !is_active {
                 @if is_up && status.failure_tolerance == 0 {
                     button disabled title="The cluster needs this node to accept writes or to fail over" { "Remove" }
@@ -205,7 +207,11 @@ fn render_restart(restart: &RollingRestart) -> Markup {
         RestartStatus::Failed => (StatusIcon::Failed, "Rolling restart failed:"),
     };
     let is_recent = clock::now().duration_since(restart.updated_at).as_hours() < 1;
-    html! { @if is_recent { (status_line(icon, caption, html! { (restart.message) " (" (render_time(restart.updated_at)) ")" })) } }
+    html! {
+        @if is_recent {
+            (status_line(icon, caption, html! { (restart.message) " (" (render_time(restart.updated_at)) ")" }))
+        }
+    }
 }
 
 fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, buttons: &Markup) -> Markup {
@@ -220,14 +226,18 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
             div {
                 div.title {
                     h2 { span.state { (icon.with_aria_label(caption)) (node.name) } }
-                    @if node.report.is_none() { span.ill { "Down" @if let Some(since) = down_since { " for " (format_duration(since, now)) } } }
+                    @if node.report.is_none() {
+                        span.ill { "Down" @if let Some(since) = down_since { " for " (format_duration(since, now)) } }
+                    }
                     @else if is_active { span.tag.on { "Active" } }
                     @else if is_drained(node) { span.tag { "Drained" } }
                 }
                 p.dim {
                     (node.address)
                     @if let Some(since) = down_since { " · Last seen " (render_time(since)) }
-                    @if let Some(started) = node.report.as_ref().and_then(|report| report.started_at) { " · Uptime: " (format_duration(started, now)) }
+                    @if let Some(started) = node.report.as_ref().and_then(|report| report.started_at) {
+                        " · Uptime: " (format_duration(started, now))
+                    }
                     @if status.answered_by == node.name { " · Current connection" }
                 }
             }
@@ -239,7 +249,10 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
                 } }
                 p.dim.small { "Version " (report.version) }
             } @else {
-                p { "The node does not respond. If its disk is intact, it rejoins when it restarts. Otherwise, remove it and add a new node." }
+                p {
+                    "The node does not respond. If its disk is intact, it rejoins when it restarts. "
+                    "Otherwise, remove it and add a new node."
+                }
                 div {}
             }
             div.row { (buttons) }

@@ -60,7 +60,10 @@ pub(super) fn switchover_button(node: &str, last: Option<&str>) -> Markup {
             "Writes will pause briefly" @if let Some(last) = last { " (last switchover: " (last) ")" }
             ". No data is lost, and running executions continue."
         }
-        ol.steps { li { "Stop writes and wait for " (node) " to catch up" } li { "Promote " (node) " to primary and reconnect the standbys" } }
+        ol.steps {
+            li { "Stop writes and wait for " (node) " to catch up" }
+            li { "Promote " (node) " to primary and reconnect the standbys" }
+        }
     };
     dialog_button(
         &format!("active-{node}"),
@@ -76,7 +79,8 @@ pub(super) fn drain_button(node: &str, is_drained: bool) -> Markup {
         true => ("Undrain", "The node will take work again."),
         false => (
             "Drain",
-            "The node will hand over its roles and executions, and take no new work. It can be stopped once it has no operations left.",
+            "The node will hand over its roles and executions, and take no new work. \
+             It can be stopped once it has no operations left.",
         ),
     };
     let command = action.to_lowercase();
@@ -90,7 +94,12 @@ pub(super) fn drain_button(node: &str, is_drained: bool) -> Markup {
 }
 
 pub(super) fn restart_button() -> Markup {
-    let explanation = html! { p { "The nodes will restart one at a time, with the active node last. Writes will pause briefly, and executions continue." } };
+    let explanation = html! {
+        p {
+            "The nodes will restart one at a time, with the active node last. "
+            "Writes will pause briefly, and executions continue."
+        }
+    };
     dialog_button(
         "restart",
         "Rolling restart",

@@ -65,7 +65,8 @@ mod tests {
         let task = json!({
             "id": id(number), "name": "", "type": if seconds.is_some() { OPERATION_TYPE } else { "SubgraphTask" },
             "state": "succeeded", "tasks_graph_id": id(0), "tenant_name": "a", "attempt": 1, "created_at": time(0),
-            "dependencies": Vec::from_iter(dependencies.iter().copied().map(id)), "parameters": {"parent": parent.map(id)},
+            "dependencies": Vec::from_iter(dependencies.iter().copied().map(id)),
+            "parameters": {"parent": parent.map(id)},
             "started_at": seconds.map(|span| time(span.0)), "ended_at": seconds.map(|span| time(span.1)),
         });
         serde_json::from_value(task).unwrap()

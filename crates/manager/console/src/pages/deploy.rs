@@ -42,19 +42,39 @@ fn render(visitor: &Visitor, form: &Form, fields: &FormData, request: Option<Api
     let is_yaml = visitor.param("show") == "yaml";
     let main = html! {
         (visitor.breadcrumbs("blueprints", Some(&visitor.id)))
-        div.head { div { h1 { "Create deployment" } p.dim { (capitalize(&pluralize(form.required_count(), "required input"))) "." } } }
+        div.head {
+            div {
+                h1 { "Create deployment" }
+                p.dim { (capitalize(&pluralize(form.required_count(), "required input"))) "." }
+            }
+        }
         form.form method="post" data-once {
             (alert(error))
             div.cols {
-                div.field { label for="id" { "ID" } input #id name="id" value=(fields.get_optional("id").unwrap_or(&visitor.id)) required autocomplete="off"; }
-                div.field { label for="name" { "Display name " span.dim { "(optional)" } } input #name name="display_name" value=(fields.get("display_name")) autocomplete="off"; }
+                div.field {
+                    label for="id" { "ID" }
+                    input #id name="id" value=(fields.get_optional("id").unwrap_or(&visitor.id)) required
+                        autocomplete="off";
+                }
+                div.field {
+                    label for="name" { "Display name " span.dim { "(optional)" } }
+                    input #name name="display_name" value=(fields.get("display_name")) autocomplete="off";
+                }
             }
-            div.title { h2 { "Inputs" } a.dim href=(visitor.with_param("show", if is_yaml { "" } else { "yaml" })) { @if is_yaml { "Edit in a form" } @else { "Edit as YAML or load a file" } } }
+            div.title {
+                h2 { "Inputs" }
+                a.dim href=(visitor.with_param("show", if is_yaml { "" } else { "yaml" })) {
+                    @if is_yaml { "Edit in a form" } @else { "Edit as YAML or load a file" }
+                }
+            }
             @if is_yaml {
                 label.field { "Inputs file" input type="file" accept=".yaml,.yml,.json" data-load="yaml"; }
                 label.field { "Inputs as YAML" textarea.mono #yaml name="yaml" rows="12" { (fields.get("yaml")) } }
             } @else { (form.html()) }
-            div.row { button.main name="then" value="install" { "Create and install" } button name="then" value="" { "Create" } }
+            div.row {
+                button.main name="then" value="install" { "Create and install" }
+                button name="then" value="" { "Create" }
+            }
             (render_form_commands(visitor, request.as_slice()))
         }
     };

@@ -27,6 +27,11 @@ const VIEWS: [(&str, &str); 4] = [
     ("log", "Logs"),
     ("values", "Inputs and outputs"),
 ];
+/// The path, caption and required permission of each list page that can be filtered by deployment.
+const RELATED_PAGES: [(&str, &str, &str); 2] = [
+    ("/deployment-updates", "Updates", "deployment_update_list"),
+    ("/execution-schedules", "Schedules", "execution_schedule_list"),
+];
 const PARENT_LABEL: &str = "csys-obj-parent";
 pub(super) const PROTECTION_LABEL: &str = "csys-deletion-protection";
 
@@ -73,18 +78,29 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let main = html! {
         (visitor.breadcrumbs("deployments", None))
         div.head {
-            div { h1 { (deployment.display_name) } (render_status(&visitor, &health)) (render_facts(&visitor, &deployment)) }
+            div {
+                h1 { (deployment.display_name) }
+                (render_status(&visitor, &health))
+                (render_facts(&visitor, &deployment))
+            }
             (render_actions(&visitor, &deployment, &health, permissions, instances::describe_live_instances(&counts)))
         }
         nav.tabs aria-label="Views" {
-            @for (view, caption) in VIEWS { a href={(page_url) "?show=" (view)} aria-current=[(view == selected).then_some("page")] { (caption) } }
-            @for (path, caption, permission) in [("/deployment-updates", "Updates", "deployment_update_list"), ("/execution-schedules", "Schedules", "execution_schedule_list")] {
-                @if permissions.allows(permission) { a href={(visitor.page_url(path)) "?deployment_id=" (encode(&visitor.id))} { (caption) } }
+            @for (view, caption) in VIEWS {
+                a href={(page_url) "?show=" (view)} aria-current=[(view == selected).then_some("page")] { (caption) }
+            }
+            @for (path, caption, permission) in RELATED_PAGES {
+                @if permissions.allows(permission) {
+                    a href={(visitor.page_url(path)) "?deployment_id=" (encode(&visitor.id))} { (caption) }
+                }
             }
         }
         (view)
         @if !children.is_empty() {
-            section.after #children aria-labelledby="below" { h2 #below { "Child deployments (" (children.len()) ")" } (render_links(&visitor, &children)) }
+            section.after #children aria-labelledby="below" {
+                h2 #below { "Child deployments (" (children.len()) ")" }
+                (render_links(&visitor, &children))
+            }
         }
     };
     Ok(Page::new(&deployment.display_name, Tab::Deployments, main)
@@ -98,7 +114,9 @@ fn render_status(visitor: &Visitor, health: &DeploymentHealth) -> Markup {
         .find(|execution| Some(execution.id) == health.execution_id)
         .or_else(|| candidates().next());
     let details = html! { @if let Some(execution) = execution {
-        "The " a href=(visitor.resource_url("executions", &execution.id.to_string())) { (execution.workflow_id) } " workflow "
+        "The "
+        a href=(visitor.resource_url("executions", &execution.id.to_string())) { (execution.workflow_id) }
+        " workflow "
         @match execution.status {
             ExecutionStatus::Terminated => "succeeded",
             ExecutionStatus::Failed => "failed",
@@ -118,8 +136,13 @@ fn render_status(visitor: &Visitor, health: &DeploymentHealth) -> Markup {
 fn render_facts(visitor: &Visitor, deployment: &Deployment) -> Markup {
     html! { p.row.dim.facts {
         span { "ID: " code { (deployment.id) } }
-        span { "Blueprint: " a href=(visitor.resource_url("blueprints", &deployment.blueprint_id)) { (deployment.blueprint_id) } }
-        @if let Some(site) = &deployment.site_name { span { "Site: " a href={(visitor.page_url("/deployments?site_name=")) (encode(site))} { (site) } } }
+        span {
+            "Blueprint: "
+            a href=(visitor.resource_url("blueprints", &deployment.blueprint_id)) { (deployment.blueprint_id) }
+        }
+        @if let Some(site) = &deployment.site_name {
+            span { "Site: " a href={(visitor.page_url("/deployments?site_name=")) (encode(site))} { (site) } }
+        }
         @for parent in deployment.labels.iter().filter(|label| label.key == PARENT_LABEL) {
             span { "Parent: " a href=(visitor.resource_url("deployments", &parent.value)) { (parent.value) } }
         }
@@ -150,13 +173,16 @@ fn render_actions(
             ))
             .unwrap_or_default()
     );
+    let may_resume = health.can_resume && permissions.allows("execution_cancel");
     html! { div.row.actions {
-        @if let Some(failed) = health.deployment.last_change.as_ref().filter(|_| health.can_resume && permissions.allows("execution_cancel")) {
+        @if let Some(failed) = health.deployment.last_change.as_ref().filter(|_| may_resume) {
             (resume_button(visitor, failed, true))
         }
         @if permissions.allows("execution_start") {
             @if health.status == HealthStatus::NotInstalled && workflows.contains(&"install") {
-                form method="post" action={(url) "/run"} data-once { button.main name="workflow" value="install" { "Install" } }
+                form method="post" action={(url) "/run"} data-once {
+                    button.main name="workflow" value="install" { "Install" }
+                }
             }
             details.drop name="menu" {
                 summary.button { "Run workflow" }
@@ -212,7 +238,10 @@ async fn render_inputs_and_outputs(visitor: &Visitor, deployment: &Deployment) -
             section { h2 { "Inputs" } (render_pairs(&deployment.inputs, "No inputs.")) }
             @for (title, values) in evaluated { section {
                 h2 { (title) }
-                @match values { Ok(values) => (render_pairs(&values, "None.")), Err(error) => p.ill { (error.message) } }
+                @match values {
+                    Ok(values) => (render_pairs(&values, "None.")),
+                    Err(error) => p.ill { (error.message) },
+                }
             } }
         }
     }

@@ -50,14 +50,30 @@ async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> 
         div.head { div { h1 { "Edit deployment" } } }
         form.form method="post" {
             (alert(error))
-            label.field { "Display name" input name="display_name" value=(value("display_name", &deployment.display_name)) required autocomplete="off"; }
-            label.field { "Labels" textarea.mono name="labels" rows="5" { (value("labels", &labels)) } small { "One key=value on each line." } }
-            label.field { "Site" select name="site" { option value="" { "No site" } @for name in &sites { option selected[name == site] { (name) } } } }
+            label.field {
+                "Display name"
+                input name="display_name" value=(value("display_name", &deployment.display_name)) required
+                    autocomplete="off";
+            }
+            label.field {
+                "Labels"
+                textarea.mono name="labels" rows="5" { (value("labels", &labels)) }
+                small { "One key=value on each line." }
+            }
+            label.field {
+                "Site"
+                select name="site" {
+                    option value="" { "No site" }
+                    @for name in &sites { option selected[name == site] { (name) } }
+                }
+            }
             label.field {
                 "Visibility"
-                select name="visibility" { @for level in VISIBILITIES.into_iter().skip_while(|level| *level != visibility) {
-                    option value=(level) selected[level == value("visibility", visibility)] { (capitalize(level)) }
-                } }
+                select name="visibility" {
+                    @for level in VISIBILITIES.into_iter().skip_while(|level| *level != visibility) {
+                        option value=(level) selected[level == value("visibility", visibility)] { (capitalize(level)) }
+                    }
+                }
                 small { "Visibility can be widened, but not narrowed." }
             }
             div.field {
@@ -65,7 +81,10 @@ async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> 
                 input type="hidden" name="was_protected" value=(is_protected(&deployment));
                 small { "Rejects every uninstall and deletion of this deployment and its components." }
             }
-            div.row { button.main { "Save" } a.button href=(visitor.resource_url("deployments", &visitor.id)) { "Cancel" } }
+            div.row {
+                button.main { "Save" }
+                a.button href=(visitor.resource_url("deployments", &visitor.id)) { "Cancel" }
+            }
         }
     };
     Ok(Page::new("Edit deployment", Tab::Deployments, main))

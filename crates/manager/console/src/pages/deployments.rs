@@ -48,10 +48,35 @@ fn render_column_menu(visitor: &Visitor) -> Markup {
         summary.dim { "Columns" }
         div.menu.end { @for (field, caption) in COLUMNS[1..].iter().chain([&LABELS_COLUMN]) {
             @let is_checked = is_shown(visitor, field);
-            @let toggled = Vec::from_iter(hidden_columns(visitor).filter(|hidden| hidden != field).chain(is_checked.then_some(*field)));
-            a href=(visitor.with_param("hide", &toggled.join(","))) { @if is_checked { "Hide " } @else { "Show " } (caption.to_lowercase()) }
+            @let other_hidden = hidden_columns(visitor).filter(|hidden| hidden != field);
+            @let toggled = Vec::from_iter(other_hidden.chain(is_checked.then_some(*field)));
+            a href=(visitor.with_param("hide", &toggled.join(","))) {
+                @if is_checked { "Hide " } @else { "Show " }
+                (caption.to_lowercase())
+            }
         } }
     } }
+}
+
+/// Renders a column header whose link sorts by the column, or reverses the order if `sort` already names it.
+fn render_column_header(visitor: &Visitor, field: &str, caption: &str, sort: &str) -> Markup {
+    let is_sorted = sort.trim_start_matches('-') == field;
+    let is_ascending = sort == field;
+    let (direction, arrow) = if is_ascending {
+        ("ascending", " ↑")
+    } else {
+        ("descending", " ↓")
+    };
+    let next_sort = if is_ascending {
+        format!("-{field}")
+    } else {
+        field.to_owned()
+    };
+    html! {
+        th.wideonly[!["display_name", "status"].contains(&field)] aria-sort=[is_sorted.then_some(direction)] {
+            a href=(visitor.with_param("sort", &next_sort)) { (caption) @if is_sorted { (arrow) } }
+        }
+    }
 }
 
 /// Returns the API parameters for the filters in the URL. A search term matches IDs and names.
@@ -80,26 +105,30 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let main = html! {
         div.head {
             div { h1 { "Deployments" } (render_summary(&report.counts, &details)) }
-            @if permissions.allows("deployment_create") { a.button href=(visitor.page_url("/blueprints")) { "Create deployment" } }
+            @if permissions.allows("deployment_create") {
+                a.button href=(visitor.page_url("/blueprints")) { "Create deployment" }
+            }
         }
         (render_filters(&visitor, &report.counts, is_filtered))
         @if list.items.is_empty() {
-            (list.empty_state(&visitor, &html! { h2 { "No deployments yet" } p.dim { "Create a deployment from a blueprint." } }))
+            (list.empty_state(&visitor, &html! {
+                h2 { "No deployments yet" }
+                p.dim { "Create a deployment from a blueprint." }
+            }))
         } @else {
             form method="get" action=(visitor.page_url("/bulk")) {
                 @if may_run { div.pick {
                     h2 #selected data-own { "0 selected" }
                     button { "Run workflow on selection" }
-                    a href={(visitor.page_url("/bulk")) (visitor.with_param("all", "true"))} { "Select all " (format_number(list.total)) }
+                    a href={(visitor.page_url("/bulk")) (visitor.with_param("all", "true"))} {
+                        "Select all " (format_number(list.total))
+                    }
                 } }
                 div.scroll { table {
                     thead { tr {
                         @if may_run { th.tickcol { span.sr { "Selection" } } }
                         @for (field, caption) in COLUMNS.into_iter().filter(|(field, _)| is_shown(&visitor, field)) {
-                            @let order = (sort.trim_start_matches('-') == field).then_some(if sort == field { ("ascending", " ↑") } else { ("descending", " ↓") });
-                            th.wideonly[!["display_name", "status"].contains(&field)] aria-sort=[order.map(|order| order.0)] {
-                                a href=(visitor.with_param("sort", &format!("{}{field}", if sort == field { "-" } else { "" }))) { (caption) (order.unwrap_or_default().1) }
-                            }
+                            (render_column_header(&visitor, field, caption, sort))
                         }
                         @if is_shown(&visitor, LABELS_COLUMN.0) { th.wideonly { (LABELS_COLUMN.1) } }
                     } }
@@ -133,24 +162,37 @@ pub(super) fn render_summary(counts: &BTreeMap<HealthStatus, usize>, details: &s
 fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_filtered: bool) -> Markup {
     html! {
         form.find method="get" {
-            input type="search" name="search" value=(visitor.param("search")) placeholder="Search by name or ID" aria-label="Search by name or ID" aria-keyshortcuts="/";
+            input type="search" name="search" value=(visitor.param("search")) placeholder="Search by name or ID"
+                aria-label="Search by name or ID" aria-keyshortcuts="/";
             @for name in ["sort", "hide"] { input type="hidden" name=(name) value=(visitor.param(name)); }
             details.drop name="menu" {
                 summary.button { "Filter" }
                 div.menu.form.filters {
                     label.field { "Status" select name="status" {
                         option value="" { "Any" }
-                        @for (status, count) in counts { option value=(status) selected[status.as_str() == visitor.param("status")] { (health_status(*status).1) " (" (count) ")" } }
+                        @for (status, count) in counts {
+                            option value=(status) selected[status.as_str() == visitor.param("status")] {
+                                (health_status(*status).1) " (" (count) ")"
+                            }
+                        }
                     } }
                     @for (name, caption) in &FILTERS[1..] {
-                        label.field { (caption) input name=(name) value=(visitor.param(name)) placeholder=[(*name == "label").then_some("key or key=value")]; }
+                        label.field {
+                            (caption)
+                            input name=(name) value=(visitor.param(name))
+                                placeholder=[(*name == "label").then_some("key or key=value")];
+                        }
                     }
                 }
             }
             button { "Search" }
             @for (name, caption) in FILTERS {
                 @if !visitor.param(name).is_empty() {
-                    a.button.chip href=(visitor.with_param(name, "")) { (caption) ": " strong { (truncate(visitor.param(name), 24)) } span role="img" aria-label="remove" { "×" } }
+                    a.button.chip href=(visitor.with_param(name, "")) {
+                        (caption) ": "
+                        strong { (truncate(visitor.param(name), 24)) }
+                        span role="img" aria-label="remove" { "×" }
+                    }
                 }
             }
             @if is_filtered { a href=(visitor.page_url("/deployments")) { "Clear filters" } }
@@ -162,14 +204,33 @@ fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_
 fn render_row(visitor: &Visitor, health: &DeploymentHealth, is_selectable: bool) -> Markup {
     let ((icon, caption), deployment) = (health_status(health.status), &health.deployment);
     html! { tr id={"row-" (encode(&deployment.tenant_name)) "/" (encode(&deployment.id))} {
-        @if is_selectable { td.tickcol { input type="checkbox" name={(SELECTION_PREFIX) (deployment.id)} aria-label={"Select " (deployment.display_name)}; } }
+        @if is_selectable {
+            td.tickcol {
+                input type="checkbox" name={(SELECTION_PREFIX) (deployment.id)}
+                    aria-label={"Select " (deployment.display_name)};
+            }
+        }
         td.name { a href=(visitor.resource_url("deployments", &deployment.id)) { (deployment.display_name) } }
-        @if is_shown(visitor, "status") { td.why { span.state { (icon.decorative()) span { (caption) @if !health.reason.is_empty() { span.dim.wideonly { ": " (truncate(&health.reason, 90)) } } } } } }
+        @if is_shown(visitor, "status") {
+            td.why {
+                span.state {
+                    (icon.decorative())
+                    span {
+                        (caption)
+                        @if !health.reason.is_empty() { span.dim.wideonly { ": " (truncate(&health.reason, 90)) } }
+                    }
+                }
+            }
+        }
         @if is_shown(visitor, "instances") { td.wideonly { (render_instances(deployment.instances, health.status)) } }
         @if is_shown(visitor, "execution") { td.wideonly { @if let Some(execution) = &deployment.execution {
             @let (icon, caption) = execution_status(execution);
             (icon.with_aria_label(caption)) " "
-            a.plain href=(visitor.resource_url("executions", &execution.id.to_string())) { (truncate(&execution.workflow_id.replace("_deployment_environment", ""), 18)) } " " span.dim { (render_time(execution.created_at.0)) }
+            a.plain href=(visitor.resource_url("executions", &execution.id.to_string())) {
+                (truncate(&execution.workflow_id.replace("_deployment_environment", ""), 18))
+            }
+            " "
+            span.dim { (render_time(execution.created_at.0)) }
         } } }
         @if is_shown(visitor, "site_name") { td.wideonly { (deployment.site_name.as_deref().unwrap_or_default()) } }
         @if is_shown(visitor, "blueprint_id") { td.wideonly.dim.nowrap { (deployment.blueprint_id) } }
@@ -215,7 +276,8 @@ fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
         svg.meter aria-hidden="true" {
             rect.bg width="100%" height="6" {}
             @for (at, (class, count)) in parts.iter().enumerate().filter(|(_, part)| part.1 > 0) {
-                rect class=(class) x=(percent(parts[..at].iter().map(|part| part.1).sum())) width=(percent(*count)) height="6" {}
+                rect class=(class) x=(percent(parts[..at].iter().map(|part| part.1).sum())) width=(percent(*count))
+                    height="6" {}
             }
         }
         @if running < total { (format_number(running)) " of " } (format_number(total))
@@ -226,6 +288,10 @@ fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
 pub(super) fn render_links(visitor: &Visitor, deployments: &[DeploymentHealth]) -> Markup {
     html! { ul.many { @for health in deployments {
         @let (icon, caption) = health_status(health.status);
-        li { a href=(visitor.resource_url("deployments", &health.deployment.id)) { (icon.with_aria_label(caption)) (health.deployment.display_name) } }
+        li {
+            a href=(visitor.resource_url("deployments", &health.deployment.id)) {
+                (icon.with_aria_label(caption)) (health.deployment.display_name)
+            }
+        }
     } } }
 }

@@ -40,10 +40,20 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         StatusIcon::Failed
     };
     let main = html! {
-        div.head { div { h1 { "Events" } (status_line(icon, capitalize(&format!("{at_least}{} in the last hour.", pluralize(errors, "error"))), "")) } }
+        div.head {
+            div {
+                h1 { "Events" }
+                @let summary = format!("{at_least}{} in the last hour.", pluralize(errors, "error"));
+                (status_line(icon, capitalize(&summary), ""))
+            }
+        }
         (render_histogram(&rates))
         nav.tabs aria-label="Filter by level" {
-            @for (level, caption) in LEVELS { a href=(visitor.with_param("level", level)) aria-current=[(level == selected).then_some("true")] { (caption) } }
+            @for (level, caption) in LEVELS {
+                a href=(visitor.with_param("level", level)) aria-current=[(level == selected).then_some("true")] {
+                    (caption)
+                }
+            }
         }
         (content)
     };
@@ -61,13 +71,18 @@ fn render_histogram(rates: &[EventRate]) -> Markup {
                 @let left = format!("{:.2}%", at as f64 * 100.0 / rates.len() as f64 + 0.3);
                 @let (up, down) = (height(|rate| rate.events, rate, 42), height(|rate| rate.errors, rate, 14));
                 g {
-                    title { (capitalize(&pluralize(rate.events, "event"))) @if rate.events == EventRate::MAX_COUNT { " or more" } ", " (pluralize(rate.errors, "error")) }
+                    title {
+                        (capitalize(&pluralize(rate.events, "event")))
+                        @if rate.events == EventRate::MAX_COUNT { " or more" }
+                        ", " (pluralize(rate.errors, "error"))
+                    }
                     rect.off x=(left) y=(44 - up) width="1%" height=(up) rx="1" {}
                     @if down > 0 { rect.bad x=(left) y="47" width="1%" height=(down) rx="1" {} }
                 }
             }
             line.axis x1="0" x2="100%" y1="45.5" y2="45.5" {}
-            @for (left, anchor, caption) in [("0", "start", "1 h ago"), ("50%", "middle", "30 min ago"), ("100%", "end", "now")] {
+            @let ticks = [("0", "start", "1 h ago"), ("50%", "middle", "30 min ago"), ("100%", "end", "now")];
+            @for (left, anchor, caption) in ticks {
                 text.t x=(left) y="76" text-anchor=(anchor) { (caption) }
             }
         }

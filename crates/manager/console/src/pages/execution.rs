@@ -90,7 +90,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             div {
                 h1 {
                     (execution.workflow_id) " "
-                    @if let Some(deployment) = &execution.deployment_id { a.plain.dim href=(visitor.resource_url("deployments", deployment)) { (target_name(execution)) } }
+                    @if let Some(deployment) = &execution.deployment_id {
+                        a.plain.dim href=(visitor.resource_url("deployments", deployment)) { (target_name(execution)) }
+                    }
                     @if execution.is_dry_run { span.dim { " (dry run)" } }
                 }
                 (render_status(&details, now))
@@ -114,24 +116,45 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                     @if !attempts.is_empty() {
                         (render_timeline(&attempts, critical.as_ref().unwrap_or(&Default::default()), started, ended))
                         p.legend.foot {
-                            @if critical.is_some() { span { svg.m aria-hidden="true" { line.path x1="0" x2="12" y1="6" y2="6" {} } "Critical path" } }
-                            @else if is_path_shown { span { "This execution has too many tasks to show its critical path." } }
+                            @if critical.is_some() {
+                                span {
+                                    svg.m aria-hidden="true" { line.path x1="0" x2="12" y1="6" y2="6" {} }
+                                    "Critical path"
+                                }
+                            }
+                            @else if is_path_shown {
+                                span { "This execution has too many tasks to show its critical path." }
+                            }
                             @if is_path_shown { a href=(visitor.with_param("path", "")) { "Hide critical path" } }
                             @else { a href=(visitor.with_param("path", "critical")) { "Show critical path" } }
                         }
                     }
-                    @if total_attempts > MAX_ROWS { p.dim { "Showing up to " (MAX_ROWS) " operations, failures first (" (format_number(total_attempts)) " attempts in total)." } }
+                    @if total_attempts > MAX_ROWS {
+                        p.dim {
+                            "Showing up to " (MAX_ROWS) " operations, failures first (" (format_number(total_attempts))
+                            " attempts in total)."
+                        }
+                    }
                 }
                 section #details aria-label="Details" { dl.pairs {
                     dt { "ID" } dd { code { (execution.id) } " " (copy_button()) }
-                    dt { "Created" } dd { (render_time(execution.created_at.0)) " by " (execution.owner.created_by.as_deref().unwrap_or_default()) }
+                    dt { "Created" }
+                    dd {
+                        (render_time(execution.created_at.0))
+                        " by " (execution.owner.created_by.as_deref().unwrap_or_default())
+                    }
                     @if let Some(at) = execution.started_at { dt { "Started" } dd { (render_time(at.0)) } }
                     @if !managers.is_empty() { dt { "Manager" } dd { (managers.join(", ")) } }
                 } }
-                section #parameters aria-labelledby="given" { h2 #given { "Parameters" } (render_pairs(&execution.parameters, "No parameters.")) }
+                section #parameters aria-labelledby="given" {
+                    h2 #given { "Parameters" }
+                    (render_pairs(&execution.parameters, "No parameters."))
+                }
             }
             div {
-                @if !instance.is_empty() { p.dim { "Filtered by instance " (instance) ". " a href="?#log" { "Clear filter" } } }
+                @if !instance.is_empty() {
+                    p.dim { "Filtered by instance " (instance) ". " a href="?#log" { "Clear filter" } }
+                }
                 (log)
                 (render_commands(&visitor, &offered.iter().map(request).collect::<Vec<_>>()))
             }
@@ -176,8 +199,9 @@ fn render_status(details: &ExecutionDetails, now: Timestamp) -> Markup {
         }
         @else if let Some(ended) = execution.ended_at { "Ended " (ago(ended.0, now)) "." }
     };
+    let status = html! { (caption) @if !cause.is_empty() { ": " (cause.trim_end_matches('.')) } "." };
     html! {
-        (status_line(icon, html! { (caption) @if !cause.is_empty() { ": " (cause.trim_end_matches('.')) } "." }, details))
+        (status_line(icon, status, details))
         @if !execution.error.is_empty() && execution.error != cause {
             details.fold { summary { "Error details" } pre { (render_terminal_text(&execution.error)) } }
         }

@@ -56,17 +56,29 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let queue_query = [("status", "queued"), ("_sort", "created_at"), ("_size", "1")];
     let queue = visitor.api.list::<Execution>("/executions", &queue_query).await?;
     let main = html! {
-        div.head { div { h1 { "Executions" } p.dim { (capitalize(&pluralize(list.total, "execution"))) @if !group.is_empty() { " in this group" } } } }
+        div.head {
+            div {
+                h1 { "Executions" }
+                p.dim { (capitalize(&pluralize(list.total, "execution"))) @if !group.is_empty() { " in this group" } }
+            }
+        }
         @if let Some(oldest) = queue.items.first() { p #queue {
             a href=(visitor.page_url("/executions?status=waiting")) { (pluralize(total(&queue), "queued execution")) }
             ". The oldest has waited since " (render_time(oldest.scheduled_for.unwrap_or(oldest.created_at).0)) "."
         } }
         nav.tabs aria-label="Filter by status" {
-            @for (name, caption, _) in FILTERS { a href=(visitor.with_param("status", name)) aria-current=[(name == selected).then_some("true")] { (caption) } }
+            @for (name, caption, _) in FILTERS {
+                a href=(visitor.with_param("status", name)) aria-current=[(name == selected).then_some("true")] {
+                    (caption)
+                }
+            }
         }
         @if list.total > 0 || !visitor.query.is_empty() { (render_filters(&visitor)) }
         @if list.items.is_empty() {
-            (list.empty_state(&visitor, &html! { h2 { "No executions yet" } p.dim { "Run a workflow on a deployment to start an execution." } }))
+            (list.empty_state(&visitor, &html! {
+                h2 { "No executions yet" }
+                p.dim { "Run a workflow on a deployment to start an execution." }
+            }))
         } @else {
             (table(&visitor, &list.items, clock::now()))
             (list.pagination(&visitor))
@@ -108,7 +120,10 @@ pub(super) fn table(visitor: &Visitor, executions: &[Execution], now: Timestamp)
         div.scroll { table {
             thead { tr {
                 th { "Deployment" } th { "Status" } th { "Workflow" } th.wideonly { span.sr { "Progress" } }
-                th.num.wideonly { "Operations" } th.num.wideonly { "Duration" } th { "Start" } th.wideonly { "Started by" }
+                th.num.wideonly { "Operations" }
+                th.num.wideonly { "Duration" }
+                th { "Start" }
+                th.wideonly { "Started by" }
             } }
             tbody { @for execution in executions { (row(visitor, execution, now)) } }
         } }
@@ -119,12 +134,18 @@ fn row(visitor: &Visitor, execution: &Execution, now: Timestamp) -> Markup {
     let (icon, caption) = execution_status(execution);
     html! {
         tr id={"execution-" (execution.id)} {
-            td.name { a href=(visitor.resource_url("executions", &execution.id.to_string())) { (target_name(execution)) } }
+            td.name {
+                a href=(visitor.resource_url("executions", &execution.id.to_string())) { (target_name(execution)) }
+            }
             td { (icon.with_label(caption)) }
             td { (execution.workflow_id) @if execution.is_dry_run { span.dim { " (dry run)" } } }
             td.wideonly.progress { @if execution.ended_at.is_none() { (render_progress_bar(execution)) } }
             td.num.wideonly { (progress(execution)) }
-            td.num.wideonly { @if let Some(started) = execution.started_at { (format_duration(started.0, execution.ended_at.map_or(now, |at| at.0))) } }
+            td.num.wideonly {
+                @if let Some(started) = execution.started_at {
+                    (format_duration(started.0, execution.ended_at.map_or(now, |at| at.0)))
+                }
+            }
             td.dim { (render_time(execution.started_at.or(execution.scheduled_for).unwrap_or(execution.created_at).0)) }
             td.dim.wideonly.nowrap { (execution.owner.created_by.as_deref().unwrap_or_default()) }
         }

@@ -72,7 +72,11 @@ fn render_events<'e>(events: impl Iterator<Item = &'e HistoryEvent>) -> Markup {
 pub(super) async fn render_cluster_events(visitor: &Visitor) -> Result<Markup, ApiError> {
     let history: History = visitor.console.cluster.get("/history").await?;
     Ok(html! { section #log aria-label="Cluster events" {
-        @if history.items.is_empty() { p.dim { "No cluster events." } } @else { (render_events(history.items.iter().rev().take(200))) }
+        @if history.items.is_empty() {
+            p.dim { "No cluster events." }
+        } @else {
+            (render_events(history.items.iter().rev().take(200)))
+        }
     } })
 }
 
@@ -98,7 +102,9 @@ pub(super) async fn render_records(
             div.title {
                 h2 #active { "Failover history" }
                 span.dim {
-                    @if let Some(switches) = switches { (capitalize(&pluralize(total(switches), "primary change"))) " · " }
+                    @if let Some(switches) = switches {
+                        (capitalize(&pluralize(total(switches), "primary change"))) " · "
+                    }
                     a href=(visitor.page_url("/events?level=cluster")) { "All cluster events" }
                 }
             }
@@ -115,7 +121,13 @@ pub(super) async fn render_records(
                 @if drills.is_empty() { p.dim { "No drills yet. Run " code { "conclave drill" } " on any node." } }
                 @else { table { tbody { @for drill in drills.iter().take(5) { tr {
                     td { a href=(visitor.page_url(&format!("/cluster/drills/{}", drill.id))) { "Drill " (drill.id) } }
-                    td { @if drill.passed { (StatusIcon::Succeeded.with_label("Passed")) } @else { (StatusIcon::Failed.with_label("Failed")) } }
+                    td {
+                        @if drill.passed {
+                            (StatusIcon::Succeeded.with_label("Passed"))
+                        } @else {
+                            (StatusIcon::Failed.with_label("Failed"))
+                        }
+                    }
                     td.dim.num { (render_time(drill.started_at)) }
                 } } } } }
             }
@@ -127,7 +139,13 @@ pub(super) async fn render_records(
                     Ok([]) => p.dim { "No backups yet. Set " code { "backup.target" } " on each node." },
                     Ok(backups) => table { tbody { @for backup in backups { tr {
                         td { (render_time(backup.created_at)) }
-                        td { @if backup.verified_at.is_some() { (StatusIcon::Succeeded.with_label("Verified")) } @else { span.dim { "Not verified" } } }
+                        td {
+                            @if backup.verified_at.is_some() {
+                                (StatusIcon::Succeeded.with_label("Verified"))
+                            } @else {
+                                span.dim { "Not verified" }
+                            }
+                        }
                         td.num { (format_bytes(backup.bytes)) }
                     } } } },
                 }
@@ -150,13 +168,20 @@ fn render_switches(switches: &[Switch], events: &[HistoryEvent], outages: &[Outa
     html! { ul.todo { @for switch in switches { li {
         div.title {
             span.row {
-                @if switch.is_planned { (StatusIcon::Succeeded.with_label("Switchover")) } @else { (StatusIcon::Failed.with_label("Failover")) }
+                @if switch.is_planned {
+                    (StatusIcon::Succeeded.with_label("Switchover"))
+                } @else {
+                    (StatusIcon::Failed.with_label("Failover"))
+                }
                 strong { (switch.former) " → " (switch.node) }
                 @if !switch.is_planned { span { (switch.former) " was unreachable or could not commit" } }
             }
             span.dim { "Write pause: " (format_pause(switch, outages)) " · " (render_time(switch.at.0)) }
         }
-        details.fold { summary { "Timeline" } (render_events(events.iter().filter(|event| nearest(event) == Some(switch.epoch)))) }
+        details.fold {
+            summary { "Timeline" }
+            (render_events(events.iter().filter(|event| nearest(event) == Some(switch.epoch))))
+        }
     } } } }
 }
 

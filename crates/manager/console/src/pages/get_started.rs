@@ -27,21 +27,33 @@ pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
             @if may_upload && permissions.allows("deployment_create") && permissions.allows("execution_start") {
                 li { div {
                     h2 { "Install the example" }
-                    p { "The example writes a web page to a directory under /tmp on a manager. It installs in about 1 second." }
+                    p {
+                        "The example writes a web page to a directory under /tmp on a manager. "
+                        "It installs in about 1 second."
+                    }
                     form.row method="post" data-once { button.main { "Install example" } }
                 } }
             }
             @if may_upload {
                 li { div {
                     h2 { "Upload a blueprint" }
-                    p { "A blueprint describes an application's topology and how to install it. It is validated before it is stored." }
-                    p.row { a.button href=(visitor.page_url("/upload")) { "Upload blueprint" } a.button href=(visitor.page_url("/blueprints")) { "Browse blueprints" } }
+                    p {
+                        "A blueprint describes an application's topology and how to install it. "
+                        "It is validated before it is stored."
+                    }
+                    p.row {
+                        a.button href=(visitor.page_url("/upload")) { "Upload blueprint" }
+                        a.button href=(visitor.page_url("/blueprints")) { "Browse blueprints" }
+                    }
                 } }
             }
             li { div {
                 h2 { "Use the CLI" }
                 p { "Every node has " code { "cfy" } ". On another machine, install it with pip:" }
-                div.cmd.area { code { "pip install cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81' legacy-cgi" } (copy_button()) }
+                div.cmd.area {
+                    code { "pip install cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81' legacy-cgi" }
+                    (copy_button())
+                }
                 p.row { a.button href=(visitor.page_url("/cli")) { "Connect the CLI" } }
                 div.cmd.area { code { "cfy install blueprint.yaml -b hello -d hello" } (copy_button()) }
             } }

@@ -332,25 +332,47 @@ impl Field {
                     label.tick {
                         // An unchecked checkbox submits nothing, so this hidden field supplies `false`.
                         input type="hidden" name=(id) value="false";
-                        input id=(id) name=(id) type="checkbox" value="true" checked[value == "true"] aria-describedby=[describes];
+                        input id=(id) name=(id) type="checkbox" value="true" checked[value == "true"]
+                            aria-describedby=[describes];
                         (self.label())
                     }
                 } @else {
-                    label for=(id) { (self.label()) @if !is_required && self.default().is_null() { span.dim { " (optional)" } } }
+                    label for=(id) {
+                        (self.label())
+                        @if !is_required && self.default().is_null() { span.dim { " (optional)" } }
+                    }
                 }
                 @match self.kind {
                     FieldKind::Checkbox => {},
-                    FieldKind::Choice => select id=(id) name=(id) required[is_required] aria-invalid=[is_invalid] aria-describedby=[describes] {
+                    FieldKind::Choice => select id=(id) name=(id) required[is_required]
+                        aria-invalid=[is_invalid] aria-describedby=[describes]
+                    {
                         @if is_required || self.default().is_null() { option value="" { "Select a value" } }
-                        @for choice in field_kind::choices(&self.schema).iter().map(field_kind::display_value) { option value=(choice) selected[choice == value] { (self.schema[CHOICE_LABELS][&choice].as_str().unwrap_or(&choice)) } }
+                        @for choice in field_kind::choices(&self.schema).iter().map(field_kind::display_value) {
+                            option value=(choice) selected[choice == value] {
+                                (self.schema[CHOICE_LABELS][&choice].as_str().unwrap_or(&choice))
+                            }
+                        }
                     },
-                    FieldKind::Multiline | FieldKind::Structured => textarea.mono[self.kind == FieldKind::Structured] id=(id) name=(id) rows=(field_kind::rows(&self.schema, value))
-                        required[is_required] aria-invalid=[is_invalid] aria-describedby=[describes] { "\n" (value) },
-                    _ => input id=(id) name=(id) value=(value) type=(self.kind.input_type()) step=[self.kind.step()] required[is_required]
-                        list=[self.kind.is_name().then(|| format!("known-{}", text(&self.schema, "type")))]
-                        autocomplete=(if self.kind == FieldKind::Password { "new-password" } else { "off" }) aria-invalid=[is_invalid] aria-describedby=[describes];,
+                    FieldKind::Multiline | FieldKind::Structured => {
+                        textarea.mono[self.kind == FieldKind::Structured] id=(id) name=(id)
+                            rows=(field_kind::rows(&self.schema, value)) required[is_required]
+                            aria-invalid=[is_invalid] aria-describedby=[describes]
+                        {
+                            "\n" (value)
+                        }
+                    },
+                    _ => {
+                        input id=(id) name=(id) value=(value) type=(self.kind.input_type())
+                            step=[self.kind.step()] required[is_required]
+                            list=[self.kind.is_name().then(|| format!("known-{}", text(&self.schema, "type")))]
+                            autocomplete=(if self.kind == FieldKind::Password { "new-password" } else { "off" })
+                            aria-invalid=[is_invalid] aria-describedby=[describes];
+                    },
                 }
-                @if let Some(error) = error { p.say.ill id=(hint_id) { (StatusIcon::Failed.decorative()) span { (error) } } }
+                @if let Some(error) = error {
+                    p.say.ill id=(hint_id) { (StatusIcon::Failed.decorative()) span { (error) } }
+                }
                 @else if !hint.is_empty() { small id=(hint_id) { (hint.join(" ")) } }
             }
         }
@@ -411,7 +433,8 @@ mod tests {
     #[test]
     fn validation_errors_are_attached_to_their_fields() {
         let declared = json!({
-            "host": {"type": "string"}, "count": {"type": "integer", "default": 2, "constraints": [{"in_range": [1, 60]}]},
+            "host": {"type": "string"},
+            "count": {"type": "integer", "default": 2, "constraints": [{"in_range": [1, 60]}]},
             "tags": {"type": "dict", "default": {}},
         });
         let mut form = Form::for_inputs(&declared, &Value::Null);

@@ -197,13 +197,18 @@ pub(super) async fn view(
         div.split[panel.is_some()] {
             section aria-labelledby="parts" {
                 div.title {
-                    h2 #parts { (capitalize(&pluralize(health.deployment.instances.total, "instance"))) ", " (pluralize(nodes.len(), "node")) }
+                    h2 #parts {
+                        (capitalize(&pluralize(health.deployment.instances.total, "instance"))) ", "
+                        (pluralize(nodes.len(), "node"))
+                    }
                     span.legend { @for (icon, caption) in LEGEND {
                         @let number = by_node.values().flatten().filter(|cell| cell.icon == icon).count();
                         @if number > 0 { span { (icon.decorative()) (format_number(number)) " " (caption) } }
                     } }
                 }
-                @if nodes.len() <= MAX_DRAWN_NODES { (render_topology(&plan_from_nodes(&nodes, &deployment.scaling_groups), Some(&live))) }
+                @if nodes.len() <= MAX_DRAWN_NODES {
+                    (render_topology(&plan_from_nodes(&nodes, &deployment.scaling_groups), Some(&live)))
+                }
                 @else { div.stack { @for node in &nodes { section {
                     div.row { h3 { (node.id) } span.dim.small { (node.type_name) } }
                     (instance_list(visitor, cells(&node.id), instance))
@@ -223,7 +228,12 @@ fn instance_url(visitor: &Visitor, id: &str) -> String {
 }
 
 fn render_panel_title(visitor: &Visitor, title: &str) -> Markup {
-    html! { div.title { h2.mono #chosen { (title) } a.plain.close href=(instance_url(visitor, "")) aria-label="Close panel" { "Close" } } }
+    html! {
+        div.title {
+            h2.mono #chosen { (title) }
+            a.plain.close href=(instance_url(visitor, "")) aria-label="Close panel" { "Close" }
+        }
+    }
 }
 
 /// Renders a list of instances with their IDs and states.
@@ -239,9 +249,15 @@ fn instance_list(visitor: &Visitor, cells: &[Cell<'_>], selected: &str) -> Marku
         .collect();
     html! {
         ul.many { @for cell in &listed {
-            li { a href=(instance_url(visitor, cell.id)) aria-current=[(cell.id == selected).then_some("true")] { (cell.icon.with_aria_label(cell.state)) (cell.id) } }
+            li {
+                a href=(instance_url(visitor, cell.id)) aria-current=[(cell.id == selected).then_some("true")] {
+                    (cell.icon.with_aria_label(cell.state)) (cell.id)
+                }
+            }
         } }
-        @if cells.len() > listed.len() { p.dim.small { (format_number(cells.len() - listed.len())) " more not shown (none failed)." } }
+        @if cells.len() > listed.len() {
+            p.dim.small { (format_number(cells.len() - listed.len())) " more not shown (none failed)." }
+        }
     }
 }
 
@@ -253,7 +269,10 @@ async fn render_node_panel(visitor: &Visitor, id: &str, cells: &[Cell<'_>]) -> R
         .items
         .pop();
     Ok(html! { aside.area.stack aria-labelledby="chosen" {
-        div { (render_panel_title(visitor, id)) p.dim { (node.as_ref().map_or("This node no longer exists.", |node| &node.type_name)) } }
+        div {
+            (render_panel_title(visitor, id))
+            p.dim { (node.as_ref().map_or("This node no longer exists.", |node| &node.type_name)) }
+        }
         (instance_list(visitor, cells, ""))
         @if let Some(node) = node { section { h3 { "Properties" } (render_pairs(&node.properties, "No properties.")) } }
     } })
@@ -286,7 +305,12 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
             serde_json::Value::String(error) => { "Its status check failed: " (error_cause(error)) },
             other => { "Its status check failed: " code { (other) } },
         } },
-        StatusIcon::Warning => { "Its configuration differs from the blueprint. " @if !checks["configuration_drift"]["result"].is_null() { code { (checks["configuration_drift"]["result"]) } } },
+        StatusIcon::Warning => {
+            "Its configuration differs from the blueprint. "
+            @if !checks["configuration_drift"]["result"].is_null() {
+                code { (checks["configuration_drift"]["result"]) }
+            }
+        },
         _ if health.reason.contains(id) => (capitalize(&health.reason)),
         _ => {},
     } };
@@ -295,14 +319,27 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
             div { (render_panel_title(visitor, id)) (status_line(icon, capitalize(caption) + ".", details)) }
             dl.pairs {
                 dt { "State" } dd { (state.state) }
-                dt { "Node" } dd { a href={(visitor.resource_url("deployments", &visitor.id)) "?node=" (encode(&state.node_id))} { (state.node_id) } }
+                dt { "Node" }
+                dd {
+                    a href={(visitor.resource_url("deployments", &visitor.id)) "?node=" (encode(&state.node_id))} {
+                        (state.node_id)
+                    }
+                }
                 @for relationship in instance.relationships.as_array().into_iter().flatten() {
-                    dt { (capitalize(&text(relationship, "type").rsplit('.').next().unwrap_or_default().replace('_', " "))) }
-                    dd { a href=(instance_url(visitor, text(relationship, "target_id"))) { (text(relationship, "target_id")) } }
+                    @let short_type = text(relationship, "type").rsplit('.').next().unwrap_or_default();
+                    dt { (capitalize(&short_type.replace('_', " "))) }
+                    dd {
+                        a href=(instance_url(visitor, text(relationship, "target_id"))) {
+                            (text(relationship, "target_id"))
+                        }
+                    }
                 }
             }
             (lines)
-            section { h3 { "Runtime properties" } (render_pairs(&instance.runtime_properties, "No runtime properties.")) }
+            section {
+                h3 { "Runtime properties" }
+                (render_pairs(&instance.runtime_properties, "No runtime properties."))
+            }
             (charts)
         }
     })

@@ -65,7 +65,8 @@ impl<T: DeserializeOwned> ListPage<T> {
                 @for (name, value) in &visitor.query {
                     @if name != "search" && name != "from" { input type="hidden" name=(name) value=(value); }
                 }
-                input type="search" name="search" value=(visitor.param("search")) placeholder=(hint) aria-label=(hint) aria-keyshortcuts="/";
+                input type="search" name="search" value=(visitor.param("search")) placeholder=(hint) aria-label=(hint)
+                    aria-keyshortcuts="/";
                 button { "Search" }
             }
         }

@@ -49,21 +49,44 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
                 h2 #lg { "Logs" }
                 span.row.dim {
                     @if hidden > 0 { a href=(to(later + PAGE_SIZE)) { "Older entries" } }
-                    @if !lines.is_empty() { a href={(visitor.page_url("/log.txt?")) (query_string(&filters))} download { "Download" } }
+                    @if !lines.is_empty() {
+                        a href={(visitor.page_url("/log.txt?")) (query_string(&filters))} download { "Download" }
+                    }
                 }
             }
             form.find method="get" {
                 @for (name, value) in &visitor.query {
-                    @if !["search", "from", "until", "offset"].contains(&name.as_str()) { input type="hidden" name=(name) value=(value); }
+                    @if !["search", "from", "until", "offset"].contains(&name.as_str()) {
+                        input type="hidden" name=(name) value=(value);
+                    }
                 }
-                input type="search" name="search" value=(search) placeholder="Search logs" aria-label="Search logs" aria-keyshortcuts="/";
-                @if is_tenant_log || hidden + later > 0 || !until.is_empty() { label.row.dim { "Before" (time_field("until", until)) } button { "Apply" } }
+                input type="search" name="search" value=(search) placeholder="Search logs" aria-label="Search logs"
+                    aria-keyshortcuts="/";
+                @if is_tenant_log || hidden + later > 0 || !until.is_empty() {
+                    label.row.dim { "Before" (time_field("until", until)) }
+                    button { "Apply" }
+                }
             }
-            @if lines.is_empty() { p.dim { @if search.is_empty() && until.is_empty() && later == 0 { "No log entries." } @else { "No matching log entries." } } }
+            @if lines.is_empty() {
+                p.dim {
+                    @if search.is_empty() && until.is_empty() && later == 0 {
+                        "No log entries."
+                    } @else {
+                        "No matching log entries."
+                    }
+                }
+            }
             @else if is_tenant_log { ol.log.all { @for line in lines { (render_entry(line, Some(visitor))) } } }
-            @else { div.tail tabindex="0" role="group" aria-label="Log entries" { ol.log { @for line in lines.iter().rev() { (render_entry(line, None)) } } } }
+            @else {
+                div.tail tabindex="0" role="group" aria-label="Log entries" {
+                    ol.log { @for line in lines.iter().rev() { (render_entry(line, None)) } }
+                }
+            }
             @if later > 0 {
-                p.row.foot { a.button href=(to(later.saturating_sub(PAGE_SIZE))) { "Newer entries (" (format_number(later)) ")" } a.button href=(to(0)) { "Jump to latest" } }
+                p.row.foot {
+                    a.button href=(to(later.saturating_sub(PAGE_SIZE))) { "Newer entries (" (format_number(later)) ")" }
+                    a.button href=(to(0)) { "Jump to latest" }
+                }
             }
         }
     })
@@ -81,7 +104,8 @@ fn render_entry(line: &Event, visitor: Option<&Visitor>) -> Markup {
             @if let Some((icon, caption)) = status { (icon.with_aria_label(caption)) } @else { span {} }
             @if let Some(visitor) = visitor {
                 a href=(visitor.resource_url("executions", &line.execution_id.to_string())) {
-                    (line.deployment_display_name.as_deref().or(line.blueprint_id.as_deref()).unwrap_or_default()) " " (line.workflow_id)
+                    (line.deployment_display_name.as_deref().or(line.blueprint_id.as_deref()).unwrap_or_default()) " "
+                    (line.workflow_id)
                 }
             }
             span {

@@ -71,27 +71,46 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         div.head { div {
             h1 { "Overview" }
             @if !is_healthy { (cluster::render_status(&cluster)) }
-            (deployments::render_summary(&report.counts, &(others.join(", ") + if others.is_empty() { "" } else { "." })))
+            @let details = others.join(", ") + if others.is_empty() { "" } else { "." };
+            (deployments::render_summary(&report.counts, &details))
         } }
         div.split {
             div.stack {
                 @if !problems.is_empty() {
                     section aria-labelledby="needs" {
                         h2.sr #needs { "Needs attention" }
-                        ul.needs { @for (at, health) in problems.iter().enumerate() { (render_problem(&visitor, health, may_resume.then(|| problems[..at].iter().all(|earlier| !earlier.can_resume)), now)) } }
+                        ul.needs {
+                            @for (at, health) in problems.iter().enumerate() {
+                                @let is_first_resumable = problems[..at].iter().all(|earlier| !earlier.can_resume);
+                                (render_problem(&visitor, health, may_resume.then_some(is_first_resumable), now))
+                            }
+                        }
                     }
                 }
                 section aria-labelledby="runs" {
-                    div.title { h2 #runs { "Active executions" } a.dim href=(visitor.page_url("/executions")) { "View all" } }
-                    @if running.is_empty() { p.dim { "No active executions." } } @else { (executions::table(&visitor, &running, now)) }
+                    div.title {
+                        h2 #runs { "Active executions" }
+                        a.dim href=(visitor.page_url("/executions")) { "View all" }
+                    }
+                    @if running.is_empty() {
+                        p.dim { "No active executions." }
+                    } @else {
+                        (executions::table(&visitor, &running, now))
+                    }
                 }
                 section aria-labelledby="all" {
-                    div.title { h2 #all { "Deployments (" (format_number(total(&report.page))) ")" } a.dim href=(visitor.page_url("/deployments")) { "List view" } }
+                    div.title {
+                        h2 #all { "Deployments (" (format_number(total(&report.page))) ")" }
+                        a.dim href=(visitor.page_url("/deployments")) { "List view" }
+                    }
                     (deployments::render_links(&visitor, all))
                     @if total(&report.page) > all.len() { p.dim { "Showing the " (all.len()) " most urgent." } }
                 }
             }
-            aside.stack aria-label="Activity" { (render_execution_chart(&ended, now)) (render_cluster(&visitor, &cluster)) }
+            aside.stack aria-label="Activity" {
+                (render_execution_chart(&ended, now))
+                (render_cluster(&visitor, &cluster))
+            }
         }
     };
     Ok(Page::new("Overview", Tab::Overview, main))
@@ -124,7 +143,11 @@ fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<b
             @if let Some((execution, is_main)) = execution.filter(|_| health.can_resume).zip(resume) {
                 (resume_button(visitor, execution, is_main))
             }
-            a.button href=(execution.map_or(url.clone(), |execution| visitor.resource_url("executions", &execution.id.to_string()))) { "View" }
+            @let view_url = match execution {
+                Some(execution) => visitor.resource_url("executions", &execution.id.to_string()),
+                None => url.clone(),
+            };
+            a.button href=(view_url) { "View" }
         }
     } }
 }

@@ -21,7 +21,12 @@ pub(super) async fn page(_: Arc<Visitor>) -> Result<Page, ApiError> {
 
 fn render(result: Option<&Result<(), ApiError>>) -> Page {
     let main = html! {
-        div.head { div { h1 { "Change password" } @if let Some(Ok(())) = result { (status_line(StatusIcon::Succeeded, "The password was changed.", "")) } } }
+        div.head {
+            div {
+                h1 { "Change password" }
+                @if let Some(Ok(())) = result { (status_line(StatusIcon::Succeeded, "The password was changed.", "")) }
+            }
+        }
         form.form method="post" {
             (alert(result.and_then(|result| result.as_ref().err()).map(ApiError::to_string)))
             @for (name, caption) in [("password", "New password"), ("repeated", "Repeat the new password")] {

@@ -359,7 +359,9 @@ impl<T: DeserializeOwned> ResourceType<T> {
                 div { h1 { (title) } p.dim { (capitalize(&pluralize(list.total, self.singular))) } }
                 div.row {
                     @for spec in forms(false) { a.button href=(form_url(spec)) { (spec.label) } }
-                    @if permissions.allows(&format!("{}_upload", self.singular)) { a.button href={(visitor.page_url("/upload")) (path)} { "Upload " (self.singular) } }
+                    @if permissions.allows(&format!("{}_upload", self.singular)) {
+                        a.button href={(visitor.page_url("/upload")) (path)} { "Upload " (self.singular) }
+                    }
                 }
             }
             (alert(outcome.error.as_deref()))
@@ -374,21 +376,43 @@ impl<T: DeserializeOwned> ResourceType<T> {
                 div {
                     (list.search(visitor, "Search by name"))
                     @if list.items.is_empty() {
-                        (list.empty_state(visitor, &html! { h2 { "No " (self.singular) "s yet" } p.dim { (self.description) } }))
+                        (list.empty_state(visitor, &html! {
+                            h2 { "No " (self.singular) "s yet" }
+                            p.dim { (self.description) }
+                        }))
                     } @else {
                         @if let Some(summary) = self.summary { (summary(&list.items, visitor, permissions)) }
                         div.scroll tabindex="0" role="region" aria-label=(title) { table {
-                            thead { tr { @for (name, _) in self.columns { th { (name) } } @if may_act { th { span.sr { "Actions" } } } } }
+                            thead {
+                                tr {
+                                    @for (name, _) in self.columns { th { (name) } }
+                                    @if may_act { th { span.sr { "Actions" } } }
+                                }
+                            }
                             tbody { @for item in &list.items {
                                 @let (keys, name) = (self.key_query(item), (self.keys)(item).swap_remove(0).1);
                                 tr {
                                     @for (_, cell) in self.columns { td { (cell(item, visitor)) } }
                                     @if may_act { td { div.row.acts {
-                                        @for spec in forms(true) { a.button.quiet href={(form_url(spec)) "&" (keys)} { (spec.label) } }
+                                        @for spec in forms(true) {
+                                            a.button.quiet href={(form_url(spec)) "&" (keys)} { (spec.label) }
+                                        }
                                         @for action in actions().filter(|action| (action.is_offered)(item)) {
                                             @if action.warning.is_empty() {
-                                                form method="post" { input type="hidden" name="of" value=(keys); button.quiet name="action" value=(action.label) { (action.label) } }
-                                            } @else { (confirm_button(visitor, action.label, &keys, &name, action.warning, (action.request)(item))) }
+                                                form method="post" {
+                                                    input type="hidden" name="of" value=(keys);
+                                                    button.quiet name="action" value=(action.label) { (action.label) }
+                                                }
+                                            } @else {
+                                                (confirm_button(
+                                                    visitor,
+                                                    action.label,
+                                                    &keys,
+                                                    &name,
+                                                    action.warning,
+                                                    (action.request)(item),
+                                                ))
+                                            }
                                         }
                                     } } }
                                 }
@@ -400,7 +424,10 @@ impl<T: DeserializeOwned> ResourceType<T> {
                 }
                 @if let Some((spec, form)) = form {
                     aside.area aria-labelledby="new" {
-                        div.title { h2 #new { (spec.label) } a.plain.dim href=(visitor.page_url(path)) aria-label="Close form" { "Close" } }
+                        div.title {
+                            h2 #new { (spec.label) }
+                            a.plain.dim href=(visitor.page_url(path)) aria-label="Close form" { "Close" }
+                        }
                         form.form method="post" {
                             (form.html())
                             div.row { button.main name="new" value=(spec.label) { (spec.label) } }

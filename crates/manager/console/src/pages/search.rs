@@ -75,12 +75,22 @@ pub(super) async fn go(visitor: Arc<Visitor>) -> Response {
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let (search_results, term) = (search_results(&visitor).await?, visitor.param("search"));
     let main = html! {
-        div.head { div { h1 { @if search_results.is_empty() { "No results for " } @else { "Results for " } span.dim { "“" (term) "”" } } } }
+        div.head {
+            div {
+                h1 {
+                    @if search_results.is_empty() { "No results for " } @else { "Results for " }
+                    span.dim { "“" (term) "”" }
+                }
+            }
+        }
         table {
             thead { tr { th { "Name" } th { "Type" } } }
             tbody {
                 @for (name, kind, url) in search_results { tr { td { a href=(url) { (name) } } td.dim { (kind) } } }
-                tr { td { a href={(visitor.page_url("/events?search=")) (encode(term))} { "Search logs" } } td.dim { "events" } }
+                tr {
+                    td { a href={(visitor.page_url("/events?search=")) (encode(term))} { "Search logs" } }
+                    td.dim { "events" }
+                }
             }
         }
     };

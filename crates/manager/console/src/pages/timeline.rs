@@ -108,7 +108,11 @@ pub(super) fn render_timeline(
                 @for share in [0.0, 0.5, 1.0] {
                     @let seconds = ended.duration_since(started).as_secs_f64() * share;
                     text.t x={(BAR_AREA_PERCENT * share) "%"} y="16" text-anchor=[(share > 0.0).then_some("middle")] {
-                        @if seconds < 60.0 { (format!("{seconds:.1} s")) } @else { (format!("{:.0} min", seconds / 60.0)) }
+                        @if seconds < 60.0 {
+                            (format!("{seconds:.1} s"))
+                        } @else {
+                            (format!("{:.0} min", seconds / 60.0))
+                        }
                     }
                 }
             } }
@@ -119,10 +123,17 @@ pub(super) fn render_timeline(
                         div title={(line.instance) " " (line.operation)} {
                             a href={"?instance=" (encode(line.instance)) "#log"} {
                                 (icon.with_aria_label(caption))
-                                span { (line.instance) " " span.dim { (line.operation.rsplit('.').next().unwrap_or_default()) @if line.attempts.len() > 1 { " ×" (line.attempts.len()) } } }
+                                span {
+                                    (line.instance) " "
+                                    span.dim {
+                                        (line.operation.rsplit('.').next().unwrap_or_default())
+                                        @if line.attempts.len() > 1 { " ×" (line.attempts.len()) }
+                                    }
+                                }
                             }
                         }
-                        (render_bars(line, line.attempts.iter().any(|attempt| critical.contains(&attempt.id)), started, ended))
+                        @let is_critical = line.attempts.iter().any(|attempt| critical.contains(&attempt.id));
+                        (render_bars(line, is_critical, started, ended))
                     }
                 }
             }
@@ -142,15 +153,26 @@ fn render_bars(line: &TimelineRow<'_>, is_critical: bool, started: Timestamp, en
             @for attempt in &line.attempts {
                 @if let Some(Time(from)) = attempt.started_at {
                     @let to = attempt.ended_at.map_or(ended, |at| at.0);
-                    @let class = match operation_status(attempt).0 { StatusIcon::Succeeded => "good", StatusIcon::InProgress => "busy", _ => "bad" };
-                    rect class=(class) x={(format!("{:.2}", at(from))) "%"} y="7" width={(format!("{:.2}", (at(to) - at(from)).max(0.3))) "%"} height="10" rx="2" {}
-                    @if is_critical { line.path x1={(format!("{:.2}", at(from))) "%"} x2={(format!("{:.2}", at(to).max(at(from) + 0.3))) "%"} y1="20" y2="20" {} }
+                    @let class = match operation_status(attempt).0 {
+                        StatusIcon::Succeeded => "good",
+                        StatusIcon::InProgress => "busy",
+                        _ => "bad",
+                    };
+                    rect class=(class) x={(format!("{:.2}", at(from))) "%"} y="7"
+                        width={(format!("{:.2}", (at(to) - at(from)).max(0.3))) "%"} height="10" rx="2" {}
+                    @if is_critical {
+                        line.path x1={(format!("{:.2}", at(from))) "%"}
+                            x2={(format!("{:.2}", at(to).max(at(from) + 0.3))) "%"} y1="20" y2="20" {}
+                    }
                 }
             }
             text.t x={(BAR_AREA_PERCENT + 1.0) "%"} y="16" {
                 @if line.attempts.len() > 1 {
                     "Attempt " (line.attempts.len())
-                    @if let Some(next) = last.and_then(|last| Some(last.execute_after?.0)).filter(|next| *next > ended) { " in " (format_duration(ended, next)) }
+                    @let next_attempt_at = last.and_then(|last| Some(last.execute_after?.0));
+                    @if let Some(next) = next_attempt_at.filter(|next| *next > ended) {
+                        " in " (format_duration(ended, next))
+                    }
                 }
                 @else if let Some(last) = last {
                     @if let (Some(Time(from)), Some(Time(to))) = (last.started_at, last.ended_at) {

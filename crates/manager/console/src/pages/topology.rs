@@ -117,15 +117,22 @@ pub(super) fn render_topology(plan: &Plan, live: Option<&LiveState<'_>>) -> Mark
     } = lay_out(plan, content_size);
     let name = |at: usize| plan.nodes.get(at).map_or("", |node| &node.name);
     html! {
-        div.legend.zoom { @for (factor, caption, name) in [("0.8", "−", "Zoom out"), ("1.25", "+", "Zoom in"), ("0", "Fit", "Fit")] {
+        @let zoom_buttons = [("0.8", "−", "Zoom out"), ("1.25", "+", "Zoom in"), ("0", "Fit", "Fit")];
+        div.legend.zoom { @for (factor, caption, name) in zoom_buttons {
             button.quiet type="button" data-zoom=(factor) aria-label=(name) { (caption) }
         } }
         figure.picture.topology tabindex="0" aria-label="Topology" {
-            svg.plan width=((width * MAX_SCALE).ceil()) height=((height * MAX_SCALE).ceil()) viewBox={"0 0 " (width.ceil()) " " (height.ceil())} role="group" aria-label="Topology" {
-                marker #tip viewBox="0 0 8 8" refX="7" refY="4" markerWidth="8" markerHeight="8" orient="auto" { path.tip d="M0 0l8 4-8 4z" {} }
+            svg.plan width=((width * MAX_SCALE).ceil()) height=((height * MAX_SCALE).ceil())
+                viewBox={"0 0 " (width.ceil()) " " (height.ceil())} role="group" aria-label="Topology"
+            {
+                marker #tip viewBox="0 0 8 8" refX="7" refY="4" markerWidth="8" markerHeight="8" orient="auto" {
+                    path.tip d="M0 0l8 4-8 4z" {}
+                }
                 @for placed in &boxes {
                     @match placed.kind {
-                        BoxKind::Node(at) => { @if let Some(node) = plan.nodes.get(at) { (node_box(node, placed, live)) } },
+                        BoxKind::Node(at) => {
+                            @if let Some(node) = plan.nodes.get(at) { (node_box(node, placed, live)) }
+                        },
                         BoxKind::Group(at) => {
                             rect.group x=(placed.x) y=(placed.y) width=(placed.width) height=(placed.height) rx="8" {}
                             text.t x=(placed.x + INSET) y=(placed.y + 18.0) {
@@ -166,15 +173,22 @@ fn node_box(node: &Node, placed: &PlacedBox, live: Option<&LiveState<'_>>) -> Ma
     // A character is about 6.5 units wide.
     let max_chars = |taken: usize| (((placed.width - 2.0 * INSET) / 6.5) as usize).saturating_sub(taken);
     let label = html! {
-        rect class=(if placed.depth.is_multiple_of(2) { "host" } else { "node" }) x=(x) y=(y) width=(placed.width) height=(placed.height) rx="6" {}
+        rect class=(if placed.depth.is_multiple_of(2) { "host" } else { "node" }) x=(x) y=(y) width=(placed.width)
+            height=(placed.height) rx="6" {}
         text.b x=(x + INSET) y=(y + 19.0) { (truncate(&node.name, max_chars(count_text.len()))) }
-        text.t x=(x + INSET) y=(y + 34.0) { (truncate(node.type_name.rsplit('.').next().unwrap_or_default(), max_chars(0))) }
+        text.t x=(x + INSET) y=(y + 34.0) {
+            (truncate(node.type_name.rsplit('.').next().unwrap_or_default(), max_chars(0)))
+        }
         text.t x=(x + placed.width - INSET) y=(y + 19.0) text-anchor="end" { (count_text) }
     };
     html! {
         @match live {
             Some(live) => {
-                a href={(live.page) "?node=" (encode(&node.name))} aria-current=[(live.selected == &*node.name).then_some("true")] { (label) }
+                a href={(live.page) "?node=" (encode(&node.name))}
+                    aria-current=[(live.selected == &*node.name).then_some("true")]
+                {
+                    (label)
+                }
                 @if instances.len() > MAX_CELLS { (bar(instances, placed)) } @else { (cells(instances, placed, live)) }
             },
             None => g { (label) },
@@ -189,7 +203,9 @@ fn cells(instances: &[Cell<'_>], placed: &PlacedBox, live: &LiveState<'_>) -> Ma
             @for (at, Cell { icon, id, state }) in instances.iter().enumerate() {
                 @let x = placed.x + INSET + (at % CELLS_PER_ROW) as f64 * CELL_SPACING;
                 @let y = placed.y + CELLS_TOP + (at / CELLS_PER_ROW) as f64 * CELL_SPACING;
-                a href={(live.page) "?instance=" (encode(id))} tabindex=[(*icon > StatusIcon::Warning).then_some("-1")] {
+                a href={(live.page) "?instance=" (encode(id))}
+                    tabindex=[(*icon > StatusIcon::Warning).then_some("-1")]
+                {
                     title { (id) ", " (state) }
                     rect.hit x=(x - 6.0) y=(y - 6.0) width="24" height="24" rx="4" {}
                     use class=(icon.name()) href={"#" (icon.name())} x=(x) y=(y) width="12" height="12" {}
@@ -223,7 +239,11 @@ fn bar(instances: &[Cell<'_>], placed: &PlacedBox) -> Markup {
     html! {
         @for (class, from, part, number) in parts {
             @if number > 0 {
-                rect class=(class) x=(format!("{from:.1}")) y=(placed.y + CELLS_TOP + 2.0) width=(format!("{part:.1}")) height="8" { title { (format_number(number)) } }
+                rect class=(class) x=(format!("{from:.1}")) y=(placed.y + CELLS_TOP + 2.0) width=(format!("{part:.1}"))
+                    height="8"
+                {
+                    title { (format_number(number)) }
+                }
             }
         }
     }

@@ -116,7 +116,12 @@ impl UpdateForm {
                 .split([',', ' '])
                 .filter(|id| !id.is_empty()),
         );
-        let mut body = json!({"blueprint_id": self.blueprint, "inputs": inputs, "preview": is_preview, "reinstall_list": reinstall_list});
+        let mut body = json!({
+            "blueprint_id": self.blueprint,
+            "inputs": inputs,
+            "preview": is_preview,
+            "reinstall_list": reinstall_list,
+        });
         body["update_plugins"] = (!fields.is_checked("keep_plugins")).into();
         for (name, _) in OPTIONS.iter().chain(&REINSTALL_MODES[1..]) {
             body[name] = (fields.is_checked(name) || fields.get("reinstall") == *name).into();
@@ -168,11 +173,15 @@ impl UpdateForm {
                         (alert(error))
                         label.field {
                             "New blueprint"
-                            select name="blueprint_id" { @for id in &self.blueprints { option selected[*id == self.blueprint] { (id) } } }
+                            select name="blueprint_id" {
+                                @for id in &self.blueprints { option selected[*id == self.blueprint] { (id) } }
+                            }
                             small { "Current: " (self.deployment.blueprint_id) }
                         }
                         div.cols { (self.inputs.html()) }
-                        div.row { button.main[preview.is_none()] name="then" value="preview" formnovalidate { "Preview" } }
+                        div.row {
+                            button.main[preview.is_none()] name="then" value="preview" formnovalidate { "Preview" }
+                        }
                     }
                     @if let Some(preview) = preview {
                         (render_affected(preview))
@@ -181,12 +190,21 @@ impl UpdateForm {
                 }
                 aside.area.stack aria-label="Options" {
                     fieldset.field { legend { "Changed instances" } @for (value, caption) in REINSTALL_MODES {
-                        label.tick { input type="radio" name="reinstall" value=(value) checked[value == fields.get("reinstall")]; (caption) }
+                        label.tick {
+                            input type="radio" name="reinstall" value=(value) checked[value == fields.get("reinstall")];
+                            (caption)
+                        }
                     } }
-                    label.field { "Always reinstall (optional)" input name="reinstall_list" value=(fields.get("reinstall_list")) placeholder="Instance IDs"; }
+                    label.field {
+                        "Always reinstall (optional)"
+                        input name="reinstall_list" value=(fields.get("reinstall_list")) placeholder="Instance IDs";
+                    }
                     fieldset.field {
                         legend { "Workflow steps" }
-                        @for (name, caption) in OPTIONS.into_iter().chain([("keep_plugins", "Keep the current plugins")]) { (checkbox(name, caption, fields.is_checked(name))) }
+                        @let keep_plugins = ("keep_plugins", "Keep the current plugins");
+                        @for (name, caption) in OPTIONS.into_iter().chain([keep_plugins]) {
+                            (checkbox(name, caption, fields.is_checked(name)))
+                        }
                     }
                     (render_commands(visitor, request.as_slice()))
                     @if let Some(preview) = preview { (render_confirmation(visitor, preview)) }
@@ -261,14 +279,21 @@ fn render_summary(preview: &Preview) -> Markup {
 fn render_affected(preview: &Preview) -> Markup {
     let possible = &preview.update.possibly_affected_instances;
     html! { section #affected aria-labelledby="affected-title" {
-        h2 #affected-title { "Affected instances (" (ACTIONS.iter().map(|(action, ..)| preview.count(*action)).sum::<usize>()) ")" }
+        h2 #affected-title {
+            "Affected instances (" (ACTIONS.iter().map(|(action, ..)| preview.count(*action)).sum::<usize>()) ")"
+        }
         div.scroll tabindex="0" role="group" aria-label="Affected instances" { table {
             thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { "Reason" } } }
             tbody { @for (action, icon, caption, _) in ACTIONS { @for group in preview.affected(action) { tr {
                 td { (icon.with_label(caption)) }
                 td { (render_node(group)) }
-                td.num title=(group.instance_ids[..group.instance_ids.len().min(20)].join(", ")) { (format_number(group.instance_ids.len())) }
-                td { (group.reason) @if action == InstanceAction::Remove { " " strong { "Its data will be deleted." } } }
+                td.num title=(group.instance_ids[..group.instance_ids.len().min(20)].join(", ")) {
+                    (format_number(group.instance_ids.len()))
+                }
+                td {
+                    (group.reason)
+                    @if action == InstanceAction::Remove { " " strong { "Its data will be deleted." } }
+                }
             } } } }
         } }
         @if !possible.is_empty() {
@@ -361,13 +386,24 @@ fn render_changes(preview: &Preview, deployment: &Deployment) -> Markup {
         .collect();
     changes.retain(|(_, name, ..)| !aliases.contains(name));
     html! { section #changes aria-labelledby="changes-title" {
-        div.title { h2 #changes-title { "Changes (" (changes.len()) ")" } span.dim { (update.old_blueprint_id) " → " (update.new_blueprint_id) } }
+        div.title {
+            h2 #changes-title { "Changes (" (changes.len()) ")" }
+            span.dim { (update.old_blueprint_id) " → " (update.new_blueprint_id) }
+        }
         div.scroll tabindex="0" role="group" aria-label="Changes" { table {
             thead { tr { th { "Change" } th { "Name" } th { "Current" } th { "New" } } }
             tbody { @for (action, name, old, new) in changes { tr {
-                td.nowrap { @match action { "add" => span.run { "+ Added" }, "remove" => span.ill { "− Removed" }, _ => "Modified" } }
+                td.nowrap {
+                    @match action {
+                        "add" => span.run { "+ Added" },
+                        "remove" => span.ill { "− Removed" },
+                        _ => "Modified",
+                    }
+                }
                 td { (name) }
-                @for value in [old, new] { td { @if value.is_null() { span.dim { "–" } } @else { (render_value(value)) } } }
+                @for value in [old, new] {
+                    td { @if value.is_null() { span.dim { "–" } } @else { (render_value(value)) } }
+                }
             } } }
         } }
     } }
@@ -404,7 +440,14 @@ fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
         h2 #confirm { "Confirm update" }
         input type="hidden" name="previewed" value=(preview.fingerprint);
         p {
-            @if removed > 0 { "This " strong { "deletes " (pluralize(removed, "instance")) " of " (Vec::from_iter(preview.affected(InstanceAction::Remove).map(|group| &*group.node_id)).join(", ")) } ". " }
+            @if removed > 0 {
+                "This "
+                strong {
+                    "deletes " (pluralize(removed, "instance")) " of "
+                    (Vec::from_iter(preview.affected(InstanceAction::Remove).map(|group| &*group.node_id)).join(", "))
+                }
+                ". "
+            }
             @if reinstalled > 0 { (pluralize(reinstalled, "instance")) " will be unavailable during the reinstall. " }
             span.dim { "A failed or cancelled update is rolled back, but deleted data is not restored." }
         }

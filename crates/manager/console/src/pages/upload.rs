@@ -42,7 +42,11 @@ fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) ->
         div.head { div {
             h1 { "Upload blueprint" }
             @if error.is_some() {
-                @let status = if diagnostics.is_empty() { "Upload failed.".to_owned() } else { format!("Validation failed: {}.", pluralize(diagnostics.len(), "error")) };
+                @let status = if diagnostics.is_empty() {
+                    "Upload failed.".to_owned()
+                } else {
+                    format!("Validation failed: {}.", pluralize(diagnostics.len(), "error"))
+                };
                 (crate::components::status_line(StatusIcon::Failed, status, "The blueprint was not stored."))
             }
         } }
@@ -51,15 +55,27 @@ fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) ->
                 // This element exists even when it is empty, so that the form keeps its position in the DOM and with it
                 // the selected file.
                 div role="alert" {
-                    @if !diagnostics.is_empty() { ol.stack { @for (at, diagnostic) in diagnostics.iter().enumerate() { (render_diagnostic(at, diagnostic, diagnostics.len())) } } }
-                    @else if let Some(error) = error { p.say { (StatusIcon::Failed.decorative()) span { (error.message) } } }
+                    @if !diagnostics.is_empty() {
+                        ol.stack {
+                            @for (at, diagnostic) in diagnostics.iter().enumerate() {
+                                (render_diagnostic(at, diagnostic, diagnostics.len()))
+                            }
+                        }
+                    }
+                    @else if let Some(error) = error {
+                        p.say { (StatusIcon::Failed.decorative()) span { (error.message) } }
+                    }
                 }
                 (render_form(fields))
             }
             aside.area.stack {
                 section {
                     h2 { "Archive format" }
-                    p { "A zip or tar archive with a " code { (DEFAULT_MAIN_FILE) } " and the files that it references. The files may be inside a single top-level directory." }
+                    p {
+                        "A zip or tar archive with a "
+                        code { (DEFAULT_MAIN_FILE) }
+                        " and the files that it references. The files may be inside a single top-level directory."
+                    }
                 }
                 section {
                     h2 { "CLI equivalent" }
@@ -80,12 +96,14 @@ fn render_form(fields: &UploadFields) -> Markup {
             }
             div.field {
                 label for="main" { "Main file" }
-                input #main name="main" value=(if fields.main.is_empty() { DEFAULT_MAIN_FILE } else { &fields.main }) autocomplete="off";
+                input #main name="main" value=(if fields.main.is_empty() { DEFAULT_MAIN_FILE } else { &fields.main })
+                    autocomplete="off";
             }
             div.cols {
                 div.field {
                     label for="archive" { "Archive or YAML file" }
-                    input.drop-here #archive name="archive" type="file" accept={(ARCHIVE_EXTENSIONS.join(",")) ",.yaml,.yml"} aria-describedby="archive-why";
+                    input.drop-here #archive name="archive" type="file"
+                        accept={(ARCHIVE_EXTENSIONS.join(",")) ",.yaml,.yml"} aria-describedby="archive-why";
                     small #archive-why { "Select a file or drop it here." }
                 }
                 div.field {
@@ -94,7 +112,10 @@ fn render_form(fields: &UploadFields) -> Markup {
                     small #folder-why { "Select the directory that contains the main file." }
                 }
             }
-            div.field { label for="url" { "Or the URL of an archive" } input #url name="url" type="url" value=(fields.url) autocomplete="off"; }
+            div.field {
+                label for="url" { "Or the URL of an archive" }
+                input #url name="url" type="url" value=(fields.url) autocomplete="off";
+            }
             div.row { button.main { "Validate and upload" } }
         }
     }
@@ -114,7 +135,9 @@ fn render_diagnostic(at: usize, diagnostic: &Value, all: usize) -> Markup {
                 (StatusIcon::Failed.with_aria_label("Error"))
                 div {
                     h3 { (text(diagnostic, "message")) }
-                    @if let Some(suggestion) = diagnostic["suggestion"].as_str() { p { "Did you mean " code { (suggestion) } "?" } }
+                    @if let Some(suggestion) = diagnostic["suggestion"].as_str() {
+                        p { "Did you mean " code { (suggestion) } "?" }
+                    }
                     p.dim { (location) }
                 }
                 @if all > 1 { a.dim href={"#fault" ((at + 1) % all)} { "Next" } }
@@ -123,7 +146,9 @@ fn render_diagnostic(at: usize, diagnostic: &Value, all: usize) -> Markup {
                 ol.source tabindex="0" aria-label={"Source, " (location)} {
                     @for source_line in source {
                         li.at[source_line["line"] == diagnostic["line"]] data-n=(source_line["line"]) {
-                            @if source_line["line"] == diagnostic["line"] { (highlight_token(text(source_line, "text"), diagnostic["column"].as_u64())) }
+                            @if source_line["line"] == diagnostic["line"] {
+                                (highlight_token(text(source_line, "text"), diagnostic["column"].as_u64()))
+                            }
                             @else { span { (text(source_line, "text")) } }
                         }
                     }

@@ -41,7 +41,11 @@ fn render(visitor: &Visitor, error: Option<&ApiError>) -> Page {
         form.form method="post" enctype="multipart/form-data" {
             (alert(error.map(ApiError::to_string)))
             @if is_plugin {
-                label.field { "Files" input.drop-here name="file" type="file" multiple required; small { "Select a wagon together with its YAML files, or one zip of them." } }
+                label.field {
+                    "Files"
+                    input.drop-here name="file" type="file" multiple required;
+                    small { "Select a wagon together with its YAML files, or one zip of them." }
+                }
             } @else {
                 label.field { "Name" input name="id" required autocomplete="off"; }
                 label.field { "Archive" input.drop-here name="file" type="file" required; }

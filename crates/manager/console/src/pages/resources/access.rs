@@ -157,10 +157,11 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
             "Tenant",
             |tenant, _| html! { a href=(tenant_url(&tenant.name, "")) { (tenant.name) } },
         ),
-        (
-            "Users",
-            |tenant, _| html! { @for (user, granted) in data(&tenant.users) { (render_role(user, &granted.roles.join(", "))) } },
-        ),
+        ("Users", |tenant, _| {
+            html! {
+                @for (user, granted) in data(&tenant.users) { (render_role(user, &granted.roles.join(", "))) }
+            }
+        }),
         (
             "Groups",
             |tenant, _| html! { @for (group, role) in data(&tenant.groups) { (render_role(group, role)) } },
@@ -199,10 +200,12 @@ static TOKENS: ResourceType<Token> = ResourceType {
         ("Owner", |token, _| html! { (token.username) }),
         ("Description", |token, _| render_optional(token.description.as_deref())),
         ("Last used", |token, _| render_optional_time(token.last_used)),
-        (
-            "Expires",
-            |token, _| html! { @if token.expiration_date.is_none() { "Never" } (render_optional_time(token.expiration_date)) },
-        ),
+        ("Expires", |token, _| {
+            html! {
+                @if token.expiration_date.is_none() { "Never" }
+                (render_optional_time(token.expiration_date))
+            }
+        }),
     ],
     forms: &[ResourceForm {
         reveals: Some("value"),
@@ -240,16 +243,35 @@ fn new_user_fields() -> Value {
     let mut fields = with_role(json!({
         "username": {"type": "string", "display_label": "Username"},
         "password": password_field(),
-        "tenant_name": {"type": TENANT, "display_label": "Tenant", "required": false, "description": "A user without a role in a tenant sees nothing."},
+        "tenant_name": {
+            "type": TENANT,
+            "display_label": "Tenant",
+            "required": false,
+            "description": "A user without a role in a tenant sees nothing.",
+        },
     }));
     fields["role"]["default"] = "user".into();
-    fields["is_admin"] = json!({"type": "boolean", "default": false, "display_label": "System administrator, with full access to all tenants"});
+    fields["is_admin"] = json!({
+        "type": "boolean",
+        "default": false,
+        "display_label": "System administrator, with full access to all tenants",
+    });
     fields
 }
 
 fn new_user_requests(values: &Value) -> Vec<ApiRequest> {
-    let user = json!({"username": values["username"], "password": values["password"], "role": if values["is_admin"] == true { "sys_admin" } else { "default" }});
-    let member = |tenant| json!({"username": values["username"], "tenant_name": tenant, "role": values["role"].as_str().unwrap_or("user")});
+    let user = json!({
+        "username": values["username"],
+        "password": values["password"],
+        "role": if values["is_admin"] == true { "sys_admin" } else { "default" },
+    });
+    let member = |tenant| {
+        json!({
+            "username": values["username"],
+            "tenant_name": tenant,
+            "role": values["role"].as_str().unwrap_or("user"),
+        })
+    };
     let assignment = values
         .get("tenant_name")
         .map(|tenant| (Method::PUT, "/tenants/users".to_owned(), member(tenant)));
@@ -271,31 +293,54 @@ fn mapping_fields() -> Value {
     let description = "Its members join this group at each single sign-on. Leave it empty to remove the mapping.";
     json!({
         "group_name": {"type": GROUP, "display_label": "Group"},
-        "oidc_group": {"type": "string", "required": false, "display_label": "Provider group", "description": description},
+        "oidc_group": {
+            "type": "string",
+            "required": false,
+            "display_label": "Provider group",
+            "description": description,
+        },
     })
 }
 
 fn token_fields() -> Value {
     json!({
         "description": {"type": "string", "display_label": "Description"},
-        "expiration_date": {"type": "string", "required": false, "display_label": "Expiry", "description": "For example, +30d or 2030-01-31 22:00 (UTC)."},
+        "expiration_date": {
+            "type": "string",
+            "required": false,
+            "display_label": "Expiry",
+            "description": "For example, +30d or 2030-01-31 22:00 (UTC).",
+        },
     })
 }
 
 fn member_fields() -> Value {
-    json!({"username": {"type": USER, "display_label": "User"}, "tenant_name": {"type": TENANT, "display_label": "Tenant"}})
+    json!({
+        "username": {"type": USER, "display_label": "User"},
+        "tenant_name": {"type": TENANT, "display_label": "Tenant"},
+    })
 }
 
 fn group_member_fields() -> Value {
-    json!({"group_name": {"type": GROUP, "display_label": "Group"}, "username": {"type": USER, "display_label": "User"}})
+    json!({
+        "group_name": {"type": GROUP, "display_label": "Group"},
+        "username": {"type": USER, "display_label": "User"},
+    })
 }
 
 fn group_tenant_fields() -> Value {
-    json!({"group_name": {"type": GROUP, "display_label": "Group"}, "tenant_name": {"type": TENANT, "display_label": "Tenant"}})
+    json!({
+        "group_name": {"type": GROUP, "display_label": "Group"},
+        "tenant_name": {"type": TENANT, "display_label": "Tenant"},
+    })
 }
 
 fn with_role(mut fields: Value) -> Value {
-    fields["role"] = json!({"type": "string", "display_label": "Role", "constraints": [{"valid_values": ["viewer", "operations", "user", "manager"]}]});
+    fields["role"] = json!({
+        "type": "string",
+        "display_label": "Role",
+        "constraints": [{"valid_values": ["viewer", "operations", "user", "manager"]}],
+    });
     fields
 }
 

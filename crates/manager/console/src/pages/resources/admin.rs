@@ -30,13 +30,19 @@ static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
         ("state", "failed"),
     ],
     columns: &[
-        (
-            "Deployment",
-            |update, visitor| html! { a href=(visitor.resource_url("deployments", &update.deployment_id)) { (update.deployment_id) } },
-        ),
+        ("Deployment", |update, visitor| {
+            html! {
+                a href=(visitor.resource_url("deployments", &update.deployment_id)) { (update.deployment_id) }
+            }
+        }),
         ("Status", |update, visitor| {
             let rendered = state(&update.state.as_str().replace("_workflow", ""));
-            html! { @match update.execution_id { Some(id) => a.plain href=(visitor.resource_url("executions", &id.to_string())) { (rendered) }, None => (rendered) } }
+            html! {
+                @match update.execution_id {
+                    Some(id) => a.plain href=(visitor.resource_url("executions", &id.to_string())) { (rendered) },
+                    None => (rendered),
+                }
+            }
         }),
         (
             "Blueprint",
@@ -47,7 +53,8 @@ static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
     ],
     forms: &[],
     actions: &[],
-    description: "An update applies a new blueprint or new inputs to a running deployment. Start one from the deployment's page.",
+    description: "An update applies a new blueprint or new inputs to a running deployment. \
+                  Start one from the deployment's page.",
     summary: None,
 };
 
@@ -57,17 +64,22 @@ static AGENTS: ResourceType<Agent> = ResourceType {
     keys: |agent| vec![("name", agent.name.to_string())],
     query: &[("_sort", "name")],
     columns: &[
-        (
-            "Agent",
-            |agent, visitor| html! { a href={(visitor.resource_url("deployments", &agent.deployment_id)) "?instance=" (encode(&agent.node_instance_id))} { (agent.name) } },
-        ),
+        ("Agent", |agent, visitor| {
+            html! {
+                @let deployment_url = visitor.resource_url("deployments", &agent.deployment_id);
+                a href={(deployment_url) "?instance=" (encode(&agent.node_instance_id))} { (agent.name) }
+            }
+        }),
         ("Status", |agent, _| state(agent.state.as_str())),
         ("Last seen", |agent, _| render_optional_time(agent.last_seen)),
         ("Deployment", |agent, _| html! { (agent.deployment_id) }),
-        (
-            "Host",
-            |agent, _| html! { (render_optional(agent.ip.as_deref())) " " span.dim { (render_optional(agent.system.as_deref())) } },
-        ),
+        ("Host", |agent, _| {
+            html! {
+                (render_optional(agent.ip.as_deref()))
+                " "
+                span.dim { (render_optional(agent.system.as_deref())) }
+            }
+        }),
         ("Version", |agent, _| render_optional(agent.version.as_deref())),
     ],
     forms: &[],
@@ -88,15 +100,23 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
             |snapshot, _| html! { (state(snapshot.status.as_str())) " " (snapshot.error) },
         ),
         ("Created", |snapshot, _| render_time(snapshot.created_at.0)),
-        (
-            "File",
-            |snapshot, visitor| html! { @if is_complete(&snapshot.status) { a href=(visitor.resource_url("snapshots", &snapshot.id)) download { "Download" } } },
-        ),
+        ("File", |snapshot, visitor| {
+            html! {
+                @if is_complete(&snapshot.status) {
+                    a href=(visitor.resource_url("snapshots", &snapshot.id)) download { "Download" }
+                }
+            }
+        }),
     ],
     forms: &[form(
         "New snapshot",
         "snapshot_create",
-        || json!({"id": {"type": "string", "display_label": "Name"}, "without_logs": {"type": "boolean", "default": false, "display_label": "Exclude logs"}}),
+        || {
+            json!({
+                "id": {"type": "string", "display_label": "Name"},
+                "without_logs": {"type": "boolean", "default": false, "display_label": "Exclude logs"},
+            })
+        },
         |values| {
             vec![(
                 Method::PUT,
@@ -166,10 +186,13 @@ static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
             |bundle, _| html! { (state(bundle.status.as_str())) " " (bundle.error) },
         ),
         ("Created", |bundle, _| render_time(bundle.created_at.0)),
-        (
-            "File",
-            |bundle, visitor| html! { @if is_complete(&bundle.status) { a href=(visitor.resource_url("log-bundles", &bundle.id)) download { "Download" } } },
-        ),
+        ("File", |bundle, visitor| {
+            html! {
+                @if is_complete(&bundle.status) {
+                    a href=(visitor.resource_url("log-bundles", &bundle.id)) download { "Download" }
+                }
+            }
+        }),
     ],
     forms: &[form(
         "New log bundle",
@@ -212,7 +235,9 @@ fn render_changes(update: &DeploymentUpdate) -> Markup {
         .into_iter()
         .flatten()
         .filter(|(name, value)| update.old_inputs[name] != **value);
-    html! { (capitalize(&Vec::from_iter(nodes.chain(inputs.map(|(name, _)| format!("changed input {name}")))).join(", "))) }
+    html! {
+        (capitalize(&Vec::from_iter(nodes.chain(inputs.map(|(name, _)| format!("changed input {name}")))).join(", ")))
+    }
 }
 
 fn state(state: &str) -> Markup {

@@ -57,8 +57,15 @@ pub(super) fn render(users: &[User], visitor: &Visitor, permissions: &Permission
             .map(|user| user.username.0.as_str()),
     );
     html! {
-        @if !locked.is_empty() { div.told { (status_line(StatusIcon::Failed, pluralize(locked.len(), "locked account") + ":", locked.join(", "))) } }
-        div.title.after { h2 #matrix { "Roles by tenant" } span.legend { "Effective role and the group that grants it" } }
+        @if !locked.is_empty() {
+            div.told {
+                (status_line(StatusIcon::Failed, pluralize(locked.len(), "locked account") + ":", locked.join(", ")))
+            }
+        }
+        div.title.after {
+            h2 #matrix { "Roles by tenant" }
+            span.legend { "Effective role and the group that grants it" }
+        }
         div.scroll tabindex="0" role="region" aria-labelledby="matrix" { table.matrix {
             thead { tr { th { "User" } @for tenant in &tenants { th scope="col" { (tenant) } } } }
             tbody { @for user in users { tr {
@@ -90,8 +97,13 @@ fn render_cell(user: &User, tenant: &str, permissions: &Permissions) -> Markup {
         ("role", direct.map_or("", String::as_str)),
     ]);
     let content = html! { @match grants.last() {
-        Some((role, source)) => { span.r1[*role == "viewer"].r3[rank(role) >= rank("manager")] title=(all) { (role) } small { (source) } },
+        Some((role, source)) => {
+            span.r1[*role == "viewer"].r3[rank(role) >= rank("manager")] title=(all) { (role) }
+            small { (source) }
+        },
         None => { span.dim { "No role" } },
     } };
-    html! { @if permissions.allows(permission) { a.role href={"?" (query)} { (content) } } @else { span.role { (content) } } }
+    html! {
+        @if permissions.allows(permission) { a.role href={"?" (query)} { (content) } } @else { span.role { (content) } }
+    }
 }

@@ -52,10 +52,14 @@ static SECRETS: ResourceType<Secret> = ResourceType {
     query: &[("_sort", "key")],
     columns: &[
         ("Secret", |secret, _| html! { strong { (secret.key) } }),
-        (
-            "Value",
-            |secret, _| html! { span.dim { @if secret.is_hidden_value { "Hidden" } @else { "••••••" } @if let Some(provider) = &secret.provider_name { " in " (provider) } } },
-        ),
+        ("Value", |secret, _| {
+            html! {
+                span.dim {
+                    @if secret.is_hidden_value { "Hidden" } @else { "••••••" }
+                    @if let Some(provider) = &secret.provider_name { " in " (provider) }
+                }
+            }
+        }),
         (
             "Visibility",
             |secret, _| html! { (capitalize(secret.owner.visibility.as_str())) },
@@ -104,10 +108,11 @@ static SITES: ResourceType<Site> = ResourceType {
     keys: |site| vec![("name", site.name.to_string())],
     query: &[("_sort", "name")],
     columns: &[
-        (
-            "Site",
-            |site, visitor| html! { a href={(visitor.page_url("/deployments")) "?site_name=" (encode(&site.name))} { (site.name) } },
-        ),
+        ("Site", |site, visitor| {
+            html! {
+                a href={(visitor.page_url("/deployments")) "?site_name=" (encode(&site.name))} { (site.name) }
+            }
+        }),
         ("Location", |site, _| render_optional(site.location.as_deref())),
         (
             "Visibility",
@@ -150,10 +155,11 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
     columns: &[
         ("Schedule", |schedule, _| html! { strong { (schedule.id) } }),
         ("Workflow", |schedule, _| html! { (schedule.workflow_id) }),
-        (
-            "Deployment",
-            |schedule, visitor| html! { a.plain href=(visitor.resource_url("deployments", &schedule.deployment_id)) { (schedule.deployment_id) } },
-        ),
+        ("Deployment", |schedule, visitor| {
+            html! {
+                a.plain href=(visitor.resource_url("deployments", &schedule.deployment_id)) { (schedule.deployment_id) }
+            }
+        }),
         ("Next run", |schedule, _| {
             if schedule.enabled {
                 render_optional_time(schedule.next_occurrence)
@@ -172,7 +178,11 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
         "execution_schedule_create",
         schedule_fields,
         |values| {
-            let body = json!({"workflow_id": values["workflow_id"], "since": values["since"], "recurrence": values["recurrence"]});
+            let body = json!({
+                "workflow_id": values["workflow_id"],
+                "since": values["since"],
+                "recurrence": values["recurrence"],
+            });
             vec![(
                 Method::PUT,
                 schedule_path(text(values, "id"), text(values, "deployment_id")),
@@ -239,7 +249,11 @@ fn secret_fields() -> Value {
 
 fn new_secret_fields() -> Value {
     let mut fields = secret_fields();
-    fields["is_hidden_value"] = json!({"type": "boolean", "default": false, "display_label": "Hide the value from other users, except managers"});
+    fields["is_hidden_value"] = json!({
+        "type": "boolean",
+        "default": false,
+        "display_label": "Hide the value from other users, except managers",
+    });
     fields["is_hidden_value"]["description"] =
         "Otherwise every member of the tenant can read it, even a viewer.".into();
     fields
@@ -248,7 +262,12 @@ fn new_secret_fields() -> Value {
 fn site_fields() -> Value {
     json!({
         "name": {"type": "string", "display_label": "Name"},
-        "location": {"type": "string", "required": false, "display_label": "Location", "description": "Latitude and longitude, for example 52.52, 13.40"},
+        "location": {
+            "type": "string",
+            "required": false,
+            "display_label": "Location",
+            "description": "Latitude and longitude, for example 52.52, 13.40",
+        },
     })
 }
 
@@ -258,8 +277,17 @@ fn schedule_fields() -> Value {
         "deployment_id": {"type": "deployment_id", "display_label": "Deployment"},
         "workflow_id": {"type": "string", "display_label": "Workflow",
             "description": "It runs without a confirmation, even if it deletes instances, as uninstall does."},
-        "since": {"type": "string", "display_label": "Start time", "description": "For example, 2027-01-31 22:00 (UTC) or +2h"},
-        "recurrence": {"type": "string", "required": false, "display_label": "Repeat every", "description": "For example, 15 minutes or 1 day. Leave empty to run once."},
+        "since": {
+            "type": "string",
+            "display_label": "Start time",
+            "description": "For example, 2027-01-31 22:00 (UTC) or +2h",
+        },
+        "recurrence": {
+            "type": "string",
+            "required": false,
+            "display_label": "Repeat every",
+            "description": "For example, 15 minutes or 1 day. Leave empty to run once.",
+        },
     })
 }
 
@@ -284,7 +312,10 @@ fn render_installation_state(plugin: &Plugin) -> Markup {
         .filter(|host| host.state == InstallationState::Installed)
         .count();
     html! {
-        @if let Some(failed) = failed { (StatusIcon::Failed.with_label("Failed")) p { (render_optional(failed.error.as_deref())) } }
+        @if let Some(failed) = failed {
+            (StatusIcon::Failed.with_label("Failed"))
+            p { (render_optional(failed.error.as_deref())) }
+        }
         @else if installed == 0 { (StatusIcon::NotCreated.with_label("Installs on first use")) }
         @else if installed < states.len() { (StatusIcon::InProgress.with_label("Installing")) }
         @else { (StatusIcon::Succeeded.with_label("Installed")) }
