@@ -20,7 +20,8 @@ pub(crate) fn file_contents(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns the built-in file that the file server has at this path, which is an import name or the path of a public URL.
+/// Returns the built-in file that the file server has at this path, which is an import name or the path of a
+/// public URL.
 pub fn builtin_types_at(path: &str) -> Option<&'static str> {
     file_contents(file_name_for_url(&format!("https://cloudify.co/{path}")).unwrap_or(path))
 }

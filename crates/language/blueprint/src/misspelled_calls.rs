@@ -72,8 +72,14 @@ mod tests {
     #[test]
     fn misspelled_call_causes_a_warning_and_plain_values_do_not() {
         let dir = tempfile::tempdir().unwrap();
-        let text = "tosca_definitions_version: cloudify_dsl_1_3\n\
-                    outputs:\n  a: {value: [{get_inptu: x}]}\n  b: {value: {contact: me}}\n  d: {value: {string_lower: X}}\n  c: {value: {get_info: 1, x: 2}}\n";
+        let text = "\
+tosca_definitions_version: cloudify_dsl_1_3
+outputs:
+  a: {value: [{get_inptu: x}]}
+  b: {value: {contact: me}}
+  d: {value: {string_lower: X}}
+  c: {value: {get_info: 1, x: 2}}
+";
         std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
         let found = validate("blueprint.yaml", &DirectoryResolver::new(dir.path()));
         assert!(found.plan.is_ok());

@@ -200,14 +200,20 @@ mod tests {
 
     #[test]
     fn references_are_prefixed_and_values_are_not() {
-        let template = "{type: t, properties: {a: b, c: {get_input: x}, d: [{get_property: [n, p]}, {get_property: [SELF, p]}]}, \
+        let template = "{type: t, properties: {a: b, c: {get_input: x}, \
+                        d: [{get_property: [n, p]}, {get_property: [SELF, p]}]}, \
                         relationships: [{type: cloudify.relationships.connected_to, target: m}], \
-                        interfaces: {i: {o: {implementation: p.f, executor: host_agent, inputs: {x: {concat: [{get_input: [y, k]}]}}}}}}";
+                        interfaces: {i: {o: {implementation: p.f, executor: host_agent, \
+                        inputs: {x: {concat: [{get_input: [y, k]}]}}}}}}";
         assert_eq!(
             renamed("node_templates", template),
             serde_json::json!({
                 "type": "ns--t",
-                "properties": {"a": "b", "c": {"get_input": "ns--x"}, "d": [{"get_property": ["ns--n", "p"]}, {"get_property": ["SELF", "p"]}]},
+                "properties": {
+                    "a": "b",
+                    "c": {"get_input": "ns--x"},
+                    "d": [{"get_property": ["ns--n", "p"]}, {"get_property": ["SELF", "p"]}],
+                },
                 "relationships": [{"type": "cloudify.relationships.connected_to", "target": "ns--m"}],
                 "interfaces": {"i": {"o": {"implementation": "ns--p.f", "executor": "host_agent",
                     "inputs": {"x": {"concat": [{"get_input": ["ns--y", "k"]}]}}}}},

@@ -27,7 +27,8 @@ svg{background:#fbfbfd;font-family:system-ui,'Segoe UI','Helvetica Neue',Arial,s
 .group{fill:#8a5cc7;fill-opacity:.05;stroke:#8a5cc7;stroke-width:1.4;stroke-dasharray:6 4}\
 .group-name{font-size:11.5px;font-weight:600;fill:#7244b3}\
 .count{fill:#1b2434}.count-text{font-size:10.5px;font-weight:600;fill:#fff}\
-.edge{fill:none;stroke-width:1.5;stroke-opacity:.85}.connected{stroke:#2f6fc0}.depends{stroke:#8391a5;stroke-dasharray:5 3.5}\
+.edge{fill:none;stroke-width:1.5;stroke-opacity:.85}.connected{stroke:#2f6fc0}\
+.depends{stroke:#8391a5;stroke-dasharray:5 3.5}\
 .other{stroke:#c2571a}.legend{font-size:11.5px;fill:#4c5768}";
 
 /// Escapes a string for use in XML content and attributes.
@@ -163,8 +164,8 @@ pub(crate) fn write(plan: &Plan, tree: &Tree, layout: &Layout) -> String {
     let mut out = String::with_capacity(1_024 + 700 * tree.children.len());
     let _ = write!(
         out,
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width:.0}\" height=\"{height:.0}\" viewBox=\"0 0 {width:.0} \
-         {height:.0}\" role=\"img\"><title>Topology</title><style>{STYLE}</style>"
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width:.0}\" height=\"{height:.0}\" \
+         viewBox=\"0 0 {width:.0} {height:.0}\" role=\"img\"><title>Topology</title><style>{STYLE}</style>"
     );
     for name in ["connected", "depends", "other"] {
         let colour = match name {
@@ -213,7 +214,8 @@ pub(crate) fn write(plan: &Plan, tree: &Tree, layout: &Layout) -> String {
         let family = family(relationship);
         let _ = write!(
             out,
-            "<path class=\"edge {family}\" d=\"{path}\" marker-end=\"url(#{family})\"><title>{} → {}: {}</title></path>",
+            "<path class=\"edge {family}\" d=\"{path}\" marker-end=\"url(#{family})\">\
+             <title>{} → {}: {}</title></path>",
             escaped(&source.name),
             escaped(&target.name),
             escaped(&relationship.type_name)
@@ -260,15 +262,16 @@ fn node_box(out: &mut String, labels: &mut String, node: &Node, rect: &Rect) {
     let _ = write!(
         out,
         "<g><title>{} ({})</title><rect class=\"box {kind}\" x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" \
-         height=\"{height:.1}\" rx=\"7\"/><rect class=\"bar bar-{kind}\" x=\"{x:.1}\" y=\"{:.1}\" width=\"4\" height=\"30\" \
-         rx=\"2\"/></g>",
+         height=\"{height:.1}\" rx=\"7\"/>\
+         <rect class=\"bar bar-{kind}\" x=\"{x:.1}\" y=\"{:.1}\" width=\"4\" height=\"30\" rx=\"2\"/></g>",
         escaped(&node.name),
         escaped(&node.type_name),
         y + 8.0
     );
     let _ = write!(
         labels,
-        "<text class=\"name\" x=\"{left:.1}\" y=\"{:.1}\">{}</text><text class=\"type\" x=\"{left:.1}\" y=\"{:.1}\">{}</text>",
+        "<text class=\"name\" x=\"{left:.1}\" y=\"{:.1}\">{}</text>\
+         <text class=\"type\" x=\"{left:.1}\" y=\"{:.1}\">{}</text>",
         y + 20.0,
         escaped(&name),
         y + 35.0,
@@ -333,8 +336,8 @@ fn legend(out: &mut String, plan: &Plan, tree: &Tree, height: f64) {
         if has(family) {
             let _ = write!(
                 out,
-                "<path class=\"edge {family}\" d=\"M{x:.1} {y:.1}h34\" marker-end=\"url(#{family})\"/><text class=\"legend\" \
-                 x=\"{:.1}\" y=\"{:.1}\">{label}</text>",
+                "<path class=\"edge {family}\" d=\"M{x:.1} {y:.1}h34\" marker-end=\"url(#{family})\"/>\
+                 <text class=\"legend\" x=\"{:.1}\" y=\"{:.1}\">{label}</text>",
                 x + 42.0,
                 y + 4.0
             );
@@ -363,8 +366,8 @@ fn legend(out: &mut String, plan: &Plan, tree: &Tree, height: f64) {
     if !plan.scaling_groups.is_empty() {
         let _ = write!(
             out,
-            "<rect class=\"group\" x=\"{x:.1}\" y=\"{:.1}\" width=\"22\" height=\"14\" rx=\"4\"/><text class=\"legend\" \
-             x=\"{:.1}\" y=\"{:.1}\">scaling group</text>",
+            "<rect class=\"group\" x=\"{x:.1}\" y=\"{:.1}\" width=\"22\" height=\"14\" rx=\"4\"/>\
+             <text class=\"legend\" x=\"{:.1}\" y=\"{:.1}\">scaling group</text>",
             y - 7.0,
             x + 28.0,
             y + 4.0

@@ -65,7 +65,10 @@ proptest! {
                 prop_assert!(inner.right() <= outer.right() + 0.01 && inner.bottom() <= outer.bottom() + 0.01);
                 for sibling in &tree.children[*id][index + 1..] {
                     let other = layout.boxes[*sibling];
-                    let apart = inner.right() <= other.x || other.right() <= inner.x || inner.bottom() <= other.y || other.bottom() <= inner.y;
+                    let apart = inner.right() <= other.x
+                        || other.right() <= inner.x
+                        || inner.bottom() <= other.y
+                        || other.bottom() <= inner.y;
                     prop_assert!(apart, "{:?} and {:?} overlap", inner, other);
                 }
             }
@@ -80,7 +83,8 @@ proptest! {
         for name in ["g", "text", "title", "path", "marker"] {
             let opened = text.matches(&format!("<{name} ")).count() + text.matches(&format!("<{name}>")).count();
             let closed = text.matches(&format!("</{name}>")).count();
-            let empty = text.split(&format!("<{name} ")).skip(1).filter(|rest| rest.split('>').next().is_some_and(|tag| tag.ends_with('/'))).count();
+            let is_self_closing = |rest: &str| rest.split('>').next().is_some_and(|tag| tag.ends_with('/'));
+            let empty = text.split(&format!("<{name} ")).skip(1).filter(|rest| is_self_closing(rest)).count();
             prop_assert_eq!(opened, closed + empty, "{}", name);
         }
     }

@@ -1,4 +1,5 @@
-//! Groups, event policies with their types and triggers, and scaling policies (docs/reference/language.md#groups-and-scaling).
+//! Groups, event policies with their types and triggers, and scaling policies
+//! (docs/reference/language.md#groups-and-scaling).
 
 use conclave_yaml::{Node, SharedStr, SourcePosition};
 

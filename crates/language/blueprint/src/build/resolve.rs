@@ -121,8 +121,8 @@ impl<'a> Plugins<'a> {
                     return fail(
                         61,
                         format!(
-                            "Script plugin is not defined but it is required for mapping '{text}' of {kind} '{name}': {TYPES} has one, \
-                             import that"
+                            "Script plugin is not defined but it is required for mapping '{text}' of {kind} '{name}': \
+                             {TYPES} has one, import that"
                         ),
                     );
                 };
@@ -151,8 +151,8 @@ impl<'a> Plugins<'a> {
             ),
             Resolution::Unknown => {
                 let message = format!(
-                    "Could not extract plugin or a script resource is not found from {kind} mapping/script-path '{text}', \
-                     which is declared for {kind} '{name}'"
+                    "Could not extract plugin or a script resource is not found from {kind} mapping/script-path \
+                     '{text}', which is declared for {kind} '{name}'"
                 );
                 let first = text.split('.').next().unwrap_or_default();
                 let suggestion = closest_name(first, self.plugins.keys().map(|name| &**name))

@@ -98,8 +98,8 @@ fn parents(context: &mut Context<'_>, scaling: &Named<Group>) -> Option<FastMap<
         for member in &group.members {
             if let Some(other) = parents.insert(member.clone(), name.clone()) {
                 let message = format!(
-                    "Nodes and groups cannot be members in multiple groups, but member '{member}' belongs to the following \
-                     multiple groups: {other}, {name}"
+                    "Nodes and groups cannot be members in multiple groups, but member '{member}' belongs to the \
+                     following multiple groups: {other}, {name}"
                 );
                 let position = entry_position(context, "groups", name);
                 context.fail(BlueprintError::logic(201, message, format!("groups.{name}")), position);
@@ -219,8 +219,8 @@ fn check_containment(
         let other = nodes.iter().find(|node| forest.roots[**node] != forest.roots[*one]);
         let other = other.map_or("another", |other| &forest.nodes[*other].name);
         let message = format!(
-            "Node '{}' and '{other}' belong to some shared group but they are not contained in any shared node, nor is any \
-             ancestor node of theirs.",
+            "Node '{}' and '{other}' belong to some shared group but they are not contained in any shared node, \
+             nor is any ancestor node of theirs.",
             forest.nodes[*one].name
         );
         let position = entry_position(context, "groups", name);

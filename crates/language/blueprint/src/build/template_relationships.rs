@@ -280,7 +280,8 @@ fn check_lifecycle(
     }
     if context.has_entry(SECTION, target) {
         let message = format!(
-            "Please define '{}' operation in the target node '{target}' for '{name}' node's '{DEPENDS_ON_LIFECYCLE}' relationship",
+            "Please define '{}' operation in the target node '{target}' for '{name}' node's '{DEPENDS_ON_LIFECYCLE}' \
+             relationship",
             operation.key_string()
         );
         context.fail(

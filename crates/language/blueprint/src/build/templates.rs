@@ -249,7 +249,8 @@ impl TemplateReader<'_> {
             }
             (Some(_), Some((key, _))) => {
                 let message = format!(
-                    "Node '{name}' defines both instances.deploy and capabilities.scalable (Note: instances.deploy is deprecated)"
+                    "Node '{name}' defines both instances.deploy and capabilities.scalable (Note: \
+                     instances.deploy is deprecated)"
                 );
                 context.fail(
                     BlueprintError::logic(209, message, format!("{SECTION}.{name}.capabilities")),

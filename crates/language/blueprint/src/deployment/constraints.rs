@@ -68,8 +68,8 @@ pub fn check_value(
     for item in items(value, &path)? {
         if !matches_primitive_type(item_type, &item) {
             let message = format!(
-                "Property type validation failed in '{name}': the defined type is '{item_type}', yet it was assigned with the \
-                 value '{}'",
+                "Property type validation failed in '{name}': the defined type is '{item_type}', \
+                 yet it was assigned with the value '{}'",
                 python_text(&item)
             );
             return Err(BlueprintError::logic(WRONG_TYPE, message, path));

@@ -166,7 +166,8 @@ fn validate_import(item: &Node, minor: Option<u32>, report: &mut ErrorReport) ->
     {
         return true;
     } else {
-        let message = "Properties of imported node should either be strings, integers, floats, booleans, lists or intrinsic functions";
+        let message = "Properties of imported node should either be strings, integers, floats, booleans, \
+                       lists or intrinsic functions";
         BlueprintError::with_code(ErrorClass::Format, 220, message, "imports")
     };
     report.add(error, item.position);

@@ -482,8 +482,9 @@ impl Loader<'_> {
             Some((_, Some(own))) if own <= minor => return,
             Some((text, Some(_))) => {
                 let message = format!(
-                    "An import uses a different tosca_definitions_version than the one defined in the main blueprint's file: \
-                     main blueprint's file version is '{version}', version of problematic import is '{text}'"
+                    "An import uses a different tosca_definitions_version than the one defined in the main \
+                     blueprint's file: main blueprint's file version is '{version}', \
+                     version of problematic import is '{text}'"
                 );
                 BlueprintError::logic(28, message, "tosca_definitions_version")
             }

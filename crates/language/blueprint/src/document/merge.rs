@@ -210,7 +210,8 @@ impl Merger<'_> {
                 self.report.source_name(present.key.position).to_owned(),
             );
             let message = format!(
-                "Import failed: Could not merge '{section}' due to conflict on '{name}', which line {line} of {file} defines too"
+                "Import failed: Could not merge '{section}' due to conflict on '{name}', \
+                 which line {line} of {file} defines too"
             );
             self.report
                 .add(BlueprintError::logic(4, message, format!("{section}.{name}")), position);

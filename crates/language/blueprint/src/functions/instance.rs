@@ -80,7 +80,8 @@ impl RuntimeEvaluator<'_> {
         };
         found.ok_or_else(|| {
             let reason = format!(
-                "More than one node instance found for node \"{reference}\". Cannot resolve a node instance unambiguously."
+                "More than one node instance found for node \"{reference}\". Cannot resolve a node instance \
+                 unambiguously."
             );
             evaluation_error(FunctionName::GetAttribute, reason)
         })

@@ -189,7 +189,8 @@ fn check_items(
     let validation_error = |message: String| Err(BlueprintError::new(ErrorClass::FunctionValidation, message, ""));
     if plan.version.definitions_version < since {
         return validation_error(format!(
-            "Unable to validate Using {function} requires using dsl version {}_{} or greater, but found: {} in {location}. function",
+            "Unable to validate Using {function} requires using dsl version {}_{} or greater, but found: \
+             {} in {location}. function",
             since.0, since.1, plan.version.raw
         ));
     }
@@ -235,10 +236,14 @@ mod tests {
     use super::*;
 
     fn plan(outputs: serde_json::Value) -> Plan {
+        let mut definitions = serde_json::Map::new();
+        for (name, value) in outputs.as_object().unwrap() {
+            definitions.insert(name.clone(), json!({"value": value}));
+        }
         Plan::from_json(&json!({
             "version": {"raw": "cloudify_dsl_1_3", "definitions_name": "cloudify_dsl", "definitions_version": [1, 3]},
             "inputs": {"i": {}},
-            "outputs": outputs.as_object().unwrap().iter().map(|(name, value)| (name.clone(), json!({"value": value}))).collect::<serde_json::Map<_, _>>(),
+            "outputs": definitions,
         }))
         .unwrap()
     }

@@ -110,7 +110,10 @@ pub(crate) fn lookup_in_input(name: &Value, value: &Value, path: &[Value]) -> Re
                 ),
                 LookupError::NotAnIndex => (
                     ErrorClass::InputEvaluation,
-                    format!("Item in index {index} in the get_input arguments list is expected to be an int but got '{key}'."),
+                    format!(
+                        "Item in index {index} in the get_input arguments list is expected to be an int \
+                         but got '{key}'."
+                    ),
                 ),
                 LookupError::Scalar => (
                     ErrorClass::FunctionEvaluation,

@@ -56,10 +56,12 @@ impl PropertyError {
             PropertyErrorKind::Undefined(_) => format!("{owner}: property '{path}' is not part of the schema"),
             PropertyErrorKind::Missing => format!("{owner} does not provide a value for mandatory property '{path}'"),
             PropertyErrorKind::WrongType { type_name, value } if path.is_empty() => format!(
-                "Property type validation failed in '{owner}': the defined type is '{type_name}', yet it was assigned with the value '{value}'"
+                "Property type validation failed in '{owner}': the defined type is '{type_name}', \
+                 yet it was assigned with the value '{value}'"
             ),
             PropertyErrorKind::WrongType { type_name, value } => format!(
-                "Property type validation failed in '{owner}': property '{path}' type is '{type_name}', yet it was assigned with the value '{value}'"
+                "Property type validation failed in '{owner}': property '{path}' type is '{type_name}', \
+                 yet it was assigned with the value '{value}'"
             ),
             PropertyErrorKind::UnknownType { type_name } => {
                 format!("{owner}: property '{path}' is of the unknown type '{type_name}'")

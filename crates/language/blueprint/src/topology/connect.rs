@@ -48,8 +48,8 @@ pub(crate) fn connect(
             let [source, target, group] =
                 [connection.source, connection.target, group].map(|vertex| &graph.vertices[vertex].name);
             let message = format!(
-                "'all_to_one' connection type is not supported within groups, but the source node '{source}' and target \
-                 node '{target}' are both in group '{group}'"
+                "'all_to_one' connection type is not supported within groups, but the source node '{source}' and \
+                 target node '{target}' are both in group '{group}'"
             );
             return Err(BlueprintError::new(
                 ErrorClass::UnsupportedAllToOneInGroup,

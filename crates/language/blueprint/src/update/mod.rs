@@ -1,4 +1,5 @@
-//! Deployment updates: computes the differences between two plans as a list of steps (docs/applications/deployment-updates.md).
+//! Deployment updates: computes the differences between two plans as a list of steps
+//! (docs/applications/deployment-updates.md).
 //!
 //! A step adds, removes or modifies the outermost entity that differs, so an added node is one step regardless of its
 //! contents. Added and removed instances are computed separately by [`crate::modification::modify`], from the nodes of

@@ -146,8 +146,8 @@ fn output_with_an_ambiguous_instance_contains_the_error_message() {
         "c": {"value": {"get_secret": "known"}},
     }));
     let evaluated = Value::from(evaluate_outputs(&outputs, &store).unwrap());
-    let expected = "<ERROR: Unable to evaluate get_attribute function: More than one node instance found for node \"host\". \
-                    Cannot resolve a node instance unambiguously.>";
+    let expected = "<ERROR: Unable to evaluate get_attribute function: More than one node instance found for node \
+                    \"host\". Cannot resolve a node instance unambiguously.>";
     assert_eq!(evaluated.to_json(), json!({"a": expected, "c": "x"}));
 }
 

@@ -94,7 +94,8 @@ proptest! {
                 for target in &template.connected {
                     prop_assert_eq!(to(target), by_node.get(target.as_str()).map_or(0, Vec::len));
                 }
-                let known = instance.relationships.iter().all(|one| instances.iter().any(|other| other.id == one.target_id));
+                let exists = |id: &Text| instances.iter().any(|other| other.id == *id);
+                let known = instance.relationships.iter().all(|one| exists(&one.target_id));
                 prop_assert!(known);
             }
         }
@@ -137,7 +138,11 @@ proptest! {
     }
 
     #[test]
-    fn scaling_produces_the_same_topology_as_a_new_deployment(templates in topologies(), which in any::<prop::sample::Index>(), wanted in 0..5_u64) {
+    fn scaling_produces_the_same_topology_as_a_new_deployment(
+        templates in topologies(),
+        which in any::<prop::sample::Index>(),
+        wanted in 0..5_u64,
+    ) {
         let name = templates[which.index(templates.len())].name.clone();
         let before_plan = plan(&templates, &[]);
         let before = deploy(&before_plan);
@@ -167,7 +172,8 @@ proptest! {
         prop_assert_eq!(shape(&after), shape(&fresh));
         let old: BTreeSet<&Text> = before.iter().map(|instance| &instance.id).collect();
         let kept = after.iter().filter(|instance| old.contains(&instance.id)).count();
-        prop_assert!(wanted < u64::try_from(templates[which.index(templates.len())].count).unwrap() || kept == before.len());
+        let count_before = u64::try_from(templates[which.index(templates.len())].count).unwrap();
+        prop_assert!(wanted < count_before || kept == before.len());
     }
 }
 

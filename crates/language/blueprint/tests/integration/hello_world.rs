@@ -95,7 +95,18 @@ fn unknown_input_is_rejected() {
 #[test]
 fn every_error_is_reported_with_its_line() {
     let errors = errors_of(
-        "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n  a:\n    type: cloudify.nodes.Rot\n  b:\n    type: cloudify.nodes.Root\n    properties: {colour: red}\n    relationships:\n      - {type: cloudify.relationships.depends_on, target: c}\n",
+        "\
+tosca_definitions_version: cloudify_dsl_1_3
+imports: [cloudify/types/types.yaml]
+node_templates:
+  a:
+    type: cloudify.nodes.Rot
+  b:
+    type: cloudify.nodes.Root
+    properties: {colour: red}
+    relationships:
+      - {type: cloudify.relationships.depends_on, target: c}
+",
     );
     let found: Vec<_> = errors.iter().map(|error| (error.code, error.line)).collect();
     assert_eq!(found, [(Some(7), 5), (Some(106), 8), (Some(25), 10)]);
@@ -116,11 +127,25 @@ fn invalid_yaml_and_unresolved_references_report_their_error_codes() {
         Some(29)
     );
     let script = errors_of(
-        "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n  a:\n    type: cloudify.nodes.Root\n    interfaces:\n      cloudify.interfaces.lifecycle:\n        create: scripts/none.sh\n",
+        "\
+tosca_definitions_version: cloudify_dsl_1_3
+imports: [cloudify/types/types.yaml]
+node_templates:
+  a:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create: scripts/none.sh
+",
     );
     assert_eq!(script[0].code, Some(10));
     let input = errors_of(
-        "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\ninputs: {size: {}}\noutputs: {o: {value: {get_input: sise}}}\n",
+        "\
+tosca_definitions_version: cloudify_dsl_1_3
+imports: [cloudify/types/types.yaml]
+inputs: {size: {}}
+outputs: {o: {value: {get_input: sise}}}
+",
     );
     assert_eq!((input[0].class, input[0].line), (ErrorClass::UnknownInput, 4));
     assert_eq!(input[0].suggestion.as_deref(), Some("size"));
@@ -129,7 +154,23 @@ fn invalid_yaml_and_unresolved_references_report_their_error_codes() {
 #[test]
 fn contained_instance_count_is_multiplied_by_the_container_count() {
     let dir = tempfile::tempdir().unwrap();
-    let text = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n  app:\n    type: cloudify.nodes.SoftwareComponent\n    instances: {deploy: 2}\n    relationships:\n      - {type: cloudify.relationships.contained_in, target: vm}\n      - {type: cloudify.relationships.connected_to, target: db}\n  vm:\n    type: cloudify.nodes.Compute\n    instances: {deploy: 3}\n  db:\n    type: cloudify.nodes.Database\n    instances: {deploy: 2}\n";
+    let text = "\
+tosca_definitions_version: cloudify_dsl_1_3
+imports: [cloudify/types/types.yaml]
+node_templates:
+  app:
+    type: cloudify.nodes.SoftwareComponent
+    instances: {deploy: 2}
+    relationships:
+      - {type: cloudify.relationships.contained_in, target: vm}
+      - {type: cloudify.relationships.connected_to, target: db}
+  vm:
+    type: cloudify.nodes.Compute
+    instances: {deploy: 3}
+  db:
+    type: cloudify.nodes.Database
+    instances: {deploy: 2}
+";
     std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
     let plan = parse("blueprint.yaml", &DirectoryResolver::new(dir.path())).unwrap();
     let request = DeploymentRequest::default();
