@@ -29,21 +29,11 @@ const BASE_PACKAGES: &str = include_str!("base-packages.txt");
 /// The file name prefix of the wheels that provide `cloudify.dispatch`.
 const LIBRARY_WHEEL_PREFIX: &str = "cloudify_common-";
 
-/// A Python script that checks whether an environment can dispatch operations, and prints the location of its packages.
-const DESCRIBE_SCRIPT: &str = "import json, sys, sysconfig, importlib.util, cloudify.dispatch
-print(json.dumps({'version': sys.version_info[:2], 'packages': sysconfig.get_path('purelib'),
-                  'has_pip': importlib.util.find_spec('pip') is not None}))";
-/// A Python script that appends another environment's packages to the import path.
-const LINK_BASE_SCRIPT: &str = "import os, sys, sysconfig
-with open(os.path.join(sysconfig.get_path('purelib'), 'conclave-base.pth'), 'w') as link:
-    link.write('import site; site.addsitedir(%r)\\n' % sys.argv[1])";
+// These scripts run in plugins' environments, so they must work with Python 3.6.
+const DESCRIBE_SCRIPT: &str = include_str!("python/describe_environment.py");
+const LINK_BASE_SCRIPT: &str = include_str!("python/link_base.py");
+const COPY_PACKAGES_SCRIPT: &str = include_str!("python/copy_packages.py");
 
-/// A Python script that copies the packages that this environment lacks from a directory.
-const COPY_PACKAGES_SCRIPT: &str = "import os, shutil, sys, sysconfig
-for name in os.listdir(sys.argv[1]):
-    source, target = os.path.join(sys.argv[1], name), os.path.join(sysconfig.get_path('purelib'), name)
-    if not os.path.exists(target) and not name.startswith('pip-'):
-        (shutil.copytree if os.path.isdir(source) else shutil.copy)(source, target)";
 /// The top directory in the archive of a manager's base packages.
 pub(crate) const PACKAGES_DIR: &str = "packages";
 

@@ -12,7 +12,7 @@ use crate::interpreter_selection::{Interpreter, Version, select_interpreter};
 use crate::program::{ProgramError, ProgramRunner};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
-const PROBE_SCRIPT: &str = "import json, platform, sys; print(json.dumps([*sys.version_info[:2], platform.machine()]))";
+const PROBE_SCRIPT: &str = include_str!("python/probe_interpreter.py");
 
 /// Returns one interpreter per version that the sandboxed account can run. Configured interpreters take precedence,
 /// followed by those on `PATH` in order.

@@ -233,17 +233,7 @@ async fn plugins_are_installed_once_and_share_a_library() {
         "py3",
         vec![("broken-1.0-py3-none-any.whl".into(), b"no zip".to_vec())],
     );
-    // This build backend has no dependencies.
-    let backend = "import zipfile
-def build_wheel(folder, *_):
-    name = 'own-1.0-py3-none-any.whl'
-    with zipfile.ZipFile(folder + '/' + name, 'w') as wheel:
-        wheel.write('own.py')
-        wheel.writestr('own-1.0.dist-info/METADATA', 'Metadata-Version: 2.1\\nName: own\\nVersion: 1.0\\n')
-        wheel.writestr('own-1.0.dist-info/WHEEL', 'Wheel-Version: 1.0\\nRoot-Is-Purelib: true\\nTag: py3-none-any\\n')
-        wheel.writestr('own-1.0.dist-info/RECORD', '')
-    return name
-";
+    let backend = include_str!("build_backend.py");
     let project = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n\
                    [project]\nname = 'own'\nversion = '1.0'\n";
     let source = [
