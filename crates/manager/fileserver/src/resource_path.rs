@@ -1,4 +1,5 @@
-//! Parses paths under `/resources` and determines their access rules (docs/security/permissions.md#visibility). Performs no I/O.
+//! Parses paths under `/resources` and determines their access rules (docs/security/permissions.md#visibility).
+//! Performs no I/O.
 
 use conclave_filesync::FilePath;
 use percent_encoding::percent_decode_str;
@@ -209,11 +210,15 @@ mod tests {
         /// For any input, a parsed path stays inside its top-level directory, and a tenant's path stays inside that
         /// tenant.
         #[test]
-        fn parsed_path_stays_inside_its_access_scope(path in "(blueprints|deployments|snapshots|cloudify_agent|x)?[/.%2efa-c]{0,20}") {
+        fn parsed_path_stays_inside_its_access_scope(
+            path in "(blueprints|deployments|snapshots|cloudify_agent|x)?[/.%2efa-c]{0,20}"
+        ) {
             if let Some(parsed) = ResourcePath::parse(&path) {
                 let text = String::from_utf8_lossy(parsed.path.as_bytes()).into_owned();
                 prop_assert!(!text.split('/').any(|part| part == ".." || part == "." || part.is_empty()));
-                if let ReadAccess::Resource(ResourceKind::Blueprints(tenant) | ResourceKind::Deployments(tenant), _) = &parsed.read_access {
+                if let ReadAccess::Resource(ResourceKind::Blueprints(tenant) | ResourceKind::Deployments(tenant), _) =
+                    &parsed.read_access
+                {
                     prop_assert_eq!(text.split('/').nth(1), Some(tenant.as_str()));
                 }
             }

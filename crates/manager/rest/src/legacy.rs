@@ -89,7 +89,10 @@ fn legacy_status(value: Value) -> Value {
         .as_object()
         .into_iter()
         .flat_map(|services| services.keys());
-    json!({"status": "running", "services": names.map(|name| json!({"display_name": name, "instances": [{"state": "running"}]})).collect::<Value>()})
+    let services: Value = names
+        .map(|name| json!({"display_name": name, "instances": [{"state": "running"}]}))
+        .collect();
+    json!({"status": "running", "services": services})
 }
 
 fn legacy_events(mut list: Value) -> Value {

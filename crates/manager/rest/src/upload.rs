@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::Request;
 use conclave_filesync::UploadLimits;
 use conclave_model::{ErrorCode, non_empty};
-use conclave_operations::{DownloadError, DownloadLimits, download};
+use conclave_net::{DownloadError, DownloadLimits, download};
 use conclave_runtime::TempWorkDir;
 use conclave_services::{Error, Result};
 

@@ -143,8 +143,8 @@ impl VisibilitySource {
 /// [`VisibilitySource::condition`] for the other parameters.
 fn visible_condition(row: &str, owner: &str, tenants: &str, user: &str) -> String {
     format!(
-        "({row}.visibility = 'global' OR {row}.tenant_name = {tenants} AND ({row}.visibility <> 'private' OR {owner} = {user}
-            OR {row}.tenant_name = ANY{}))",
+        "({row}.visibility = 'global' OR {row}.tenant_name = {tenants}
+            AND ({row}.visibility <> 'private' OR {owner} = {user} OR {row}.tenant_name = ANY{}))",
         managed_tenants_sql(user)
     )
 }
@@ -231,7 +231,8 @@ impl Store {
             TenantScope::VisibleTo { tenants, user } => (Some(tenants), Some(user)),
         };
         let sql = format!(
-            "SELECT {key}, {condition} FROM {} WHERE ($1::text IS NULL OR tenant_name = $1) AND ($2::text IS NULL OR {key} = $2)",
+            "SELECT {key}, {condition} FROM {}
+            WHERE ($1::text IS NULL OR tenant_name = $1) AND ($2::text IS NULL OR {key} = $2)",
             resource.view(),
             key = resource.key()
         );
@@ -285,10 +286,12 @@ pub(crate) async fn widen_visibility(
         )));
     }
     if resource == Resource::DEPLOYMENTS {
-        let needed = "SELECT 'blueprint', b.id, b.visibility FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
+        let needed = "SELECT 'blueprint', b.id, b.visibility
+            FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
                 WHERE d.tenant_name = $1 AND d.id = $2
             UNION ALL SELECT 'site', s.name, s.visibility FROM deployments d
-                JOIN sites s ON s.tenant_name = d.site_tenant AND s.name = d.site_name WHERE d.tenant_name = $1 AND d.id = $2";
+                JOIN sites s ON s.tenant_name = d.site_tenant AND s.name = d.site_name
+                WHERE d.tenant_name = $1 AND d.id = $2";
         let rows = transaction.read(needed, &[&target.tenant(), &target.key()]).await?;
         for row in rows {
             check_visibility_not_wider(
@@ -317,7 +320,8 @@ pub(crate) fn check_visibility_not_wider(
 ) -> Result<(), StoreError> {
     if visibility > other {
         return Err(StoreError::Illegal(format!(
-            "The visibility of deployment `{deployment}`, {visibility}, can't be wider than that of its {kind} `{name}`, {other}"
+            "The visibility of deployment `{deployment}`, {visibility}, can't be wider than that of its \
+             {kind} `{name}`, {other}"
         )));
     }
     Ok(())

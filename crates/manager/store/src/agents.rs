@@ -56,8 +56,10 @@ pub struct AgentChange<'a> {
 }
 
 const SELECT: &str =
-    "SELECT tenant_name AS tenant, name, node_instance_id AS host, queue, password_hash, settings, state, install_method, heartbeat,
-    host_key, life AS incarnation, extract(epoch FROM now() - last_seen)::float8 AS since_last_seen FROM agents WHERE state <> 'deleted'";
+    "SELECT tenant_name AS tenant, name, node_instance_id AS host, queue, password_hash, settings, state,
+        install_method, heartbeat, host_key, life AS incarnation,
+        extract(epoch FROM now() - last_seen)::float8 AS since_last_seen
+    FROM agents WHERE state <> 'deleted'";
 
 fn agent_from_row(row: &Row) -> AgentRow {
     let since_last_seen: Option<f64> = row.get("since_last_seen");
@@ -74,7 +76,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn agent_get(&self, tenant: &TenantName, host_or_name: &str) -> Result<Option<AgentRow>, StoreError> {
         let sql = format!(
-            "{SELECT} AND tenant_name = $1 AND (node_instance_id = $2 OR name = $2) ORDER BY node_instance_id <> $2 LIMIT 1"
+            "{SELECT} AND tenant_name = $1 AND (node_instance_id = $2 OR name = $2)
+            ORDER BY node_instance_id <> $2 LIMIT 1"
         );
         let row = self.client().await?.read_opt(&sql, &[&tenant, &host_or_name]).await?;
         Ok(row.as_ref().map(agent_from_row))
@@ -104,10 +107,11 @@ impl Store {
         new: &AgentRow,
     ) -> Result<(), StoreError> {
         let tenant = by.tenant_of(deployment)?;
-        let sql = "INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method,
-                heartbeat, host_key) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
-            ON CONFLICT (tenant_name, node_instance_id) DO UPDATE SET name = $2, queue = $4, password_hash = $5, settings = $6, state = $7,
-                install_method = $8, heartbeat = $9, host_key = $10, life = NULL, last_seen = NULL, updated_at = now()";
+        let sql = "INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state,
+                install_method, heartbeat, host_key) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
+            ON CONFLICT (tenant_name, node_instance_id) DO UPDATE SET name = $2, queue = $4, password_hash = $5,
+                settings = $6, state = $7, install_method = $8, heartbeat = $9, host_key = $10, life = NULL,
+                last_seen = NULL, updated_at = now()";
         let client = self.writer(by).await?;
         client
             .write(
@@ -151,9 +155,12 @@ impl Store {
     }
 
     async fn agent_write(&self, by: &dyn Authority, queue: &str, change: AgentChange<'_>) -> Result<(), StoreError> {
-        let sql = "UPDATE agents SET ip = coalesce($3, ip), host_key = coalesce($4, host_key), system = coalesce($5, system),
-                version = coalesce($6, version), life = coalesce($7, life), last_seen = CASE WHEN $8 THEN now() ELSE last_seen END,
-                state = coalesce($2, CASE WHEN $8 AND (last_seen IS NULL OR life <> $7 OR state IN ('restored', 'upgraded')) THEN 'started' ELSE state END),
+        let sql = "UPDATE agents SET ip = coalesce($3, ip), host_key = coalesce($4, host_key),
+                system = coalesce($5, system), version = coalesce($6, version), life = coalesce($7, life),
+                last_seen = CASE WHEN $8 THEN now() ELSE last_seen END,
+                state = coalesce($2, CASE
+                    WHEN $8 AND (last_seen IS NULL OR life <> $7 OR state IN ('restored', 'upgraded')) THEN 'started'
+                    ELSE state END),
                 updated_at = CASE WHEN $8 THEN updated_at ELSE now() END
             WHERE queue = $1 AND state <> 'deleted'";
         let AgentChange {

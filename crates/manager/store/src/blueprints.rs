@@ -67,7 +67,8 @@ async fn insert_upload_execution(transaction: &Transaction<'_>, new: &NewBluepri
     )
     .await?;
     // Cloudify lists an upload like any other execution, although it has no deployment.
-    let sql = "UPDATE executions SET is_system_workflow = false, parameters = jsonb_build_object('blueprint_id', blueprint_id),
+    let sql = "UPDATE executions SET is_system_workflow = false,
+            parameters = jsonb_build_object('blueprint_id', blueprint_id),
         visibility = CASE WHEN $2 THEN 'private' ELSE visibility END WHERE id = $1";
     transaction
         .write(sql, &[&id.0, &(new.visibility == Visibility::PRIVATE)])
@@ -134,8 +135,10 @@ impl Store {
         // matching prefix wins.
         let sql = "WITH imported AS (
                 SELECT value AS id FROM blueprints b, jsonb_each_text(b.plan -> 'namespaces_mapping')
-                WHERE b.tenant_name = $1 AND b.id = $2 AND starts_with($3 || '--', key || '--') ORDER BY length(key) DESC LIMIT 1)
-            SELECT b.tenant_name AS tenant, b.id, coalesce(b.main_file_name, '') AS main_file_name FROM blueprints b JOIN imported USING (id)
+                WHERE b.tenant_name = $1 AND b.id = $2 AND starts_with($3 || '--', key || '--')
+                ORDER BY length(key) DESC LIMIT 1)
+            SELECT b.tenant_name AS tenant, b.id, coalesce(b.main_file_name, '') AS main_file_name
+            FROM blueprints b JOIN imported USING (id)
             WHERE b.tenant_name = $1 OR b.visibility = 'global' ORDER BY b.tenant_name <> $1 LIMIT 1";
         let found = client
             .read_opt(sql, &[&importer.tenant, &importer.id, &namespace])
@@ -153,7 +156,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn blueprint_exists(&self, tenant: &TenantName, id: &BlueprintId) -> Result<bool, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT EXISTS (SELECT FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global') AND state <> 'invalid')";
+        let sql = "SELECT EXISTS (SELECT FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global')
+                AND state <> 'invalid')";
         Ok(client.read_one(sql, &[&tenant, &id]).await?.get(0))
     }
 
@@ -178,7 +182,8 @@ impl Store {
         let sql =
             "INSERT INTO blueprints (tenant_name, id, visibility, created_by, main_file_name, description, plan, state,
                 labels, upload_execution_id, error)
-            VALUES ($1, $2, $3, $4, $5, $6, $7, CASE WHEN $10::text IS NULL THEN 'uploaded' ELSE 'invalid' END, $8, $9, $10)";
+            VALUES ($1, $2, $3, $4, $5, $6, $7,
+                CASE WHEN $10::text IS NULL THEN 'uploaded' ELSE 'invalid' END, $8, $9, $10)";
         let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
             StoreError::Conflict(_) => StoreError::Conflict(format!(
                 "blueprint with id={} already exists on tenant `{}`",
@@ -303,7 +308,8 @@ impl Store {
         let row = transaction.read_one(&names, &[&row_id, &tenant, &user]).await?;
         if let Some(deployments) = row.get::<_, Option<String>>(0) {
             return Err(StoreError::InUse(format!(
-                "Can't delete blueprint {id} - There exist deployments for this blueprint; Deployments ids: {deployments}"
+                "Can't delete blueprint {id} - There exist deployments for this blueprint; \
+                 Deployments ids: {deployments}"
             )));
         }
         let name = id_if_visible("b", "$2", "$3");

@@ -96,8 +96,10 @@ impl Store {
         let client = self.client().await?;
         let sql = "SELECT ARRAY(SELECT c.id FROM deployments c
             WHERE c.tenant_name = d.tenant_name AND c.row_id <> d.row_id
-                AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', d.id)) ORDER BY c.id)
-            FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id WHERE e.id = $1 AND e.owner_epoch = $2";
+                AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', d.id))
+            ORDER BY c.id)
+            FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            WHERE e.id = $1 AND e.owner_epoch = $2";
         let row = client.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
         let row = row.ok_or(StoreError::Fenced(claim.id))?;
         Ok(row.get(0))

@@ -21,8 +21,8 @@ use crate::{Authority, JsonText, StoreError};
 /// [`PLAN_CACHE_TTL`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
 /// plans look alike.
 const PLANNER_SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
-/// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction that
-/// its manager has abandoned is rolled back.
+/// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction
+/// that its manager has abandoned is rolled back.
 const TIMEOUT_SETTINGS: &str = "SET lock_timeout = '30s'; SET idle_in_transaction_session_timeout = '10min'";
 const PLAN_CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any

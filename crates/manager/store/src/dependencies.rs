@@ -102,11 +102,12 @@ impl Store {
         Ok(computed.collect())
     }
 
-    /// Sets the target of a computed dependency. A value that names no deployment is not stored, because it may be a secret.
+    /// Sets the target of a computed dependency. A value that names no deployment is not stored, because it may be a
+    /// secret.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if the dependency would form a cycle; [`StoreError::Fenced`] if another manager now owns
-    /// the execution.
+    /// [`StoreError::Conflict`] if the dependency would form a cycle; [`StoreError::Fenced`] if another manager now
+    /// owns the execution.
     pub async fn dependency_set_target(
         &self,
         claim: &ClaimedExecution,
@@ -122,13 +123,17 @@ impl Store {
         };
         reject_dependency_cycle(&transaction, &claim.tenant, &claim.deployment, &[new]).await?;
         let sql = "UPDATE inter_deployment_dependencies i SET target_id = d.id FROM deployments d
-            WHERE i.id = $1 AND d.id = $2 AND (d.tenant_name = i.tenant_name OR d.visibility = 'global') AND i.target_id IS DISTINCT FROM d.id
+            WHERE i.id = $1 AND d.id = $2 AND (d.tenant_name = i.tenant_name OR d.visibility = 'global')
+                AND i.target_id IS DISTINCT FROM d.id
             RETURNING i.source_row_id, EXISTS (SELECT FROM inter_deployment_dependencies c
-                WHERE c.source_row_id = i.source_row_id AND c.target_id = d.id AND c.dependency_creator LIKE 'component.%') AS is_component";
+                WHERE c.source_row_id = i.source_row_id AND c.target_id = d.id
+                    AND c.dependency_creator LIKE 'component.%') AS is_component";
         if let Some(changed) = transaction.write_rows(sql, &[&id, &target]).await?.pop() {
             // This replaces the row that `dependency_record` stored while the target was unknown.
-            let sql = "DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $2 AND target_deployment_func IS NULL
-                AND dependency_creator LIKE 'nodes.%.operations.%.get_capability' AND dependency_creator NOT LIKE '%.inputs.%'";
+            let sql = "DELETE FROM inter_deployment_dependencies
+                WHERE source_row_id = $1 AND target_id = $2 AND target_deployment_func IS NULL
+                AND dependency_creator LIKE 'nodes.%.operations.%.get_capability'
+                AND dependency_creator NOT LIKE '%.inputs.%'";
             transaction
                 .write(sql, &[&changed.get::<_, i64>("source_row_id"), &target])
                 .await?;
@@ -145,7 +150,8 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn dependency_record(&self, source_row: i64, creator: &str, target: &str) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
-        let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator, source_row_id, target_id)
+        let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator,
+                source_row_id, target_id)
             SELECT tenant_name, created_by, $2, row_id, $3 FROM deployments WHERE row_id = $1 AND NOT EXISTS (
                 SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $3)";
         client.write(sql, &[&source_row, &creator, &target]).await.map(drop)
@@ -163,13 +169,16 @@ impl Store {
     ) -> Result<Vec<(String, String)>, StoreError> {
         let client = self.client().await?;
         let is_visible = row_visible_condition("s", "$2", "$3");
-        let sql = format!("SELECT s.id, s.display_name FROM deployments t
-                JOIN inter_deployment_dependencies i ON i.target_id = t.id AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
+        let sql = format!(
+            "SELECT s.id, s.display_name FROM deployments t
+                JOIN inter_deployment_dependencies i ON i.target_id = t.id
+                    AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
                 JOIN deployments s ON s.row_id = i.source_row_id
             WHERE t.row_id = $1 AND s.row_id <> $1 AND {is_visible}
             UNION SELECT s.id, s.display_name FROM deployments t JOIN deployments s ON s.tenant_name = t.tenant_name
                 AND s.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
-            WHERE t.row_id = $1 AND s.row_id <> $1 AND {is_visible} ORDER BY 1");
+            WHERE t.row_id = $1 AND s.row_id <> $1 AND {is_visible} ORDER BY 1"
+        );
         let rows = client
             .read(&sql, &[&deployment_row, &reader.tenant, &reader.user])
             .await?;
@@ -232,9 +241,9 @@ async fn reject_hidden_targets(
     }
 }
 
-/// Adds `source` to the label `csys-consumer-id` of `target`, or removes it unless it still has a shared resource there.
-/// A function that names the target does not keep the label, because it outlives an uninstall.
-/// The label does not name a private source to users who cannot see it, and never changes another user's private target.
+/// Adds `source` to the label `csys-consumer-id` of `target`, or removes it unless it still has a shared resource
+/// there. A function that names the target does not keep the label, because it outlives an uninstall. The label does
+/// not name a private source to users who cannot see it, and never changes another user's private target.
 async fn update_consumer_label(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
@@ -248,7 +257,8 @@ async fn update_consumer_label(
                 WHEN t.visibility = 'private' AND t.created_by <> s.created_by THEN '[]'
                 WHEN $4 OR EXISTS (SELECT FROM inter_deployment_dependencies
                     WHERE source_row_id = s.row_id AND target_id = t.id AND dependency_creator LIKE 'sharedresource.%')
-                THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id, 'created_at', api_time(now())))
+                THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id,
+                    'created_at', api_time(now())))
                 ELSE '[]' END
         FROM deployments s WHERE s.tenant_name = $1 AND s.id = $2 AND t.tenant_name = $1 AND t.id = $3";
     transaction
@@ -304,9 +314,10 @@ pub(crate) async fn insert_dependencies(
     let strings = |field: fn(&NewDependency) -> Option<&str>| -> Vec<Option<&str>> { new.iter().map(field).collect() };
     let values =
         |field: fn(&NewDependency) -> &Option<Value>| -> Vec<&Option<Value>> { new.iter().map(field).collect() };
-    let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, source_row_id, dependency_creator, target_id,
-            target_deployment_func, external_source, external_target)
-        SELECT $1, $2, $3, r.* FROM unnest($4::text[], $5::text[], $6::jsonb[], $7::jsonb[], $8::jsonb[]) AS r RETURNING id";
+    let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, source_row_id, dependency_creator,
+            target_id, target_deployment_func, external_source, external_target)
+        SELECT $1, $2, $3, r.* FROM unnest($4::text[], $5::text[], $6::jsonb[], $7::jsonb[], $8::jsonb[]) AS r
+        RETURNING id";
     let rows = transaction
         .write_rows(
             sql,
@@ -375,7 +386,8 @@ pub(crate) async fn reject_if_depended_on(
     // A blueprint can name any deployment, so a dependency counts only if its creator can see the target.
     let creator = "(SELECT u.username FROM users u WHERE u.id = i.created_by)";
     let creator_sees_target = row_visible_condition("t", "i.tenant_name", creator);
-    let using = format!("SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
+    let using = format!(
+        "SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
             WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END
         FROM deployments t JOIN inter_deployment_dependencies i ON i.target_id = t.id
             AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
@@ -383,11 +395,14 @@ pub(crate) async fn reject_if_depended_on(
         WHERE t.row_id = $1 AND i.source_row_id IS DISTINCT FROM t.row_id
             AND {creator_sees_target}
             AND NOT EXISTS (SELECT FROM executions e WHERE e.deployment_row_id = i.source_row_id
-                AND e.status IN ('started', 'pending', 'queued') AND (e.workflow_id = ANY($2) OR i.dependency_creator LIKE 'component.%'))
+                AND e.status IN ('started', 'pending', 'queued')
+                AND (e.workflow_id = ANY($2) OR i.dependency_creator LIKE 'component.%'))
             AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')
             AND NOT ($3 AND i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL AND NOT EXISTS (
-                SELECT FROM node_instances n WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted')))
-        GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4");
+                SELECT FROM node_instances n
+                WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted')))
+        GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4"
+    );
     let is_uninstall = workflow == Some("uninstall");
     let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 5] = [
         &deployment_row,
@@ -408,7 +423,8 @@ pub(crate) async fn reject_if_depended_on(
     let numbered = numbered.collect::<Vec<_>>().join("\n");
     Err(StoreError::InUse(match workflow {
         Some(workflow) => format!(
-            "Can't execute workflow `{workflow}` on deployment {deployment} - existing installations depend on it:\n{numbered}"
+            "Can't execute workflow `{workflow}` on deployment {deployment} - \
+             existing installations depend on it:\n{numbered}"
         ),
         None => format!(
             "Can't delete deployment {deployment} - the following existing installations depend on it:\n{numbered}"

@@ -91,10 +91,11 @@ impl Store {
                     .get(0),
             );
         }
-        let put = "INSERT INTO deployment_groups AS g (tenant_name, id, created_by, visibility, description, blueprint_row_id,
-                default_inputs)
+        let put = "INSERT INTO deployment_groups AS g (tenant_name, id, created_by, visibility, description,
+                blueprint_row_id, default_inputs)
             VALUES ($1, $2, $3, coalesce($4, 'tenant'), $5, $6, coalesce($7::jsonb, '{}'))
-            ON CONFLICT (tenant_name, id) DO UPDATE SET visibility = CASE $4 WHEN 'global' THEN $4 ELSE g.visibility END,
+            ON CONFLICT (tenant_name, id)
+                DO UPDATE SET visibility = CASE $4 WHEN 'global' THEN $4 ELSE g.visibility END,
                 description = coalesce($5, g.description), blueprint_row_id = coalesce($6, g.blueprint_row_id),
                 default_inputs = coalesce($7, g.default_inputs)
             RETURNING row_id, labels";
@@ -160,12 +161,15 @@ impl Store {
             row_ids.push(insert_deployment(&transaction, deployment).await?);
         }
         insert_members(&transaction, group, &row_ids).await?;
-        let count = "UPDATE deployment_groups SET creation_counter = creation_counter + cardinality($2::bigint[]) WHERE row_id = $1";
+        let count = "UPDATE deployment_groups SET creation_counter = creation_counter + cardinality($2::bigint[])
+            WHERE row_id = $1";
         transaction.write(count, &[&group, &row_ids]).await?;
         if let Some(first) = new.first() {
             let sql = "WITH created AS (
-                    INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id, deployment_group_row_id, concurrency)
-                    SELECT $1, tenant_name, visibility, $3, 'create_deployment_environment', row_id, 1 FROM deployment_groups WHERE row_id = $2
+                    INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id,
+                        deployment_group_row_id, concurrency)
+                    SELECT $1, tenant_name, visibility, $3, 'create_deployment_environment', row_id, 1
+                    FROM deployment_groups WHERE row_id = $2
                     ON CONFLICT DO NOTHING)
                 UPDATE executions SET execution_group_id = $1 WHERE id = ANY ($4)";
             let executions: Vec<Uuid> = new.iter().map(|deployment| deployment.create_execution.0).collect();
@@ -212,7 +216,8 @@ impl Store {
             .ok_or_else(|| StoreError::not_found("DeploymentGroup", id))?
             .get(0);
         let members = format!(
-            "SELECT d.id AS deployment, ARRAY(SELECT jsonb_object_keys(d.capabilities)) AS capabilities FROM deployment_group_members m
+            "SELECT d.id AS deployment, ARRAY(SELECT jsonb_object_keys(d.capabilities)) AS capabilities
+            FROM deployment_group_members m
                 JOIN deployments d ON d.row_id = m.deployment_row_id
             WHERE m.group_row_id = $2 AND {} ORDER BY d.id",
             row_visible_condition("d", "$1", "$3")

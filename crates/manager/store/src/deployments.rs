@@ -399,11 +399,11 @@ async fn put_batch_of_nodes(
     let json = |field: fn(&NewNode) -> &Value| -> Vec<&Value> { nodes.iter().map(field).collect() };
     let number = |index: usize| -> Vec<i32> { nodes.iter().map(|node| node.instance_counts[index]).collect() };
     let hosts: Vec<Option<&str>> = nodes.iter().map(|node| node.host_id.as_deref()).collect();
-    let sql = "INSERT INTO nodes (deployment_row_id, id, position, type, type_hierarchy, host_id, properties, operations,
-            relationships, plugins, plugins_to_install, number_of_instances, planned_number_of_instances,
+    let sql = "INSERT INTO nodes (deployment_row_id, id, position, type, type_hierarchy, host_id, properties,
+            operations, relationships, plugins, plugins_to_install, number_of_instances, planned_number_of_instances,
             deploy_number_of_instances, min_number_of_instances, max_number_of_instances)
-        SELECT $1, r.id, $16::int + r.position, r.type, r.hierarchy, r.host, r.properties, r.operations, r.relationships, r.plugins,
-            r.to_install, r.current, r.planned, r.deploy, r.least, r.most
+        SELECT $1, r.id, $16::int + r.position, r.type, r.hierarchy, r.host, r.properties, r.operations,
+            r.relationships, r.plugins, r.to_install, r.current, r.planned, r.deploy, r.least, r.most
         FROM unnest($2::text[], $3::text[], $4::jsonb[], $5::text[], $6::jsonb[], $7::jsonb[], $8::jsonb[], $9::jsonb[],
             $10::jsonb[], $11::int[], $12::int[], $13::int[], $14::int[], $15::int[])
             WITH ORDINALITY AS r (id, type, hierarchy, host, properties, operations, relationships, plugins, to_install,

@@ -40,7 +40,8 @@ const SELECT_TABLES: &str = "SELECT t.relname::text, quote_ident(t.relname),
             WHERE k.conrelid = t.oid AND k.contype = 'f' AND p.oid <> t.oid),
         ARRAY(SELECT a.attname::text FROM pg_attribute a
             WHERE a.attrelid = t.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' ORDER BY a.attnum)
-    FROM pg_class t WHERE t.relnamespace = 'public'::regnamespace AND t.relkind = 'r' AND t.relname <> ALL($1) ORDER BY t.relname";
+    FROM pg_class t WHERE t.relnamespace = 'public'::regnamespace AND t.relkind = 'r' AND t.relname <> ALL($1)
+    ORDER BY t.relname";
 
 /// The name, columns and foreign key targets of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]

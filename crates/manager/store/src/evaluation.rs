@@ -117,8 +117,9 @@ impl Store {
     ) -> Result<DeploymentInfo, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT d.row_id, d.tenant_name AS tenant, d.id, d.display_name, u.username AS owner, d.inputs, d.outputs, d.capabilities, d.labels,
-            b.id AS blueprint, b.tenant_name AS blueprint_tenant, coalesce(b.main_file_name, '') AS main_file_name, d.resource_tags, d.runtime_only_evaluation
+            "SELECT d.row_id, d.tenant_name AS tenant, d.id, d.display_name, u.username AS owner, d.inputs, d.outputs,
+                d.capabilities, d.labels, b.id AS blueprint, b.tenant_name AS blueprint_tenant,
+                coalesce(b.main_file_name, '') AS main_file_name, d.resource_tags, d.runtime_only_evaluation
             FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by
             WHERE d.id = $2 AND ({} OR $3::text IS NULL AND d.tenant_name = $1) ORDER BY d.tenant_name <> $1 LIMIT 1",
             row_visible_condition("d", "$1", "$3")
@@ -140,7 +141,8 @@ impl Store {
     /// [`StoreError::NotFound`] if the deployment does not exist.
     pub async fn deployment_data_types(&self, tenant: &TenantName, id: &DeploymentId) -> Result<Value, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT coalesce(b.plan -> 'data_types', '{}') FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
+        let sql = "SELECT coalesce(b.plan -> 'data_types', '{}')
+            FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
             WHERE d.tenant_name = $1 AND d.id = $2";
         let row = client.read_opt(sql, &[&tenant, &id]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0))
@@ -195,7 +197,8 @@ impl Store {
         nodes: Option<&[String]>,
     ) -> Result<Vec<InstanceRow>, StoreError> {
         let sql = format!(
-            "{SELECT_INSTANCES} WHERE i.deployment_row_id = $1 AND ($2::text[] IS NULL OR i.node_id = ANY($2)) ORDER BY i.node_id, i.index"
+            "{SELECT_INSTANCES} WHERE i.deployment_row_id = $1 AND ($2::text[] IS NULL OR i.node_id = ANY($2))
+            ORDER BY i.node_id, i.index"
         );
         let client = self.client().await?;
         let rows = client.read(&sql, &[&deployment_row, &nodes]).await?;

@@ -18,12 +18,14 @@ use crate::{Store, StoreError};
 const INSERT: &str = "
     WITH known AS (SELECT array_agg(id) AS ids, array_agg(tenant_name) AS tenants
         FROM (SELECT id, tenant_name FROM executions WHERE id = ANY($17) FOR KEY SHARE) e)
-    INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, event_type, logger, level, message,
-        operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
-    SELECT message_id, execution_id, (SELECT tenants FROM known)[array_position((SELECT ids FROM known), execution_id)], type, reported,
-        event_type, logger, level, message, operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name
-    FROM (SELECT unnest($1::uuid[]), unnest($2::uuid[]), unnest($3::text[]), unnest($4::timestamptz[]), unnest($5::text[]), unnest($6::text[]),
-        unnest($7::text[]), unnest($8::text[]), unnest($9::text[]), unnest($10::text[]), unnest($11::text[]), unnest($12::text[]),
+    INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, event_type, logger, level,
+        message, operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
+    SELECT message_id, execution_id, (SELECT tenants FROM known)[array_position((SELECT ids FROM known), execution_id)],
+        type, reported, event_type, logger, level, message, operation, node_name, node_instance_id, source_id,
+        target_id, error_causes, manager_name, agent_name
+    FROM (SELECT unnest($1::uuid[]), unnest($2::uuid[]), unnest($3::text[]), unnest($4::timestamptz[]),
+        unnest($5::text[]), unnest($6::text[]), unnest($7::text[]), unnest($8::text[]), unnest($9::text[]),
+        unnest($10::text[]), unnest($11::text[]), unnest($12::text[]),
         unnest($13::text[]), unnest($14::jsonb[]), unnest($15::text[]), unnest($16::text[]))
         AS r (message_id, execution_id, type, reported, event_type, logger, level, message, operation,
             node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
@@ -120,8 +122,9 @@ pub(crate) async fn insert_system_execution(
     workflow: &str,
     creator: i32,
 ) -> Result<(), StoreError> {
-    let sql = "INSERT INTO executions (id, tenant_name, deployment_row_id, blueprint_id, workflow_id, status, created_by,
-            started_at, ended_at, is_system_workflow) VALUES ($1, $2, $3, $4, $5, 'terminated', $6, now(), now(), $3::bigint IS NULL)";
+    let sql = "INSERT INTO executions (id, tenant_name, deployment_row_id, blueprint_id, workflow_id, status,
+            created_by, started_at, ended_at, is_system_workflow)
+        VALUES ($1, $2, $3, $4, $5, 'terminated', $6, now(), now(), $3::bigint IS NULL)";
     transaction
         .write(sql, &[&id.0, &tenant, &deployment_row, &blueprint, &workflow, &creator])
         .await?;

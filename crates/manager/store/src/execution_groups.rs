@@ -72,7 +72,8 @@ impl Store {
             }
             None => (None, "tenant".to_owned()),
         };
-        let sql = "INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id, deployment_group_row_id, concurrency)
+        let sql = "INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id,
+                deployment_group_row_id, concurrency)
             VALUES ($1, $2, $3, $4, $5, $6, $7)";
         transaction
             .write(
@@ -218,8 +219,8 @@ impl Store {
 
     async fn execution_group_unfinished(&self, tenant: &TenantName, id: Uuid) -> Result<Vec<ExecutionId>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT ARRAY(SELECT e.id FROM executions e WHERE e.execution_group_id = g.id AND e.status IN ('failed', 'cancelled')
-                ORDER BY e.created_at, e.id)
+        let sql = "SELECT ARRAY(SELECT e.id FROM executions e
+                WHERE e.execution_group_id = g.id AND e.status IN ('failed', 'cancelled') ORDER BY e.created_at, e.id)
             FROM execution_groups g WHERE g.tenant_name = $1 AND g.id = $2";
         let row = client.read_opt(sql, &[&tenant, &id]).await?;
         let ids: Vec<Uuid> = row.ok_or_else(|| StoreError::not_found("ExecutionGroup", id))?.get(0);
@@ -263,8 +264,9 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
         Err(StoreError::Conflict(reason) | StoreError::InUse(reason)) => reason,
         Err(error) => return Err(error),
     };
-    let failed = "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, error, created_by, started_at,
-            ended_at, is_dry_run, allow_custom_parameters, wait_after_fail, is_forced, execution_group_id)
+    let failed = "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, error,
+            created_by, started_at, ended_at, is_dry_run, allow_custom_parameters, wait_after_fail, is_forced,
+            execution_group_id)
         SELECT $1, $2, row_id, $4, $5, 'failed', $6, $7, now(), now(), $8, $9, $10, $11, $12 FROM deployments
         WHERE tenant_name = $2 AND id = $3";
     let failed = transaction
@@ -306,7 +308,8 @@ pub(crate) async fn lock_execution_group(
     transaction: &Transaction<'_>,
     execution: ExecutionId,
 ) -> Result<(), StoreError> {
-    let lock_sql = "SELECT FROM execution_groups g JOIN executions e ON e.execution_group_id = g.id WHERE e.id = $1 FOR SHARE OF g";
+    let lock_sql = "SELECT FROM execution_groups g JOIN executions e ON e.execution_group_id = g.id
+        WHERE e.id = $1 FOR SHARE OF g";
     let locked = transaction.execute(lock_sql, &[&execution.0]).await;
     locked.map(drop).map_err(StoreError::from_read)
 }
@@ -322,7 +325,8 @@ pub(crate) async fn add_deployment_to_outcome_group(
 async fn add_to_outcome_groups(transaction: &Transaction<'_>, condition: &str, id: Uuid) -> Result<(), StoreError> {
     let sql = format!(
         "INSERT INTO deployment_group_members (group_row_id, deployment_row_id)
-        SELECT DISTINCT t.row_id, e.deployment_row_id FROM executions e JOIN execution_groups g ON g.id = e.execution_group_id
+        SELECT DISTINCT t.row_id, e.deployment_row_id
+        FROM executions e JOIN execution_groups g ON g.id = e.execution_group_id
             JOIN deployment_groups t ON t.row_id = CASE e.status
                 WHEN 'terminated' THEN g.success_group_row_id WHEN 'failed' THEN g.failure_group_row_id END
         WHERE {condition} ON CONFLICT DO NOTHING"

@@ -182,7 +182,8 @@ impl Store {
     /// [`StoreError::NotFound`] if the execution does not exist.
     pub async fn execution_as_claimed(&self, id: ExecutionId) -> Result<ClaimedExecution, StoreError> {
         let sql = format!(
-            "SELECT -1::bigint AS owner_epoch, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT} AS former_blueprint FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            "SELECT -1::bigint AS owner_epoch, {CLAIM_COLUMNS}, {FORMER_BLUEPRINT} AS former_blueprint
+            FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
             JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = e.created_by WHERE e.id = $1"
         );
         let row = self.client().await?.read_opt(&sql, &[&id.0]).await?;
@@ -215,7 +216,8 @@ impl Store {
     pub async fn execution_release(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
         let client = self.writer(claim).await?;
         let sql = "WITH released AS (
-                UPDATE executions SET owner = NULL, owner_epoch = owner_epoch + 1 WHERE id = $1 AND owner_epoch = $2 RETURNING id)
+                UPDATE executions SET owner = NULL, owner_epoch = owner_epoch + 1 WHERE id = $1 AND owner_epoch = $2
+                RETURNING id)
             SELECT pg_notify($3, id::text) FROM released";
         client
             .write(sql, &[&claim.id.0, &claim.owner_epoch, &EXECUTIONS_CHANNEL])
@@ -245,12 +247,14 @@ impl Store {
         name: &str,
     ) -> Result<DeclaredWorkflow, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT coalesce(d.workflows -> $3 ->> 'plugin', '') AS plugin, coalesce(d.workflows -> $3 ->> 'operation', '') AS function,
+        let sql = "SELECT coalesce(d.workflows -> $3 ->> 'plugin', '') AS plugin,
+                coalesce(d.workflows -> $3 ->> 'operation', '') AS function,
             coalesce((
                 SELECT p FROM jsonb_array_elements(b.plan -> 'workflow_plugins_to_install') AS p
                 WHERE p -> 'name' = d.workflows -> $3 -> 'plugin' LIMIT 1), 'null') AS package,
-                jsonb_build_object('deployment_display_name', d.display_name, 'deployment_resource_tags', d.resource_tags,
-                    'deployment_creator', u.username, 'runtime_only_evaluation', d.runtime_only_evaluation) AS deployment
+                jsonb_build_object('deployment_display_name', d.display_name,
+                    'deployment_resource_tags', d.resource_tags, 'deployment_creator', u.username,
+                    'runtime_only_evaluation', d.runtime_only_evaluation) AS deployment
             FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by
             WHERE d.tenant_name = $1 AND d.id = $2 AND d.workflows ? $3";
         let row = client.read_opt(sql, &[&tenant, &deployment, &name]).await?;
@@ -282,7 +286,8 @@ impl Store {
         tenant: &TenantName,
         id: &DeploymentId,
     ) -> Result<DeploymentWorkflows, StoreError> {
-        let sql = "SELECT to_json(d) FROM (SELECT workflows, scaling_groups FROM deployments WHERE tenant_name = $1 AND id = $2) d";
+        let sql = "SELECT to_json(d)
+            FROM (SELECT workflows, scaling_groups FROM deployments WHERE tenant_name = $1 AND id = $2) d";
         let found = self.client().await?.read_opt(sql, &[&tenant, &id]).await?;
         decode(&found.ok_or_else(|| StoreError::not_found("Deployment", id))?)
     }
@@ -321,10 +326,12 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn topology_get(&self, claim: &ClaimedExecution) -> Result<[Vec<JsonText>; 2], StoreError> {
-        let nodes = "SELECT to_json(n) FROM (SELECT id, type_hierarchy, host_id, operations, relationships, number_of_instances,
-            min_number_of_instances, max_number_of_instances, CASE WHEN host_id = id THEN jsonb_build_object(
+        let nodes = "SELECT to_json(n) FROM (SELECT id, type_hierarchy, host_id, operations, relationships,
+                number_of_instances, min_number_of_instances, max_number_of_instances,
+                CASE WHEN host_id = id THEN jsonb_build_object(
                 'install_agent', properties -> 'install_agent',
-                'agent_config', jsonb_build_object('install_method', properties #> '{agent_config,install_method}')) END AS properties
+                'agent_config', jsonb_build_object('install_method', properties #> '{agent_config,install_method}')) END
+                    AS properties
             FROM nodes WHERE deployment_row_id = $1) n";
         let instances = "SELECT to_json(i) FROM (SELECT id, node_id, state, host_id, relationships, system_properties
             FROM node_instances WHERE deployment_row_id = $1 ORDER BY node_id, index) i";
@@ -372,9 +379,11 @@ impl Store {
         // Clients divide by the total, so a workflow that ran no operation of a plugin reports its other tasks.
         let sql = "UPDATE executions SET status = $2, error = $3, ended_at = now(), owner = NULL,
                 started_at = coalesce(started_at, now()),
-                total_operations = CASE $2 WHEN 'terminated' THEN done.count ELSE total_operations END, finished_operations = done.count
+                total_operations = CASE $2 WHEN 'terminated' THEN done.count ELSE total_operations END,
+                finished_operations = done.count
             FROM (SELECT CASE WHEN e.finished_operations > 0 OR $2 <> 'terminated' THEN e.finished_operations ELSE (
-                SELECT count(*) FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id WHERE g.execution_id = $1) END AS count
+                SELECT count(*) FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id
+                WHERE g.execution_id = $1) END AS count
                 FROM executions e WHERE e.id = $1) done
             WHERE id = $1";
         transaction.write(sql, &[&claim.id.0, &to.as_str(), &error]).await?;

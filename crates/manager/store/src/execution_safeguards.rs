@@ -71,7 +71,8 @@ impl Store {
     /// # Errors
     /// When the database cannot be read.
     pub async fn log_contexts(&self, ids: &[ExecutionId]) -> Result<Vec<LogContext>, StoreError> {
-        let sql = "SELECT id, tenant_name AS tenant, ARRAY(SELECT sealed FROM execution_secrets WHERE execution_id = e.id) AS encrypted_secrets
+        let sql = "SELECT id, tenant_name AS tenant,
+                ARRAY(SELECT sealed FROM execution_secrets WHERE execution_id = e.id) AS encrypted_secrets
             FROM executions e WHERE id = ANY($1)";
         let ids: Vec<Uuid> = ids.iter().map(|id| id.0).collect();
         let rows = self.client().await?.read(sql, &[&ids]).await?;

@@ -174,15 +174,18 @@ impl Store {
         };
         // The operations' retry counts are reset. Plugin workflows store the count under a different name,
         // `current_retries`.
-        let reset = "WITH reset AS (UPDATE operations o SET state = 'pending', error = NULL, ended_at = NULL, parameters = CASE
+        let reset = "WITH reset AS (UPDATE operations o SET state = 'pending', error = NULL, ended_at = NULL,
+                parameters = CASE
                 WHEN o.parameters ? 'retry_number'
                     THEN o.parameters || jsonb_build_object('retry_number', 0, 'execute_after_ms', 0, 'is_reset', true)
                 WHEN o.parameters ? 'current_retries' THEN o.parameters || jsonb_build_object('current_retries', 0)
                 ELSE o.parameters END
             FROM tasks_graphs g, operations before
-            WHERE g.id = o.tasks_graph_id AND g.execution_id = $1 AND before.id = o.id AND o.state = ANY($2) AND NOT EXISTS (
-                SELECT 1 FROM operations later
-                WHERE later.tasks_graph_id = g.id AND later.parameters ->> 'retried_task' IN (o.id::text, o.parameters ->> 'parent'))
+            WHERE g.id = o.tasks_graph_id AND g.execution_id = $1 AND before.id = o.id AND o.state = ANY($2)
+                AND NOT EXISTS (
+                    SELECT 1 FROM operations later
+                    WHERE later.tasks_graph_id = g.id
+                        AND later.parameters ->> 'retried_task' IN (o.id::text, o.parameters ->> 'parent'))
             RETURNING o.type, before.state)
             UPDATE executions SET finished_operations = finished_operations - (
                 SELECT count(*) FROM reset WHERE type = 'RemoteWorkflowTask' AND state = 'failed') WHERE id = $1";
@@ -264,13 +267,17 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
     notify(transaction, new.id).await
 }
 
-/// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had completed.
+/// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had
+/// completed.
 async fn reject_if_superseded(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
-    let sql = "SELECT format('Cannot resume execution %s: the later execution %s (%s) has undone its work. Start %s again instead',
+    let sql = "SELECT format('Cannot resume execution %s: the later execution %s (%s) has undone its work. \
+            Start %s again instead',
             e.id, later.id, later.workflow_id, e.workflow_id)
-        FROM executions e JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
+        FROM executions e
+        JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
         WHERE e.id = $1 AND NOT later.is_dry_run AND later.finished_operations > 0 AND (
-            e.workflow_id IN ('install', 'scale', 'heal', 'reinstall') AND later.workflow_id IN ('uninstall', 'reinstall')
+            e.workflow_id IN ('install', 'scale', 'heal', 'reinstall')
+                AND later.workflow_id IN ('uninstall', 'reinstall')
             OR e.workflow_id = 'uninstall' AND later.workflow_id IN ('install', 'reinstall'))
         ORDER BY later.created_at LIMIT 1";
     match transaction.read_opt(sql, &[&id.0]).await? {

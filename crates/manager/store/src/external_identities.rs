@@ -42,8 +42,8 @@ pub enum LoginRefusal {
 }
 
 impl Store {
-    /// Finds or creates the account, replaces its mapped memberships, and stores the session. Repeating the call changes
-    /// nothing more. A user without a mapped group loses all tokens.
+    /// Finds or creates the account, replaces its mapped memberships, and stores the session. Repeating the call
+    /// changes nothing more. A user without a mapped group loses all tokens.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
@@ -93,7 +93,8 @@ impl Store {
         // An empty hash matches no password.
         let password_hash = identity.map_or("", |_| AccountSource::Oidc.name());
         let reset = "WITH revoked AS (DELETE FROM tokens WHERE user_id = $1 AND execution_id IS NULL),
-                ended AS (DELETE FROM user_group_members m USING user_groups g WHERE m.user_id = $1 AND g.id = m.group_id
+                ended AS (DELETE FROM user_group_members m USING user_groups g
+                    WHERE m.user_id = $1 AND g.id = m.group_id
                     AND (g.ldap_dn <> '' OR g.oidc_group IS NOT NULL))
             UPDATE users SET password_hash = $2 WHERE id = $1";
         transaction.write(reset, &[&user, &password_hash]).await?;

@@ -27,7 +27,8 @@ impl Store {
         let transaction = client.transaction().await?;
         reserve_id(&transaction, resource, new.tenant.name(), &new.id, new.visibility).await?;
         let sql = format!(
-            "INSERT INTO {} (tenant_name, id, visibility, rules, created_by) VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING",
+            "INSERT INTO {} (tenant_name, id, visibility, rules, created_by) VALUES ($1, $2, $3, $4, $5)
+            ON CONFLICT DO NOTHING",
             resource.table()
         );
         let visibility = new.visibility.as_str();
@@ -70,8 +71,10 @@ impl Store {
             widen_visibility(&transaction, target, visibility).await?;
         }
         let sql = format!(
-            "UPDATE {} SET updated_at = now(), rules = coalesce((SELECT jsonb_agg(rule) FROM jsonb_array_elements(rules) rule
-                    WHERE rule -> 'type' NOT IN (SELECT new -> 'type' FROM jsonb_array_elements($3) new)), '[]') || coalesce($3, '[]')
+            "UPDATE {} SET updated_at = now(),
+                rules = coalesce((SELECT jsonb_agg(rule) FROM jsonb_array_elements(rules) rule
+                    WHERE rule -> 'type' NOT IN (SELECT new -> 'type' FROM jsonb_array_elements($3) new)), '[]')
+                        || coalesce($3, '[]')
                 WHERE tenant_name = $1 AND id = $2",
             target.resource().table()
         );

@@ -93,8 +93,8 @@ impl Store {
         let Some((id, failure)) = graph.map(|row| (row.get::<_, Uuid>(0), row.get(1))) else {
             return Ok(None);
         };
-        let sql = "SELECT id, name, type AS type_name, state, dependencies, parameters, error ->> 'message' AS failure FROM operations
-            WHERE tasks_graph_id = $1 ORDER BY position";
+        let sql = "SELECT id, name, type AS type_name, state, dependencies, parameters, error ->> 'message' AS failure
+            FROM operations WHERE tasks_graph_id = $1 ORDER BY position";
         let rows = client.read(sql, &[&id]).await?;
         let operation = |row: tokio_postgres::Row| {
             let dependencies: Vec<Uuid> = row.get("dependencies");
@@ -128,7 +128,8 @@ impl Store {
         let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
-        let insert = "INSERT INTO tasks_graphs (id, execution_id, name, failure) VALUES ($1, $2, $3, $4) ON CONFLICT (id) DO NOTHING";
+        let insert = "INSERT INTO tasks_graphs (id, execution_id, name, failure) VALUES ($1, $2, $3, $4)
+            ON CONFLICT (id) DO NOTHING";
         let inserted = transaction
             .write(insert, &[&id.0, &claim.id.0, &name, &failure])
             .await?;
@@ -228,14 +229,16 @@ async fn update_operations(
     let sql = "WITH changed AS (
             UPDATE operations o SET state = r.state, result = r.result, error = r.error,
                 claim_epoch = CASE WHEN r.state = 'started' THEN $6 ELSE o.claim_epoch END,
-                manager_name = CASE WHEN r.state = 'started' THEN (SELECT owner FROM executions WHERE id = $5) ELSE o.manager_name END,
+                manager_name = CASE WHEN r.state = 'started' THEN (SELECT owner FROM executions WHERE id = $5)
+                    ELSE o.manager_name END,
                 started_at = CASE WHEN r.state = 'started' THEN now() ELSE o.started_at END,
                 ended_at = CASE WHEN r.state IN ('succeeded', 'failed', 'rescheduled') THEN now() END
             FROM unnest($1::uuid[], $2::text[], $3::jsonb[], $4::jsonb[]) AS r (id, state, result, error)
             WHERE o.id = r.id AND (o.state <> r.state OR r.state = 'started' AND o.claim_epoch IS DISTINCT FROM $6)
             RETURNING o.type, o.state)
         UPDATE executions SET finished_operations = finished_operations + (
-            SELECT count(*) FROM changed WHERE type = 'RemoteWorkflowTask' AND state IN ('succeeded', 'failed')) WHERE id = $5";
+            SELECT count(*) FROM changed WHERE type = 'RemoteWorkflowTask' AND state IN ('succeeded', 'failed'))
+        WHERE id = $5";
     transaction
         .write(
             sql,
@@ -277,10 +280,13 @@ async fn store_check_result(
         return Ok(());
     };
     let sql = "UPDATE node_instances SET system_properties = system_properties
-            || CASE WHEN $3 = 'status' THEN jsonb_build_object('previous_status', system_properties -> 'status') ELSE '{}' END
+            || CASE WHEN $3 = 'status' THEN jsonb_build_object('previous_status', system_properties -> 'status')
+                ELSE '{}' END
             || jsonb_build_object($3::text, CASE WHEN $4::text IS NULL THEN $5::jsonb
-                ELSE coalesce(nullif(system_properties -> $3, 'null'), '{}') || jsonb_build_object($4::text, $5::jsonb) END)
-        WHERE tenant_name = $1 AND id = $2 AND ($4::text IS NOT NULL OR system_properties -> $3 IS DISTINCT FROM $5::jsonb)";
+                ELSE coalesce(nullif(system_properties -> $3, 'null'), '{}')
+                    || jsonb_build_object($4::text, $5::jsonb) END)
+        WHERE tenant_name = $1 AND id = $2
+            AND ($4::text IS NOT NULL OR system_properties -> $3 IS DISTINCT FROM $5::jsonb)";
     transaction
         .write(
             sql,

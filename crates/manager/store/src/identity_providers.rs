@@ -25,7 +25,8 @@ impl Store {
         encrypted: Option<&[u8]>,
     ) -> Result<(), StoreError> {
         let client = self.writer(cluster).await?;
-        let put = "INSERT INTO identity_providers (name, settings) VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET settings = $2";
+        let put = "INSERT INTO identity_providers (name, settings) VALUES ($1, $2)
+            ON CONFLICT (name) DO UPDATE SET settings = $2";
         let done = match encrypted {
             Some(encrypted) => client.execute(put, &[&name, &encrypted]).await,
             None => {

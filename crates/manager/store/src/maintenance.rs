@@ -42,8 +42,10 @@ impl Store {
         let client = self.client().await?;
         let sql = format!(
             "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1) AS tenant_exists,
-            (SELECT activated_at IS NOT NULL FROM maintenance) AS maintenance, EXISTS (SELECT FROM restoration) AS is_restoring,
-            (SELECT (value #>> '{{}}')::bigint FROM settings WHERE scope = 'rest' AND name = 'default_page_size') AS page_size,
+            (SELECT activated_at IS NOT NULL FROM maintenance) AS maintenance,
+            EXISTS (SELECT FROM restoration) AS is_restoring,
+            (SELECT (value #>> '{{}}')::bigint FROM settings
+                WHERE scope = 'rest' AND name = 'default_page_size') AS page_size,
             {REVISION} AS revision"
         );
         let row = client.read_one(&sql, &[&tenant]).await?;

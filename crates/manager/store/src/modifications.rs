@@ -144,9 +144,13 @@ impl Store {
         }
         if !is_finished {
             // A workflow's rollback does not do this, because its operations have already undone their own changes.
-            let restore = "UPDATE node_instances i SET version = i.version + 1, runtime_properties = b.runtime_properties
-                FROM deployment_modifications m, jsonb_to_recordset(m.node_instances -> 'before_modification') AS b (id text, runtime_properties jsonb)
-                WHERE m.id = $1 AND i.deployment_row_id = m.deployment_row_id AND i.id = b.id AND i.runtime_properties <> b.runtime_properties";
+            let restore = "UPDATE node_instances i
+                SET version = i.version + 1, runtime_properties = b.runtime_properties
+                FROM deployment_modifications m,
+                    jsonb_to_recordset(m.node_instances -> 'before_modification')
+                        AS b (id text, runtime_properties jsonb)
+                WHERE m.id = $1 AND i.deployment_row_id = m.deployment_row_id AND i.id = b.id
+                    AND i.runtime_properties <> b.runtime_properties";
             transaction.write(restore, &[&id]).await?;
         }
         transaction.commit().await
@@ -178,7 +182,8 @@ async fn start(
 ) -> Result<(), StoreError> {
     let in_progress_error = |which: &str| {
         StoreError::Conflict(format!(
-            "{which} of this deployment is in progress: finish it or roll it back first, or scale with abort_started=true"
+            "{which} of this deployment is in progress: finish it or roll it back first, \
+             or scale with abort_started=true"
         ))
     };
     let other =
@@ -190,7 +195,8 @@ async fn start(
             other.get::<_, Uuid>(0)
         )));
     }
-    let insert = "INSERT INTO deployment_modifications (id, deployment_row_id, created_by, modified_nodes, node_instances, context)
+    let insert = "INSERT INTO deployment_modifications (id, deployment_row_id, created_by, modified_nodes,
+            node_instances, context)
         VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT (id) DO NOTHING";
     let inserted = transaction
         .execute(
@@ -220,8 +226,10 @@ async fn start(
     }
     for (entity, count) in &new.planned {
         let nodes = "UPDATE nodes SET planned_number_of_instances = $3 WHERE deployment_row_id = $1 AND id = $2";
-        let groups = "UPDATE deployments SET scaling_groups = jsonb_set(scaling_groups, ARRAY[$2, 'properties', 'planned_instances'],
-            to_jsonb($3::int)) WHERE row_id = $1 AND scaling_groups ? $2";
+        let groups = "UPDATE deployments
+            SET scaling_groups = jsonb_set(scaling_groups, ARRAY[$2, 'properties', 'planned_instances'],
+                to_jsonb($3::int))
+            WHERE row_id = $1 AND scaling_groups ? $2";
         for sql in [nodes, groups] {
             transaction.write(sql, &[&deployment, entity, count]).await?;
         }

@@ -37,9 +37,11 @@ impl Store {
         tenant: &TenantName,
         id: &DeploymentId,
     ) -> Result<(String, Vec<String>), StoreError> {
-        let sql = "SELECT (SELECT CASE WHEN bool_and(state = 'started') THEN 'all' WHEN bool_or(state NOT IN ('uninitialized', 'deleted')) THEN 'partial' ELSE 'none' END
+        let sql = "SELECT (SELECT CASE WHEN bool_and(state = 'started') THEN 'all'
+                WHEN bool_or(state NOT IN ('uninitialized', 'deleted')) THEN 'partial' ELSE 'none' END
                 FROM node_instances WHERE deployment_row_id = d.row_id),
-            ARRAY(SELECT DISTINCT jsonb_array_elements_text(to_jsonb(type_hierarchy)) FROM nodes WHERE deployment_row_id = d.row_id)
+            ARRAY(SELECT DISTINCT jsonb_array_elements_text(to_jsonb(type_hierarchy)) FROM nodes
+                WHERE deployment_row_id = d.row_id)
             FROM deployments d WHERE tenant_name = $1 AND id = $2";
         let row = self.client().await?.read_opt(sql, &[&tenant, &id]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("Deployment", id))?;
@@ -128,9 +130,11 @@ impl Store {
         }
         let client = self.writer(by).await?;
         let sql = "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
-                runtime_properties = coalesce($5, runtime_properties), system_properties = coalesce($6, system_properties)
+                runtime_properties = coalesce($5, runtime_properties),
+                system_properties = coalesce($6, system_properties)
             WHERE tenant_name = $1 AND id = $2 AND (version <= $3 OR $7 OR version - $8 <= $3
-                AND (state = $4 AND runtime_properties = $5 AND system_properties = $6) IS NOT FALSE) RETURNING version";
+                AND (state = $4 AND runtime_properties = $5 AND system_properties = $6) IS NOT FALSE)
+            RETURNING version";
         let row = client
             .write_opt(
                 sql,

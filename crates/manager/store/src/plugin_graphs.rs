@@ -44,9 +44,11 @@ impl Store {
         id: OperationId,
     ) -> Result<Option<RecordedOperation>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT o.tasks_graph_id, o.type AS type_name, o.state, o.parameters, o.result, o.error, i.node_id AS node
+        let sql = "SELECT o.tasks_graph_id, o.type AS type_name, o.state, o.parameters, o.result, o.error,
+                i.node_id AS node
             FROM operations o JOIN tasks_graphs g ON g.id = o.tasks_graph_id
-            LEFT JOIN node_instances i ON i.tenant_name = $3 AND i.id = o.parameters #>> '{task_kwargs,node_instance_id}'
+            LEFT JOIN node_instances i ON i.tenant_name = $3
+                AND i.id = o.parameters #>> '{task_kwargs,node_instance_id}'
             WHERE o.id = $1 AND g.execution_id = $2";
         let row = client.read_opt(sql, &[&id.0, &claim.id.0, &claim.tenant]).await?;
         row.map(|row| {
@@ -80,7 +82,8 @@ impl Store {
         insert_operations(&transaction, graph, row.get(0), std::slice::from_ref(attempt)).await?;
         let retried = retried.map(|id| id.0);
         let supersede = "WITH superseded AS (
-                UPDATE operations SET state = 'rescheduled' WHERE id = $2 AND tasks_graph_id = $3 AND state = 'failed' RETURNING type)
+                UPDATE operations SET state = 'rescheduled' WHERE id = $2 AND tasks_graph_id = $3 AND state = 'failed'
+                RETURNING type)
             UPDATE executions SET finished_operations = finished_operations - (
                 SELECT count(*) FROM superseded WHERE type = 'RemoteWorkflowTask') WHERE id = $1";
         transaction.write(supersede, &[&claim.id.0, &retried, &graph.0]).await?;
@@ -106,7 +109,8 @@ impl Store {
             -- The resumed code cannot find an operation that is not part of a stored graph.
             abandoned AS (UPDATE remote_tasks t SET is_cancelled = true
                 WHERE execution_id = $1 AND reply IS NULL AND NOT EXISTS (SELECT FROM operations o WHERE o.id = t.id))
-            UPDATE executions SET finished_operations = finished_operations - (SELECT count(*) FROM unheard WHERE state = 'failed')
+            UPDATE executions
+            SET finished_operations = finished_operations - (SELECT count(*) FROM unheard WHERE state = 'failed')
             WHERE id = $1";
         transaction.write(sql, &[&claim.id.0]).await?;
         transaction.commit().await
@@ -125,7 +129,8 @@ impl Store {
         let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
-        let sql = "UPDATE executions SET total_operations = total_operations + $2, finished_operations = finished_operations + $3
+        let sql = "UPDATE executions SET total_operations = total_operations + $2,
+                finished_operations = finished_operations + $3
             WHERE id = $1";
         transaction
             .write(sql, &[&claim.id.0, &unstored.started, &unstored.ended])

@@ -357,7 +357,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn plugins_pending(&self, manager: &str) -> Result<Vec<PluginRow>, StoreError> {
         let sql = format!(
-            "SELECT {COLUMNS} FROM plugins p WHERE id IN (SELECT plugin_id FROM plugin_states WHERE host = $1 AND NOT is_agent AND state = 'pending-install')"
+            "SELECT {COLUMNS} FROM plugins p WHERE id IN (SELECT plugin_id FROM plugin_states
+                WHERE host = $1 AND NOT is_agent AND state = 'pending-install')"
         );
         Ok(self
             .client()

@@ -140,8 +140,8 @@ impl Store {
             .as_ref()
             .map_or("no_changes_required", |_| "executing_workflow");
         let status = new.plan.as_ref().map_or("terminated", |_| "started");
-        let execution = "INSERT INTO executions (id, tenant_name, blueprint_id, workflow_id, status, created_by, started_at, ended_at,
-                is_system_workflow, parameters)
+        let execution = "INSERT INTO executions (id, tenant_name, blueprint_id, workflow_id, status, created_by,
+                started_at, ended_at, is_system_workflow, parameters)
             VALUES ($1, $2, $3, 'update_plugin', $4, $5, now(), CASE WHEN $4 = 'terminated' THEN now() END, true,
                 CASE WHEN $6 THEN '{\"all_tenants\": true}' ELSE '{}' END::jsonb)";
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 6] = [
@@ -153,8 +153,8 @@ impl Store {
             &new.all_tenants,
         ];
         transaction.write(execution, &parameters).await?;
-        let insert = "INSERT INTO plugins_updates (id, tenant_name, blueprint_row_id, execution_id, state, created_by, is_forced,
-                auto_correct_types, plan)
+        let insert = "INSERT INTO plugins_updates (id, tenant_name, blueprint_row_id, execution_id, state, created_by,
+                is_forced, auto_correct_types, plan)
             SELECT $1, $2, row_id, $4, $5, $6, $7, $8, coalesce($9::jsonb, '{}') FROM blueprints
             WHERE id = $3 AND tenant_name = $2
             RETURNING blueprint_row_id";
@@ -214,8 +214,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn plugins_updates_active(&self) -> Result<Vec<ActivePluginsUpdate>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT p.id, p.execution_id, e.status, p.tenant_name, u.username, p.created_by AS creator, b.id AS blueprint,
-                p.is_forced, p.auto_correct_types
+        let sql = "SELECT p.id, p.execution_id, e.status, p.tenant_name, u.username, p.created_by AS creator,
+                b.id AS blueprint, p.is_forced, p.auto_correct_types
             FROM plugins_updates p JOIN executions e ON e.id = p.execution_id JOIN users u ON u.id = p.created_by
             JOIN blueprints b ON b.row_id = p.blueprint_row_id WHERE p.state = 'executing_workflow'
                 AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id) ORDER BY p.created_at";

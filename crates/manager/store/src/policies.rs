@@ -108,7 +108,8 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn policy_deployments_list(&self) -> Result<Vec<(i64, i64)>, StoreError> {
-        let sql = "SELECT row_id, jsonb_hash_extended(jsonb_build_array(groups, inputs, tenant_name, id, created_by), blueprint_row_id)
+        let sql = "SELECT row_id,
+                jsonb_hash_extended(jsonb_build_array(groups, inputs, tenant_name, id, created_by), blueprint_row_id)
             FROM deployments WHERE groups @? '$.*.policies.*'";
         let rows = self.client().await?.read(sql, &[]).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
@@ -123,7 +124,8 @@ impl Store {
                 'blueprints/' || b.tenant_name || '/' || b.id AS files,
                 jsonb_build_object('groups', d.groups, 'inputs', d.inputs, 'policy_types', b.plan -> 'policy_types',
                     'policy_triggers', b.plan -> 'policy_triggers') AS plan
-            FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by WHERE d.row_id = $1";
+            FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id JOIN users u ON u.id = d.created_by
+            WHERE d.row_id = $1";
         let found = self.client().await?.read_opt(sql, &[&row]).await?;
         Ok(found.map(|row| {
             from_row! { row => PolicyDeployment,
@@ -139,11 +141,18 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn policy_deployment_instances(&self, rows: &[i64]) -> Result<Vec<(i64, Value)>, StoreError> {
-        let sql = "SELECT r, coalesce((SELECT json_object_agg(i.id, json_build_object('node', i.node_id, 'host', coalesce(i.host_id, i.id),
-                    'is_started', i.state = 'started', 'has_agent', coalesce(a.state = 'started' AND a.life IS NOT NULL, false)))
-                FROM node_instances i LEFT JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.host_id
-                WHERE i.deployment_row_id = r AND coalesce(a.state, '') NOT IN ('restored', 'upgraded') AND (a.name IS NOT NULL OR NOT EXISTS (
-                    SELECT FROM node_instances h WHERE h.tenant_name = i.tenant_name AND h.id = i.host_id AND h.runtime_properties -> 'cloudify_agent' ? 'is_imported'))), '{}') FROM unnest($1::bigint[]) r";
+        let sql = "SELECT r,
+                coalesce((SELECT json_object_agg(i.id,
+                    json_build_object('node', i.node_id, 'host', coalesce(i.host_id, i.id),
+                    'is_started', i.state = 'started',
+                    'has_agent', coalesce(a.state = 'started' AND a.life IS NOT NULL, false)))
+                FROM node_instances i
+                LEFT JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.host_id
+                WHERE i.deployment_row_id = r AND coalesce(a.state, '') NOT IN ('restored', 'upgraded')
+                    AND (a.name IS NOT NULL OR NOT EXISTS (
+                        SELECT FROM node_instances h WHERE h.tenant_name = i.tenant_name AND h.id = i.host_id
+                            AND h.runtime_properties -> 'cloudify_agent' ? 'is_imported'))), '{}')
+            FROM unnest($1::bigint[]) r";
         let rows = self.client().await?.read(sql, &[&rows]).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
@@ -166,12 +175,15 @@ impl Store {
         let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, first.deployment.tenant(), first.deployment.id()).await?;
         let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2
-            WHERE ($4::text IS NULL OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
+            WHERE ($4::text IS NULL
+                OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
                 AND NOT EXISTS (SELECT FROM maintenance) AND NOT EXISTS (SELECT FROM restoration)
                 AND NOT EXISTS (SELECT FROM recovery.hold)
-                AND NOT EXISTS (SELECT FROM executions WHERE deployment_row_id = $1 AND (extract(epoch FROM now() - ended_at) < $5::float8
-                    OR workflow_id = 'uninstall' AND status IN ('pending', 'started')))
-            ON CONFLICT (deployment_row_id, subject) DO UPDATE SET fired_at = now() WHERE extract(epoch FROM now() - f.fired_at) >= $3::float8";
+                AND NOT EXISTS (SELECT FROM executions
+                    WHERE deployment_row_id = $1 AND (extract(epoch FROM now() - ended_at) < $5::float8
+                        OR workflow_id = 'uninstall' AND status IN ('pending', 'started')))
+            ON CONFLICT (deployment_row_id, subject) DO UPDATE SET fired_at = now()
+            WHERE extract(epoch FROM now() - f.fired_at) >= $3::float8";
         let PolicyConditions {
             subject,
             interval,

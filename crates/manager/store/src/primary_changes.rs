@@ -24,7 +24,8 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn primary_change_add(&self, change: &PrimaryChange) -> Result<(), StoreError> {
-        let sql = "INSERT INTO switches VALUES ($1, 1000 * extract(epoch FROM now() - $1::timestamptz), $2, $3, $4, $5) ON CONFLICT DO NOTHING";
+        let sql = "INSERT INTO switches VALUES ($1, 1000 * extract(epoch FROM now() - $1::timestamptz), $2, $3, $4, $5)
+            ON CONFLICT DO NOTHING";
         self.writer(&Bookkeeping)
             .await?
             .write(

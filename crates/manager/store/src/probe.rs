@@ -37,7 +37,8 @@ const FACTS_SQL: &str = "
         WHERE wait_event_type = 'Lock' AND pg_get_userbyid(usesysid) = current_user
             AND state_change < now() - interval '5 seconds' AND query <> 'SELECT pg_advisory_lock($1)')
     SELECT (SELECT sum(pg_stat_get_db_numbackends(oid)) FROM pg_database)::int AS sessions,
-        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int AS max_sessions,
+        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+            AS max_sessions,
         (SELECT count(*) FROM blocked)::int AS blocked_sessions,
         ARRAY(SELECT unnest(pg_blocking_pids(pid)) FROM blocked EXCEPT SELECT pid FROM blocked ORDER BY 1 LIMIT 10)
             AS blocking_pids";

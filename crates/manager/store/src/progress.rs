@@ -18,10 +18,12 @@ impl Store {
         let client = self.client().await?;
         let sql = "WITH e AS (SELECT * FROM executions WHERE id = $1),
             found AS (
-                SELECT 0 AS place, 'its scheduled time' AS what, NULL::uuid AS id, e.created_at AS since, e.scheduled_for AS until
+                SELECT 0 AS place, 'its scheduled time' AS what, NULL::uuid AS id, e.created_at AS since,
+                    e.scheduled_for AS until
                 FROM e WHERE status = 'scheduled'
                 UNION ALL
-                SELECT 1, 'execution ' || a.id || ' (' || a.workflow_id || ') of the same deployment', a.id, a.created_at, NULL
+                SELECT 1, 'execution ' || a.id || ' (' || a.workflow_id || ') of the same deployment', a.id,
+                    a.created_at, NULL
                 FROM e JOIN executions a ON a.deployment_row_id = e.deployment_row_id
                     AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')
                 WHERE e.status = 'queued' AND NOT e.is_forced
@@ -33,11 +35,13 @@ impl Store {
                 SELECT 3, 'a manager', NULL, e.created_at, NULL FROM e WHERE status = 'pending'
                 UNION ALL
                 (SELECT 4, CASE o.state WHEN 'started' THEN 'operation ' ELSE 'another attempt of operation ' END
-                        || coalesce(o.parameters ->> 'operation', o.name) || coalesce(' of ' || nullif(o.parameters ->> 'instance', ''), ''),
+                        || coalesce(o.parameters ->> 'operation', o.name)
+                        || coalesce(' of ' || nullif(o.parameters ->> 'instance', ''), ''),
                     o.id, o.started_at, to_timestamp((o.parameters -> 'execute_after_ms')::bigint / 1000.0)
                 FROM e JOIN tasks_graphs g ON g.execution_id = e.id JOIN operations o ON o.tasks_graph_id = g.id
-                WHERE e.status NOT IN ('terminated', 'failed', 'cancelled') AND o.type = 'RemoteWorkflowTask' AND (o.state = 'started'
-                    OR o.state = 'pending' AND (o.parameters -> 'execute_after_ms')::bigint > 0)
+                WHERE e.status NOT IN ('terminated', 'failed', 'cancelled') AND o.type = 'RemoteWorkflowTask'
+                    AND (o.state = 'started'
+                        OR o.state = 'pending' AND (o.parameters -> 'execute_after_ms')::bigint > 0)
                 ORDER BY o.state DESC, o.position LIMIT $2))
             SELECT coalesce(jsonb_agg(jsonb_build_object('what', what, 'id', id, 'since', api_time(since),
                 'until', CASE WHEN until > now() THEN api_time(until) END) ORDER BY place, since), '[]') FROM found";

@@ -1,4 +1,5 @@
-//! Deletion protection (docs/applications/deletion-protection.md). This module alone decides what the protection forbids.
+//! Deletion protection (docs/applications/deletion-protection.md). This module alone decides what the protection
+//! forbids.
 
 use crate::connection::Transaction;
 use crate::{Store, StoreError};

@@ -53,7 +53,9 @@ pub(crate) const STORE_REPLY: &str = "WITH replied AS (
 impl Store {
     async fn remote_tasks(&self, condition: &str, value: &(dyn ToSql + Sync)) -> Result<Vec<RemoteTask>, StoreError> {
         let sql = format!(
-            "SELECT id, worker, task, is_resumed, token_hash, execution_id, taken_by, {SHOULD_RUN} AS should_run, reply, renewals FROM remote_tasks t WHERE {condition}"
+            "SELECT id, worker, task, is_resumed, token_hash, execution_id, taken_by, {SHOULD_RUN} AS should_run,
+                reply, renewals
+            FROM remote_tasks t WHERE {condition}"
         );
         let rows = self.client().await?.read(&sql, &[value]).await?;
         let task = |row: tokio_postgres::Row| {
@@ -118,7 +120,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn remote_task_offer(&self, claim: &ClaimedExecution, offer: &TaskOffer) -> Result<bool, StoreError> {
-        let sql = "INSERT INTO remote_tasks AS t (id, execution_id, worker, task, is_resumed, token_hash) VALUES ($1, $2, $3, $4, $5, $6)
+        let sql = "INSERT INTO remote_tasks AS t (id, execution_id, worker, task, is_resumed, token_hash)
+            VALUES ($1, $2, $3, $4, $5, $6)
             ON CONFLICT (id) DO UPDATE SET worker = $3, token_hash = $6, is_cancelled = false
             WHERE t.execution_id = $2 AND t.taken_by IS NULL AND t.reply IS NULL";
         self.execute_fenced(

@@ -26,10 +26,13 @@ pub struct TableRows {
 
 /// Marks the executions that were running at the time of the dump as failed. Queued and scheduled executions keep
 /// waiting. All owner epochs are raised above any epoch that a former owner might still use.
-const RESET_EXECUTIONS: &str = "UPDATE executions SET owner = NULL, token_hash = NULL, owner_epoch = owner_epoch + $1 + 1,
-        error = CASE WHEN is_ended THEN error ELSE 'the execution was running when the snapshot was created; continue it with `cfy executions resume`' END,
-        ended_at = CASE WHEN is_ended THEN ended_at ELSE now() END, status = CASE WHEN is_ended THEN status ELSE 'failed' END
-    FROM (SELECT id AS of, is_system_workflow OR status IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled') AS is_ended
+const RESET_EXECUTIONS: &str = "UPDATE executions SET owner = NULL, token_hash = NULL,
+        owner_epoch = owner_epoch + $1 + 1, error = CASE WHEN is_ended THEN error ELSE
+            'the execution was running when the snapshot was created; continue it with `cfy executions resume`' END,
+        ended_at = CASE WHEN is_ended THEN ended_at ELSE now() END,
+        status = CASE WHEN is_ended THEN status ELSE 'failed' END
+    FROM (SELECT id AS of,
+            is_system_workflow OR status IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled') AS is_ended
         FROM executions) x WHERE x.of = id";
 /// Deletes unfinished snapshot executions, because a dump contains the execution that created it.
 const DELETE_SNAPSHOT_EXECUTIONS: &str =
@@ -102,7 +105,8 @@ impl Store {
                 .await
                 .map_err(StoreError::from_write)?;
         }
-        let create_sql = "CREATE TEMP TABLE imported (number bigserial, kind text, o jsonb, tenant text GENERATED ALWAYS AS (o ->> 'tenant_name') STORED)";
+        let create_sql = "CREATE TEMP TABLE imported (number bigserial, kind text, o jsonb,
+                tenant text GENERATED ALWAYS AS (o ->> 'tenant_name') STORED)";
         transaction
             .batch_execute(create_sql)
             .await
@@ -157,7 +161,8 @@ async fn lock_for_restore(
     transaction.batch_execute(&lock).await.map_err(StoreError::from_read)?;
     let keep = "SELECT to_jsonb(e), (SELECT max(owner_epoch) FROM executions),
             (SELECT string_agg(a.id::text || ' (' || a.workflow_id || ')', ', ') FROM executions a
-                WHERE a.id <> e.id AND a.owner IS NOT NULL AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled'))
+                WHERE a.id <> e.id AND a.owner IS NOT NULL
+                    AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled'))
         FROM executions e WHERE e.id = $1 AND e.owner_epoch = $2";
     let kept = transaction
         .query_opt(keep, &[&job.execution.0, &job.owner_epoch])
@@ -239,7 +244,9 @@ async fn advance_sequences(transaction: &Transaction<'_>, table: &TableSchema) -
     for row in counted.map_err(StoreError::from_read)? {
         let (column, sequence): (String, String) = (row.get(0), row.get(1));
         let count = format!(
-            "SELECT setval($1::text::regclass, greatest(nextval($1::text::regclass), 1 + coalesce(max({column}), 0)), false) FROM {}",
+            "SELECT setval($1::text::regclass,
+                greatest(nextval($1::text::regclass), 1 + coalesce(max({column}), 0)), false)
+            FROM {}",
             table.quoted
         );
         let counted = transaction.execute(&count, &[&sequence]).await;
@@ -268,12 +275,14 @@ async fn finish(transaction: &Transaction<'_>, job: &SnapshotJob, before: PreRes
     // The tenant of the job's execution may not exist in the dump.
     let keep = "INSERT INTO executions SELECT e.* FROM (SELECT name FROM tenants
             ORDER BY name <> $1::jsonb ->> 'tenant_name', name <> 'default_tenant', name LIMIT 1) t
-        CROSS JOIN LATERAL jsonb_populate_record(NULL::executions, $1::jsonb || jsonb_build_object('tenant_name', t.name)) e";
+        CROSS JOIN LATERAL jsonb_populate_record(NULL::executions,
+            $1::jsonb || jsonb_build_object('tenant_name', t.name)) e";
     let kept = transaction.execute(keep, &[&before.execution]).await.map_err(write)?;
     if kept == 0 {
         return Err(StoreError::Illegal("the snapshot has no tenant".into()));
     }
-    let fail_snapshots_sql = "UPDATE snapshots SET status = 'failed', error = 'the manager was restored before this snapshot was complete' WHERE status = 'creating'";
+    let fail_snapshots_sql = "UPDATE snapshots SET status = 'failed',
+            error = 'the manager was restored before this snapshot was complete' WHERE status = 'creating'";
     transaction.execute(fail_snapshots_sql, &[]).await.map_err(write)?;
     let loaded = "UPDATE restoration SET is_loaded = true WHERE execution_id = $1";
     match transaction.execute(loaded, &[&job.execution.0]).await.map_err(write)? {

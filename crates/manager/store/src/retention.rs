@@ -42,7 +42,8 @@ const IS_SUPERSEDED: &str = "
 
 /// Stores the failures of the executions in `$1` in the updates that would otherwise read them from there.
 const KEEP_FAILURES: &str = "
-    WITH failed AS (SELECT id, coalesce(error, status) AS error FROM executions WHERE id = ANY($1) AND status <> 'terminated'),
+    WITH failed AS (SELECT id, coalesce(error, status) AS error FROM executions
+        WHERE id = ANY($1) AND status <> 'terminated'),
         parts AS (UPDATE plugins_update_parts p SET refusal = failed.error FROM failed
             WHERE p.execution_id = failed.id AND p.refusal IS NULL)
     UPDATE deployment_updates u SET state = 'failed' FROM failed
@@ -72,7 +73,8 @@ impl ExpiringRows {
             "execution_groups",
             "r.created_at < {cutoff} AND NOT EXISTS (SELECT FROM executions e WHERE e.execution_group_id = r.id)",
         ),
-        // Instances that a former blueprint has created still read its scripts, and the updates say which ones those are.
+        // Instances that a former blueprint has created still read its scripts, and the updates say which ones those
+        // are.
         ExpiringRows {
             batch_size: 100,
             ..expiring(
@@ -83,7 +85,8 @@ impl ExpiringRows {
                         AND (b.tenant_name = d.tenant_name OR b.visibility = 'global'))
                     OR EXISTS (SELECT FROM deployment_updates later WHERE later.deployment_row_id = r.deployment_row_id
                         AND later.created_at > r.created_at AND later.state <> 'preview'
-                        AND later.old_blueprint_id = r.old_blueprint_id AND later.new_blueprint_id = r.new_blueprint_id))",
+                        AND later.old_blueprint_id = r.old_blueprint_id
+                        AND later.new_blueprint_id = r.new_blueprint_id))",
             )
         },
         expiring(
@@ -170,7 +173,8 @@ impl Store {
         let Some(last) = examined.last() else { return Ok(None) };
         let end = from_row! { last => ExpiryCursor, created_at, id };
         let examined: Vec<Uuid> = examined.iter().map(|row| row.get("id")).collect();
-        // The locks keep these executions from being resumed. A group's failed members go last, so that it keeps its status.
+        // The locks keep these executions from being resumed. A group's failed members go last, so that it keeps its
+        // status.
         let select = format!(
             "SELECT e.id, e.created_at, 1 + coalesce(e.total_operations, 0)::bigint AS size FROM executions e
             WHERE e.id = ANY($2) AND e.status IN ('terminated', 'failed', 'cancelled')

@@ -69,11 +69,14 @@ pub enum Occurrence<'e> {
     Missed(&'e str),
 }
 
-const SELECT_SCHEDULES: &str = "SELECT s.row_id, s.version, s.id, d.id AS deployment, d.tenant_name AS tenant, u.username AS user,
-        s.created_by AS creator, s.workflow_id AS workflow, s.parameters, s.execution_arguments AS arguments, s.since, s.until, s.rule,
+const SELECT_SCHEDULES: &str = "SELECT s.row_id, s.version, s.id, d.id AS deployment, d.tenant_name AS tenant,
+        u.username AS user, s.created_by AS creator, s.workflow_id AS workflow, s.parameters,
+        s.execution_arguments AS arguments, s.since, s.until, s.rule,
         s.slip, s.stop_on_fail, s.enabled, s.next_occurrence AS next,
-        (SELECT e.status FROM executions e WHERE e.schedule_row_id = s.row_id ORDER BY e.occurrence DESC LIMIT 1) AS latest, now()
-    FROM execution_schedules s JOIN deployments d ON d.row_id = s.deployment_row_id JOIN users u ON u.id = s.created_by";
+        (SELECT e.status FROM executions e WHERE e.schedule_row_id = s.row_id
+            ORDER BY e.occurrence DESC LIMIT 1) AS latest, now()
+    FROM execution_schedules s JOIN deployments d ON d.row_id = s.deployment_row_id
+    JOIN users u ON u.id = s.created_by";
 
 fn schedule_from_row(row: &Row) -> Result<StoredSchedule, StoreError> {
     let latest: Option<&str> = row.get("latest");
@@ -140,9 +143,9 @@ impl Store {
     ) -> Result<bool, StoreError> {
         target.tenant_of(&schedule.deployment)?;
         let client = self.writer(target).await?;
-        let sql = "UPDATE execution_schedules SET workflow_id = $3, parameters = $4, execution_arguments = $5, since = $6, until = $7,
-                rule = $8, slip = $9, stop_on_fail = $10, enabled = $11, next_occurrence = $12, latest_error = NULL,
-                version = version + 1
+        let sql = "UPDATE execution_schedules SET workflow_id = $3, parameters = $4, execution_arguments = $5,
+                since = $6, until = $7, rule = $8, slip = $9, stop_on_fail = $10, enabled = $11, next_occurrence = $12,
+                latest_error = NULL, version = version + 1
             WHERE row_id = $1 AND version = $2";
         let changed = client
             .write(
@@ -296,8 +299,8 @@ pub(crate) async fn insert_schedule(
     id: &str,
     spec: &ScheduleSpec,
 ) -> Result<(), StoreError> {
-    let sql = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters, execution_arguments, since,
-            until, rule, slip, stop_on_fail, enabled, next_occurrence)
+    let sql = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters,
+            execution_arguments, since, until, rule, slip, stop_on_fail, enabled, next_occurrence)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)";
     transaction
         .write(
@@ -324,8 +327,8 @@ pub(crate) async fn insert_schedule(
 
 /// Disables the schedule of a failed execution, if it has `stop_on_fail` set.
 pub(crate) async fn stop_schedule(transaction: &Transaction<'_>, execution: ExecutionId) -> Result<(), StoreError> {
-    let sql = "UPDATE execution_schedules s SET enabled = false, latest_error = 'disabled: execution ' || e.id || ' has failed',
-            version = s.version + 1
+    let sql = "UPDATE execution_schedules s SET enabled = false,
+            latest_error = 'disabled: execution ' || e.id || ' has failed', version = s.version + 1
         FROM executions e WHERE e.id = $1 AND s.row_id = e.schedule_row_id AND s.stop_on_fail AND s.enabled";
     transaction.write(sql, &[&execution.0]).await.map(drop)
 }

@@ -1,8 +1,8 @@
 //! Migrates the schema, so that the previous release can use it until the upgrade is finalized.
 //!
-//! The files in `migrations/` run when the first upgraded node starts, and may only add to the schema. Whatever removes or
-//! changes something belongs in [`FINAL_MIGRATIONS`]. A build therefore accepts migrations that it does not know, unless a
-//! newer version has been finalized.
+//! The files in `migrations/` run when the first upgraded node starts, and may only add to the schema. Whatever removes
+//! or changes something belongs in [`FINAL_MIGRATIONS`]. A build therefore accepts migrations that it does not know,
+//! unless a newer version has been finalized.
 
 use std::sync::Arc;
 

@@ -78,8 +78,9 @@ pub struct SecretRow {
 }
 
 const SELECT_SECRETS: &str =
-    "SELECT s.tenant_name AS tenant, s.key, s.value, s.schema, s.is_hidden_value AS is_hidden, s.visibility, u.username AS creator,
-        s.provider_options, p.row_id, p.tenant_name, p.name, p.type, p.connection, p.visibility AS provider_visibility
+    "SELECT s.tenant_name AS tenant, s.key, s.value, s.schema, s.is_hidden_value AS is_hidden, s.visibility,
+        u.username AS creator, s.provider_options, p.row_id, p.tenant_name, p.name, p.type, p.connection,
+        p.visibility AS provider_visibility
     FROM secrets s JOIN users u ON u.id = s.created_by LEFT JOIN secrets_providers p ON p.row_id = s.provider_row_id";
 
 fn secret_from_row(row: &tokio_postgres::Row) -> SecretRow {
@@ -237,7 +238,8 @@ impl Store {
         }
         let sql = "UPDATE secrets SET value = coalesce($3, value), schema = coalesce($4, schema),
                 is_hidden_value = coalesce($5, is_hidden_value), created_by = coalesce($6, created_by),
-                provider_row_id = coalesce($7, provider_row_id), provider_options = coalesce($8, provider_options), updated_at = now()
+                provider_row_id = coalesce($7, provider_row_id), provider_options = coalesce($8, provider_options),
+                updated_at = now()
             WHERE tenant_name = $1 AND key = $2";
         let changed = transaction
             .write(

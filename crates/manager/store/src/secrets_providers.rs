@@ -80,8 +80,8 @@ impl Store {
     pub async fn provider_get(&self, reader: &TenantUser, name: &ProviderName) -> Result<ProviderRow, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT s.row_id, s.tenant_name, s.name, s.type, s.connection, s.visibility AS provider_visibility FROM secrets_providers s
-             WHERE s.name = $3 AND {} ORDER BY s.tenant_name <> $1 LIMIT 1",
+            "SELECT s.row_id, s.tenant_name, s.name, s.type, s.connection, s.visibility AS provider_visibility
+            FROM secrets_providers s WHERE s.name = $3 AND {} ORDER BY s.tenant_name <> $1 LIMIT 1",
             row_visible_condition("s", "$1", "$2")
         );
         let row = client.read_opt(&sql, &[&reader.tenant, &reader.user, &name]).await?;
@@ -94,8 +94,8 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn providers_of_type(&self, kind: &str) -> Result<Vec<ProviderRow>, StoreError> {
-        let sql = "SELECT row_id, tenant_name, name, type, connection, visibility AS provider_visibility FROM secrets_providers
-            WHERE type = $1";
+        let sql = "SELECT row_id, tenant_name, name, type, connection, visibility AS provider_visibility
+            FROM secrets_providers WHERE type = $1";
         let rows = self.client().await?.read(sql, &[&kind]).await?;
         Ok(rows.iter().map(provider_from_row).collect())
     }
@@ -117,7 +117,8 @@ impl Store {
         if let Some(visibility) = visibility {
             widen_visibility(&transaction, target, visibility).await?;
         }
-        let sql = "UPDATE secrets_providers SET type = coalesce($3, type), connection = coalesce($4, connection), updated_at = now()
+        let sql = "UPDATE secrets_providers SET type = coalesce($3, type), connection = coalesce($4, connection),
+                updated_at = now()
             WHERE tenant_name = $1 AND name = $2";
         let changed = transaction
             .write(sql, &[&target.tenant(), &target.id(), &kind, &connection])

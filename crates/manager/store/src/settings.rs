@@ -22,7 +22,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn settings_get(&self, scope: &str) -> Result<BTreeMap<String, StoredSetting>, StoreError> {
         let sql = "SELECT coalesce(jsonb_object_agg(name, jsonb_build_object(
-            'value', value, 'updated_at', api_time(updated_at), 'updater_name', updated_by)), '{}') FROM settings WHERE scope = $1";
+            'value', value, 'updated_at', api_time(updated_at), 'updater_name', updated_by)), '{}')
+            FROM settings WHERE scope = $1";
         crate::connection::decode(&self.client().await?.read_one(sql, &[&scope]).await?)
     }
 
@@ -57,7 +58,8 @@ impl Store {
         permission: &str,
         is_granted: bool,
     ) -> Result<(), StoreError> {
-        let sql = "INSERT INTO permission_changes VALUES ($1, $2, $3) ON CONFLICT (role, permission) DO UPDATE SET is_held = $3";
+        let sql = "INSERT INTO permission_changes VALUES ($1, $2, $3)
+            ON CONFLICT (role, permission) DO UPDATE SET is_held = $3";
         self.writer(cluster)
             .await?
             .write(sql, &[&role, &permission, &is_granted])

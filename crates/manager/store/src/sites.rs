@@ -170,7 +170,8 @@ pub(crate) async fn assign_site(
     let mut site_tenant: Option<String> = None;
     if let Some(site) = site {
         let find = format!(
-            "SELECT tenant_name, visibility FROM sites s WHERE name = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE",
+            "SELECT tenant_name, visibility FROM sites s
+            WHERE name = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE",
             row_visible_condition("s", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
         );
         let row = transaction.read_opt(&find, &[&tenant, &site, &user]).await?;

@@ -207,7 +207,8 @@ impl Store {
             _ => {}
         }
         let sql = format!(
-            "SELECT EXISTS (SELECT FROM blueprints), (SELECT string_agg(e.id::text || ' (' || e.workflow_id || ')', ', ')
+            "SELECT EXISTS (SELECT FROM blueprints),
+                (SELECT string_agg(e.id::text || ' (' || e.workflow_id || ')', ', ')
                 FROM executions e WHERE {IS_ACTIVE})"
         );
         let state = transaction.read_one(&sql, &[]).await?;
@@ -219,8 +220,8 @@ impl Store {
         }
         if has_blueprints && !force {
             return Err(StoreError::Illegal(
-                "Snapshot restoration on a non-empty manager is not permitted. Pass the --force flag to force the restore and \
-                 delete existing data from the manager"
+                "Snapshot restoration on a non-empty manager is not permitted. Pass the --force flag to force the \
+                 restore and delete existing data from the manager"
                     .into(),
             ));
         }
@@ -255,7 +256,8 @@ impl Store {
     ) -> Result<Option<SnapshotJob>, StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let sql = format!(
-            "UPDATE executions x SET owner = $1, owner_epoch = owner_epoch + 1, started_at = coalesce(started_at, now()),
+            "UPDATE executions x SET owner = $1, owner_epoch = owner_epoch + 1,
+                started_at = coalesce(started_at, now()),
                 status = CASE status WHEN 'pending' THEN 'started' ELSE status END
             WHERE x.id = (SELECT e.id FROM executions e WHERE {IS_ACTIVE} AND e.is_system_workflow
                 AND e.workflow_id IN ('{CREATE}', '{RESTORE}') AND (e.owner IS NULL OR NOT e.owner = ANY($2))

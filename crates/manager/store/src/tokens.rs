@@ -193,8 +193,10 @@ impl Store {
     ) -> Result<Option<(UserRow, ExecutionId, TenantName)>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT {USER_COLUMNS}, e.id AS execution, e.tenant_name FROM executions e JOIN users u ON u.id = e.created_by
-             WHERE (e.token_hash = $1 OR e.id = (SELECT execution_id FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL))
+            "SELECT {USER_COLUMNS}, e.id AS execution, e.tenant_name
+            FROM executions e JOIN users u ON u.id = e.created_by
+            WHERE (e.token_hash = $1
+                    OR e.id = (SELECT execution_id FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL))
                 AND e.status NOT IN ('terminated', 'failed', 'cancelled')
                 OR e.id = (SELECT execution_id FROM directories.leases WHERE token_hash = $1)
                 AND e.status = 'cancelled' AND e.ended_at > now() - interval '1 minute'"

@@ -66,8 +66,8 @@ pub struct UpdateStart {
     pub planned: PlannedChanges,
     /// The diff from which the workflow plans its phases.
     pub difference: Value,
-    /// New values of the deployment's `description`, `inputs`, `outputs`, `capabilities`, `workflows`, `groups`, `scaling_groups`,
-    /// `resource_tags` and `runtime_only_evaluation`.
+    /// New values of the deployment's `description`, `inputs`, `outputs`, `capabilities`, `workflows`, `groups`,
+    /// `scaling_groups`, `resource_tags` and `runtime_only_evaluation`.
     pub sections: Value,
     /// All nodes of the new plan. Existing nodes also keep their previous relationships.
     pub nodes: Vec<NewNode>,
@@ -96,7 +96,9 @@ impl UpdateEnd {
         let kept =
             |list: &[(String, Value)]| -> Value { list.iter().cloned().collect::<serde_json::Map<_, _>>().into() };
         serde_json::json!({
-            "removed_nodes": self.removed_nodes, "removed_instances": self.removed_instances, "nodes": kept(&self.nodes),
+            "removed_nodes": self.removed_nodes,
+            "removed_instances": self.removed_instances,
+            "nodes": kept(&self.nodes),
             "instances": kept(&self.instances),
         })
     }
@@ -127,8 +129,9 @@ impl Store {
             insert_execution(&transaction, execution).await?;
         }
         let state = execution.map_or("preview", |_| "updating");
-        let sql = "INSERT INTO deployment_updates (id, deployment_row_id, execution_id, state, created_by, old_blueprint_id,
-                new_blueprint_id, old_inputs, new_inputs, runtime_only_evaluation, labels_to_create, plan, steps, node_instances,
+        let sql = "INSERT INTO deployment_updates (id, deployment_row_id, execution_id, state, created_by,
+                old_blueprint_id, new_blueprint_id, old_inputs, new_inputs, runtime_only_evaluation, labels_to_create,
+                plan, steps, node_instances,
                 dependents, schedules_to_create, schedules_to_delete)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)";
         let dependents = dependents(&transaction, deployment).await?;
@@ -203,7 +206,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn update_for_execution(&self, claim: &ClaimedExecution) -> Result<Option<StoredUpdate>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT id, CASE WHEN state <> 'updating' THEN difference END AS difference FROM deployment_updates WHERE execution_id = $1";
+        let sql = "SELECT id, CASE WHEN state <> 'updating' THEN difference END AS difference FROM deployment_updates
+            WHERE execution_id = $1";
         let row = client.read_opt(sql, &[&claim.id.0]).await?;
         Ok(row.map(|row| {
             from_row! { row => StoredUpdate,
@@ -223,8 +227,8 @@ impl Store {
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
         let save_state_sql = format!(
-            "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id, after = $2,
-                difference = $3, plan = $4, steps = $5, node_instances = $6, before = jsonb_build_object(
+            "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id,
+                after = $2, difference = $3, plan = $4, steps = $5, node_instances = $6, before = jsonb_build_object(
                     'deployment', to_jsonb(d),
                     'nodes', (SELECT jsonb_agg(to_jsonb(n)) FROM nodes n WHERE n.deployment_row_id = d.row_id),
                     'instances', (SELECT jsonb_object_agg(i.id, i.relationships) FROM node_instances i
@@ -305,7 +309,8 @@ impl Store {
         let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
-        let find = "SELECT deployment_row_id, before, after FROM deployment_updates WHERE execution_id = $1 AND before IS NOT NULL";
+        let find = "SELECT deployment_row_id, before, after FROM deployment_updates
+            WHERE execution_id = $1 AND before IS NOT NULL";
         let row = transaction.read_opt(find, &[&claim.id.0]).await?;
         if let Some(row) = row {
             let (deployment, before, after): (i64, Value, Value) =
@@ -339,9 +344,11 @@ async fn set_sections(
     (blueprint, labels): (String, Value),
     sections: &Value,
 ) -> Result<(), StoreError> {
-    let sql = "UPDATE deployments SET blueprint_row_id = b.row_id, description = $4::jsonb ->> 'description', inputs = $4 -> 'inputs',
-            outputs = $4 -> 'outputs', capabilities = $4 -> 'capabilities', workflows = $4 -> 'workflows', groups = $4 -> 'groups',
-            scaling_groups = $4 -> 'scaling_groups', runtime_only_evaluation = ($4 ->> 'runtime_only_evaluation')::boolean,
+    let sql = "UPDATE deployments SET blueprint_row_id = b.row_id, description = $4::jsonb ->> 'description',
+            inputs = $4 -> 'inputs', outputs = $4 -> 'outputs', capabilities = $4 -> 'capabilities',
+            workflows = $4 -> 'workflows', groups = $4 -> 'groups',
+            scaling_groups = $4 -> 'scaling_groups',
+            runtime_only_evaluation = ($4 ->> 'runtime_only_evaluation')::boolean,
             labels = labels || $5::jsonb, resource_tags = $4 -> 'resource_tags'
         FROM (SELECT row_id FROM blueprints WHERE id = $3 AND (tenant_name = $2 OR visibility = 'global')
             ORDER BY tenant_name <> $2 LIMIT 1) b WHERE deployments.row_id = $1";
@@ -385,36 +392,39 @@ async fn finish(transaction: &Transaction<'_>, deployment: i64, after: &Value) -
 async fn replace_schedules(transaction: &Transaction<'_>, claim: &ClaimedExecution) -> Result<(), StoreError> {
     let former = "DELETE FROM execution_schedules s USING deployment_updates u
         WHERE u.execution_id = $1 AND s.deployment_row_id = u.deployment_row_id AND u.schedules_to_delete ? s.id";
-    let new = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters, execution_arguments, since, until,
-            rule, slip, stop_on_fail, enabled, next_occurrence)
-        SELECT u.deployment_row_id, s.id, u.created_by, one ->> 'workflow', one -> 'parameters', s.execution_arguments, s.since, s.until,
-            s.rule, s.slip, s.stop_on_fail, s.enabled, s.next_occurrence
-        FROM deployment_updates u, jsonb_array_elements(u.schedules_to_create) one, jsonb_populate_record(NULL::execution_schedules, one) s
+    let new = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters,
+            execution_arguments, since, until, rule, slip, stop_on_fail, enabled, next_occurrence)
+        SELECT u.deployment_row_id, s.id, u.created_by, one ->> 'workflow', one -> 'parameters', s.execution_arguments,
+            s.since, s.until, s.rule, s.slip, s.stop_on_fail, s.enabled, s.next_occurrence
+        FROM deployment_updates u, jsonb_array_elements(u.schedules_to_create) one,
+            jsonb_populate_record(NULL::execution_schedules, one) s
         WHERE u.execution_id = $1 ON CONFLICT DO NOTHING";
     execute(transaction, former, &[&claim.id.0]).await?;
     execute(transaction, new, &[&claim.id.0]).await.map(drop)
 }
 
 async fn roll_back(transaction: &Transaction<'_>, deployment: i64, before: &Value) -> Result<(), StoreError> {
-    let sections = "UPDATE deployments d SET blueprint_row_id = b.blueprint_row_id, description = b.description, inputs = b.inputs,
-            outputs = b.outputs, capabilities = b.capabilities, workflows = b.workflows, groups = b.groups,
-            scaling_groups = b.scaling_groups, runtime_only_evaluation = b.runtime_only_evaluation,
+    let sections = "UPDATE deployments d SET blueprint_row_id = b.blueprint_row_id, description = b.description,
+            inputs = b.inputs, outputs = b.outputs, capabilities = b.capabilities, workflows = b.workflows,
+            groups = b.groups, scaling_groups = b.scaling_groups, runtime_only_evaluation = b.runtime_only_evaluation,
             resource_tags = b.resource_tags,
             labels = jsonb_path_query_array(b.labels, '$[*] ? (@.key != $key)', jsonb_build_object('key', $3::text))
                 || jsonb_path_query_array(d.labels, '$[*] ? (@.key == $key)', jsonb_build_object('key', $3::text))
         FROM jsonb_populate_record(NULL::deployments, $2::jsonb -> 'deployment') b WHERE d.row_id = $1";
     // Nodes are only deleted when an update finishes, so all previous nodes still exist.
-    let nodes = "UPDATE nodes n SET position = b.position, type = b.type, type_hierarchy = b.type_hierarchy, host_id = b.host_id,
-            properties = b.properties, operations = b.operations, relationships = b.relationships, plugins = b.plugins,
-            plugins_to_install = coalesce(b.plugins_to_install, 'null'), number_of_instances = b.number_of_instances,
-            planned_number_of_instances = b.planned_number_of_instances, deploy_number_of_instances = b.deploy_number_of_instances,
+    let nodes = "UPDATE nodes n SET position = b.position, type = b.type, type_hierarchy = b.type_hierarchy,
+            host_id = b.host_id, properties = b.properties, operations = b.operations, relationships = b.relationships,
+            plugins = b.plugins, plugins_to_install = coalesce(b.plugins_to_install, 'null'),
+            number_of_instances = b.number_of_instances, planned_number_of_instances = b.planned_number_of_instances,
+            deploy_number_of_instances = b.deploy_number_of_instances,
             min_number_of_instances = b.min_number_of_instances, max_number_of_instances = b.max_number_of_instances
         FROM jsonb_populate_recordset(NULL::nodes, coalesce(nullif($2::jsonb -> 'nodes', 'null'), '[]')) b
         WHERE n.deployment_row_id = $1 AND n.id = b.id";
     let new_instances = "DELETE FROM node_instances WHERE deployment_row_id = $1
         AND NOT coalesce(nullif($2::jsonb -> 'instances', 'null'), '{}') ? id";
     let new_nodes = "DELETE FROM nodes WHERE deployment_row_id = $1 AND NOT EXISTS (
-        SELECT FROM jsonb_array_elements(coalesce(nullif($2::jsonb -> 'nodes', 'null'), '[]')) b WHERE b ->> 'id' = nodes.id)";
+        SELECT FROM jsonb_array_elements(coalesce(nullif($2::jsonb -> 'nodes', 'null'), '[]')) b
+        WHERE b ->> 'id' = nodes.id)";
     // Deletion protection stays as it is now, because a user may have set it during the update.
     execute(transaction, sections, &[&deployment, before, &PROTECTION_LABEL]).await?;
     for sql in [nodes, new_instances, new_nodes] {

@@ -70,12 +70,16 @@ pub enum UserChange {
 }
 
 pub(crate) const USER_COLUMNS: &str = "u.id, u.username, u.password_hash,
-    u.role || ARRAY(SELECT g.role FROM user_group_members m JOIN user_groups g ON g.id = m.group_id WHERE m.user_id = u.id) AS roles,
-    u.active, ARRAY(SELECT a.source FROM login_attempts a WHERE a.user_id = u.id AND a.forgotten_at > now()) AS failed_login_addresses,
+    u.role || ARRAY(SELECT g.role FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
+        WHERE m.user_id = u.id) AS roles,
+    u.active, ARRAY(SELECT a.source FROM login_attempts a
+        WHERE a.user_id = u.id AND a.forgotten_at > now()) AS failed_login_addresses,
     (SELECT coalesce(jsonb_object_agg(t.tenant_name, t.roles), '{}') FROM (
-        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r WHERE r.user_id = u.id GROUP BY r.tenant_name) t) AS tenants,
+        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r WHERE r.user_id = u.id
+        GROUP BY r.tenant_name) t) AS tenants,
     (SELECT coalesce(jsonb_object_agg(c.permission, c.roles), '{}') FROM (
-        SELECT permission, jsonb_object_agg(role, is_held) AS roles FROM permission_changes GROUP BY permission) c) AS permission_changes";
+        SELECT permission, jsonb_object_agg(role, is_held) AS roles FROM permission_changes GROUP BY permission) c)
+            AS permission_changes";
 
 pub(crate) fn user_from_row(row: &tokio_postgres::Row) -> UserRow {
     let tokio_postgres::types::Json(tenants) = row.get("tenants");
@@ -103,7 +107,8 @@ impl Store {
     pub async fn admin_bootstrap(&self, password_hash: &str) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let sql = "WITH created AS (
-                INSERT INTO users (id, username, password_hash, role) VALUES (0, 'admin', $1, 'sys_admin') ON CONFLICT DO NOTHING RETURNING id)
+                INSERT INTO users (id, username, password_hash, role) VALUES (0, 'admin', $1, 'sys_admin')
+                ON CONFLICT DO NOTHING RETURNING id)
             INSERT INTO tenant_users (tenant_name, user_id, role) SELECT 'default_tenant', id, 'user' FROM created";
         client.write(sql, &[&password_hash]).await?;
         Ok(())
@@ -207,7 +212,8 @@ impl Store {
         // The row lock prevents the user from being added to a tenant or group in the meantime.
         let sql = "SELECT username,
                 ARRAY(SELECT 'the tenant ' || t.tenant_name FROM tenant_users t WHERE t.user_id = u.id
-                    UNION ALL SELECT 'the group ' || g.name FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
+                    UNION ALL SELECT 'the group ' || g.name
+                        FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
                         WHERE m.user_id = u.id)
             FROM users u WHERE id = $1 FOR UPDATE";
         let row = transaction.read_opt(sql, &[&id]).await?;
@@ -234,7 +240,8 @@ impl Store {
 /// Describes the rows that keep a user from being deleted: for each table, the first few names.
 async fn owned_resources(transaction: &Transaction<'_>, user: i32) -> Result<Vec<String>, StoreError> {
     let references = "SELECT c.conrelid::regclass::text AS table_name, quote_ident(a.attname) AS column_name,
-            (SELECT quote_ident(min(n.attname)) FROM pg_attribute n WHERE n.attrelid = c.conrelid AND n.attname IN ('id', 'key', 'name')) AS label
+            (SELECT quote_ident(min(n.attname)) FROM pg_attribute n
+                WHERE n.attrelid = c.conrelid AND n.attname IN ('id', 'key', 'name')) AS label
         FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = c.conkey[1]
         WHERE c.confrelid = 'users'::regclass AND c.confdeltype IN ('a', 'r') ORDER BY 1";
     let mut owned = Vec::new();

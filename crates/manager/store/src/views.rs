@@ -30,7 +30,8 @@ pub(crate) async fn update(client: &Writer) -> Result<(), StoreError> {
         let sql = "SELECT format('COMMENT ON VIEW %I IS %L', $1::text, $2::text)
             WHERE obj_description(to_regclass($1), 'pg_class') IS DISTINCT FROM $2";
         if let Some(row) = client.read_opt(sql, &[name, definition]).await? {
-            // Both statements run in one transaction. Repeating it is harmless, so a lost connection is not a write error.
+            // Both statements run in one transaction. Repeating it is harmless, so a lost connection is not a write
+            // error.
             let statements = format!("{definition}{}", row.get::<_, &str>(0));
             client.batch_execute(&statements).await.map_err(StoreError::from_read)?;
         }

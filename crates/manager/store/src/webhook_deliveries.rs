@@ -48,7 +48,8 @@ impl Store {
             FROM webhooks w
             WHERE ($1::bigint IS NULL OR w.row_id = $1) AND d.state = 'pending' AND {NO_HOLD}
                 AND d.position = (
-                    SELECT min(position) FROM health.webhook_deliveries WHERE webhook_row_id = w.row_id AND state = 'pending')
+                    SELECT min(position) FROM health.webhook_deliveries
+                    WHERE webhook_row_id = w.row_id AND state = 'pending')
                 AND d.next_attempt_at NOT BETWEEN now() + interval '1 ms' AND now() + interval '1 hour'
             RETURNING d.event, d.id, d.position, d.attempts AS attempt,
                 w.row_id, w.tenant_name, w.name, w.receiver, w.format, w.console_url"

@@ -14,7 +14,8 @@ impl Store {
     pub async fn lease_create(&self, claim: &ClaimedExecution, task: &TaskOffer) -> Result<bool, StoreError> {
         let sql = "WITH owned AS (SELECT id FROM executions WHERE id = $2 AND owner_epoch = $7),
             created AS (
-                INSERT INTO remote_tasks AS t (id, execution_id, worker, taken_by, task, is_resumed, token_hash, renewals)
+                INSERT INTO remote_tasks AS t (id, execution_id, worker, taken_by, task, is_resumed, token_hash,
+                    renewals)
                 SELECT $1, id, $3, $3, $4, $5, $6, 0 FROM owned
                 ON CONFLICT (id) DO UPDATE SET renewals = t.renewals + 1 WHERE t.token_hash = $6 RETURNING id)
             SELECT EXISTS (SELECT FROM owned), EXISTS (SELECT FROM created)";
@@ -77,8 +78,8 @@ impl Store {
             .map(drop)
     }
 
-    /// Renews the leases of the tasks that may continue, and returns their token hashes. Cancelled tasks keep only their
-    /// leases on the directories.
+    /// Renews the leases of the tasks that may continue, and returns their token hashes. Cancelled tasks keep only
+    /// their leases on the directories.
     ///
     /// # Errors
     /// When the database cannot be written.

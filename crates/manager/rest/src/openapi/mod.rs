@@ -34,9 +34,9 @@ fn document() -> Value {
     paths.sort_keys();
     let mut schemas = generator.take_definitions(true);
     schemas.sort_keys();
-    let description = "The REST API of Conclave, compatible with Cloudify Manager. In requests, null counts as absent, and \
-        booleans and integers may be strings. With `_include`, a response has only the named fields, even if others are \
-        required. Every response has the header `X-Request-Id`.";
+    let description = "The REST API of Conclave, compatible with Cloudify Manager. In requests, null counts as \
+        absent, and booleans and integers may be strings. With `_include`, a response has only the named fields, even \
+        if others are required. Every response has the header `X-Request-Id`.";
     json!({
         "openapi": "3.1.0",
         "info": {"title": "Conclave", "version": env!("CARGO_PKG_VERSION"), "description": description},

@@ -51,7 +51,8 @@ impl Store {
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
-    /// Stores distinct objects, or moves them. `pack_epoch` is the epoch in which their pack was begun, if they have one.
+    /// Stores distinct objects, or moves them. `pack_epoch` is the epoch in which their pack was begun, if they have
+    /// one.
     ///
     /// # Errors
     /// [`StoreError::Unavailable`] if garbage collection may have deleted the pack meanwhile.
@@ -104,7 +105,8 @@ impl Store {
                     count(*) FILTER (WHERE NOT is_checkpoint) OVER newest_first AS place
                 FROM directories.versions WINDOW newest_first AS (PARTITION BY deployment ORDER BY version DESC)) x
             WHERE x.version = v.version AND x.replaced_at < (SELECT health.trusted_now()) - interval '1 hour'
-                AND (v.is_checkpoint OR x.place > 50 OR x.replaced_at < (SELECT health.trusted_now()) - interval '30 days')";
+                AND (v.is_checkpoint OR x.place > 50
+                    OR x.replaced_at < (SELECT health.trusted_now()) - interval '30 days')";
         client.write(expire, &[]).await?;
         let roots = "SELECT tree FROM directories.versions
             UNION SELECT tree FROM directories.heads UNION SELECT mirrored FROM directories.heads";

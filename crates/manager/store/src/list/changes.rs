@@ -73,7 +73,8 @@ impl Store {
     pub async fn changes_begin(&self) -> Result<i64, StoreError> {
         self.changes_follow().await?;
         let sql = "SELECT array_agg(backend_xid::text) AS running FROM pg_stat_activity
-            WHERE datname = current_database() AND backend_xid IS NOT NULL AND ($1::text[] IS NULL OR backend_xid::text = ANY ($1))";
+            WHERE datname = current_database() AND backend_xid IS NOT NULL
+                AND ($1::text[] IS NULL OR backend_xid::text = ANY ($1))";
         let mut running: Option<Vec<String>> = None;
         loop {
             running = self.client().await?.read_one(sql, &[&running]).await?.get("running");
@@ -108,12 +109,16 @@ impl Store {
         // Other tenants can see a global deployment but not its executions.
         let sql = format!(
             "WITH c AS MATERIALIZED (SELECT * FROM changes WHERE position BETWEEN ${from} AND ${to} AND kind = '{name}')
-            SELECT c.position, jsonb_build_object('action', c.action, 'id', c.key, 'tenant_name', coalesce(c.tenant_name, v.tenant_name), 'state', c.state, 'object', v.object)
-            FROM c LEFT JOIN LATERAL (SELECT tenant_name, object FROM {view}{} AND c.action <> 'deleted' LIMIT 1) v ON true
+            SELECT c.position, jsonb_build_object('action', c.action, 'id', c.key,
+                'tenant_name', coalesce(c.tenant_name, v.tenant_name), 'state', c.state, 'object', v.object)
+            FROM c
+            LEFT JOIN LATERAL (SELECT tenant_name, object FROM {view}{} AND c.action <> 'deleted' LIMIT 1) v ON true
             WHERE v.object IS NOT NULL OR c.action = 'deleted' AND EXISTS (SELECT FROM (
                 SELECT c.tenant_name, u.username AS created_by,
-                    CASE WHEN c.kind = 'executions' AND d.visibility = 'global' THEN 'tenant' ELSE coalesce(c.visibility, d.visibility) END AS visibility
-                FROM (SELECT) one LEFT JOIN deployments d ON d.row_id = c.deployment_row_id JOIN users u ON u.id = coalesce(c.created_by, d.created_by)
+                    CASE WHEN c.kind = 'executions' AND d.visibility = 'global' THEN 'tenant'
+                        ELSE coalesce(c.visibility, d.visibility) END AS visibility
+                FROM (SELECT) one LEFT JOIN deployments d ON d.row_id = c.deployment_row_id
+                JOIN users u ON u.id = coalesce(c.created_by, d.created_by)
             ) {}{deployment})",
             object.where_clause(), Resource::DEPLOYMENTS.view()
         );

@@ -20,7 +20,8 @@ impl Store {
             |more: &str| format!("(SELECT count(*) FROM (SELECT FROM api_events{filter}{more} LIMIT {limit}) counted)");
         let sql = format!(
             "SELECT jsonb_build_object('minute', api_time(minute), 'events', {}, 'errors', {}) AS rate
-            FROM (SELECT date_trunc('minute', now()) - ago * interval '1 minute' AS minute FROM generate_series(0, 59) ago) minutes
+            FROM (SELECT date_trunc('minute', now()) - ago * interval '1 minute' AS minute
+                FROM generate_series(0, 59) ago) minutes
             ORDER BY minute",
             count(""),
             count(" AND severity = 'error'")

@@ -20,7 +20,8 @@ impl Store {
         let conditions = conditions(Resource::DEPLOYMENTS, query)?;
         let newest = |condition: &str| {
             format!(
-                "(SELECT e.id FROM executions e WHERE e.deployment_row_id = d.row_id AND NOT e.is_dry_run AND {condition}
+                "(SELECT e.id FROM executions e
+                    WHERE e.deployment_row_id = d.row_id AND NOT e.is_dry_run AND {condition}
                     ORDER BY e.created_at DESC LIMIT 1)"
             )
         };
@@ -32,8 +33,10 @@ impl Store {
         ));
         let sql = format!(
             "SELECT json_build_object('id', d.id, 'tenant_name', d.tenant_name, 'display_name', d.display_name,
-                'blueprint_id', chosen.blueprint_id, 'site_name', d.site_name, 'labels', d.labels, 'created_at', api_time(d.created_at),
-                'instances', (SELECT json_build_object('total', count(*), 'started', count(*) FILTER (WHERE state = 'started'),
+                'blueprint_id', chosen.blueprint_id, 'site_name', d.site_name, 'labels', d.labels,
+                'created_at', api_time(d.created_at),
+                'instances', (SELECT json_build_object('total', count(*),
+                        'started', count(*) FILTER (WHERE state = 'started'),
                         'absent', count(*) FILTER (WHERE state IN ('uninitialized', 'deleted')),
                         'stopped', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} = 'stopped'),
                         'interrupted', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} = 'failed'),
@@ -46,7 +49,8 @@ impl Store {
                         AND target_id IS NOT NULL AND external_target IS NULL),
                 'execution', (SELECT object FROM api_executions WHERE id_uuid = coalesce({running}, {queued}, {ended})),
                 'last_change', (SELECT object FROM api_executions WHERE id_uuid = {last_change}))
-            FROM (SELECT tenant_name, id, blueprint_id FROM api_deployments{}) chosen JOIN deployments d USING (tenant_name, id)",
+            FROM (SELECT tenant_name, id, blueprint_id FROM api_deployments{}) chosen
+            JOIN deployments d USING (tenant_name, id)",
             conditions.where_clause()
         );
         let rows = self

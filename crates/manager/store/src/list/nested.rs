@@ -41,12 +41,14 @@ impl NestedItem {
             Self::ScalingGroups => (
                 "jsonb_each(t.scaling_groups) g",
                 "g.key",
-                "jsonb_build_object('deployment_id', t.id, 'name', g.key, 'members', g.value -> 'members', 'properties', g.value -> 'properties')",
+                "jsonb_build_object('deployment_id', t.id, 'name', g.key, 'members', g.value -> 'members',
+                    'properties', g.value -> 'properties')",
             ),
             Self::Capabilities => (
                 "jsonb_each(t.capabilities) c",
                 "c.key",
-                "jsonb_build_object('deployment_id', t.id, 'capabilities', jsonb_agg(jsonb_build_object(c.key, c.value) ORDER BY c.key))",
+                "jsonb_build_object('deployment_id', t.id,
+                    'capabilities', jsonb_agg(jsonb_build_object(c.key, c.value) ORDER BY c.key))",
             ),
             Self::NodeTypes => (
                 "LATERAL (SELECT d.id FROM deployments d WHERE d.row_id = t.deployment_row_id) d",

@@ -71,7 +71,8 @@ impl Store {
         let (until, keep) = (conditions.bind(until), conditions.bind(i64::from(keep)));
         let sql = format!(
             "DELETE FROM executions WHERE id IN (SELECT e.id FROM executions e
-                WHERE e.id IN (SELECT id::uuid FROM api_executions{}) AND e.status IN ('terminated', 'failed', 'cancelled')
+                WHERE e.id IN (SELECT id::uuid FROM api_executions{})
+                    AND e.status IN ('terminated', 'failed', 'cancelled')
                     AND (${until}::timestamptz IS NULL OR e.created_at <= ${until})
                     AND {IS_UNREFERENCED}
                 ORDER BY e.created_at DESC, e.id OFFSET ${keep})",

@@ -44,10 +44,15 @@ macro_rules! views {
 
         /// Decodes an object of a view into its type, and encodes it again.
         #[cfg(test)]
-        pub(super) fn round_trip(resource: Resource, object: serde_json::Value) -> serde_json::Result<serde_json::Value> {
+        pub(super) fn round_trip(
+            resource: Resource,
+            object: serde_json::Value,
+        ) -> serde_json::Result<serde_json::Value> {
             // Both kinds of filters have one type, and so have a resource and its form with data.
             match resource.name.replace("BlueprintsFilter", "DeploymentsFilter") {
-                $(name if name == Resource::$resource.name => serde_json::to_value(serde_json::from_value::<$model>(object)?),)*
+                $(name if name == Resource::$resource.name => {
+                    serde_json::to_value(serde_json::from_value::<$model>(object)?)
+                })*
                 name => panic!("{name} has no type"),
             }
         }
@@ -91,14 +96,21 @@ macro_rules! resource {
     ($(#[$doc:meta])* $constant:ident, $name:literal, $view:literal, search $search:literal, order $order:literal,
      seen by $guard:expr, [$($column:literal),* $(,)?]) => {
         resource!(
-            $(#[$doc])* $constant, $name, $view, search $search, order $order, seen by $guard, [$($column),*], large None
+            $(#[$doc])* $constant, $name, $view, search $search, order $order, seen by $guard,
+            [$($column),*], large None
         );
     };
     ($(#[$doc:meta])* $constant:ident, $name:literal, $view:literal, search $search:literal, order $order:literal,
      seen by $guard:expr, [$($column:literal),* $(,)?], large $large:expr) => {
         $(#[$doc])*
         pub const $constant: Resource = Resource {
-            name: $name, view: $view, columns: &[$($column),*], search: $search, order: $order, guard: $guard, large: $large,
+            name: $name,
+            view: $view,
+            columns: &[$($column),*],
+            search: $search,
+            order: $order,
+            guard: $guard,
+            large: $large,
         };
     };
 }
@@ -106,13 +118,16 @@ macro_rules! resource {
 impl Resource {
     resource!(
         /// Blueprints.
-        BLUEPRINTS, "Blueprint", "api_blueprints", search "id", order "created_at, id", seen by VisibilitySource::Itself,
-        ["id", "tenant_name", "created_at", "updated_at", "visibility", "state", "created_by", "main_file_name", "description"],
+        BLUEPRINTS, "Blueprint", "api_blueprints", search "id", order "created_at, id",
+        seen by VisibilitySource::Itself,
+        ["id", "tenant_name", "created_at", "updated_at", "visibility", "state", "created_by", "main_file_name",
+         "description"],
         large Some(&[])
     );
     resource!(
         /// Deployments.
-        DEPLOYMENTS, "Deployment", "api_deployments", search "id", order "created_at, id", seen by VisibilitySource::Itself,
+        DEPLOYMENTS, "Deployment", "api_deployments", search "id", order "created_at, id",
+        seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "display_name", "site_name", "blueprint_id",
          "created_by", "latest_execution_status", "environment_type"],
         large Some(&[])
@@ -128,27 +143,33 @@ impl Resource {
         /// Node instances.
         NODE_INSTANCES, "NodeInstance", "api_node_instances", search "id", order "deployment_row_id, node_id, index",
         seen by VisibilitySource::Itself,
-        ["id", "tenant_name", "deployment_id", "node_id", "host_id", "state", "index", "version", "visibility", "created_by"],
+        ["id", "tenant_name", "deployment_id", "node_id", "host_id", "state", "index", "version", "visibility",
+         "created_by"],
         large Some(&[])
     );
     resource!(
         /// Agents, without their credentials.
-        AGENTS, "Agent", "api_agents", search "name", order "created_at, tenant_name, name", seen by VisibilitySource::Itself,
-        ["name", "id", "tenant_name", "created_at", "visibility", "created_by", "state", "install_method", "ip", "system", "version",
+        AGENTS, "Agent", "api_agents", search "name", order "created_at, tenant_name, name",
+        seen by VisibilitySource::Itself,
+        ["name", "id", "tenant_name", "created_at", "visibility", "created_by", "state", "install_method", "ip",
+         "system", "version",
             "last_seen", "node_instance_id", "node_id", "deployment_id"]
     );
     resource!(
         /// Log bundles, which contain the logs of all nodes.
-        LOG_BUNDLES, "LogBundle", "api_log_bundles", search "id", order "created_at, id", seen by VisibilitySource::None,
+        LOG_BUNDLES, "LogBundle", "api_log_bundles", search "id", order "created_at, id",
+        seen by VisibilitySource::None,
         ["id", "created_at", "created_by", "status"]
     );
     resource!(
         /// Database failovers and switchovers.
-        SWITCHES, "Switch", "api_switches", search "node", order "at", seen by VisibilitySource::None, ["at", "node", "former", "is_planned", "pause_ms", "epoch"]
+        SWITCHES, "Switch", "api_switches", search "node", order "at",
+        seen by VisibilitySource::None, ["at", "node", "former", "is_planned", "pause_ms", "epoch"]
     );
     resource!(
         /// Executions.
-        EXECUTIONS, "Execution", "api_executions", search "id", order "created_at, id", seen by VisibilitySource::Execution("id"),
+        EXECUTIONS, "Execution", "api_executions", search "id", order "created_at, id",
+        seen by VisibilitySource::Execution("id"),
         ["id", "tenant_name", "workflow_id", "status", "status_display", "created_at", "started_at", "ended_at",
          "scheduled_for", "is_system_workflow", "visibility", "deployment_id", "blueprint_id", "created_by", "error",
          "is_dry_run", "execution_group_id", "is_retrying"],
@@ -158,22 +179,24 @@ impl Resource {
         /// Groups of executions.
         EXECUTION_GROUPS, "ExecutionGroup", "api_execution_groups", search "id", order "created_at, id",
         seen by VisibilitySource::Itself,
-        ["id", "tenant_name", "created_at", "visibility", "created_by", "workflow_id", "deployment_group_id", "concurrency"]
+        ["id", "tenant_name", "created_at", "visibility", "created_by", "workflow_id", "deployment_group_id",
+         "concurrency"]
     );
     resource!(
         /// Schedules of deployments.
         SCHEDULES, "ExecutionSchedule", "api_execution_schedules", search "id", order "created_at, deployment_id, id",
         seen by VisibilitySource::Deployment("deployment_id"),
-        ["id", "tenant_name", "created_at", "visibility", "created_by", "deployment_id", "workflow_id", "since", "until",
-         "next_occurrence", "slip", "stop_on_fail", "enabled", "latest_execution_status", "recurrence"]
+        ["id", "tenant_name", "created_at", "visibility", "created_by", "deployment_id", "workflow_id", "since",
+         "until", "next_occurrence", "slip", "stop_on_fail", "enabled", "latest_execution_status", "recurrence"]
     );
     resource!(
         /// Events and logs.
         EVENTS, "Event", "api_events", search "message", order "reported_timestamp, _storage_id",
         seen by VisibilitySource::Execution("execution_id"),
-        ["_storage_id", "timestamp", "reported_timestamp", "type", "event_type", "logger", "level", "message", "operation",
-         "node_instance_id", "node_id", "node_name", "source_id", "target_id", "manager_name", "agent_name", "execution_id",
-         "execution_group_id", "deployment_id", "blueprint_id", "workflow_id", "severity"],
+        ["_storage_id", "timestamp", "reported_timestamp", "type", "event_type", "logger", "level", "message",
+         "operation", "node_instance_id", "node_id", "node_name", "source_id", "target_id", "manager_name",
+         "agent_name", "execution_id", "execution_group_id", "deployment_id", "blueprint_id", "workflow_id",
+         "severity"],
         large Some(&["execution_id", "execution_group_id"])
     );
     resource!(
@@ -205,8 +228,8 @@ impl Resource {
     );
     resource!(
         /// Dependencies between deployments.
-        DEPENDENCIES, "InterDeploymentDependencies", "api_inter_deployment_dependencies", search "id", order "created_at, id",
-        seen by VisibilitySource::Deployment("source_deployment_id"),
+        DEPENDENCIES, "InterDeploymentDependencies", "api_inter_deployment_dependencies", search "id",
+        order "created_at, id", seen by VisibilitySource::Deployment("source_deployment_id"),
         ["id", "tenant_name", "created_at", "visibility", "created_by", "dependency_creator", "source_deployment_id",
          "target_deployment_id"]
     );
@@ -218,7 +241,8 @@ impl Resource {
     );
     resource!(
         /// Plugins.
-        PLUGINS, "Plugin", "api_plugins", search "package_name", order "uploaded_at, id", seen by VisibilitySource::Itself,
+        PLUGINS, "Plugin", "api_plugins", search "package_name", order "uploaded_at, id",
+        seen by VisibilitySource::Itself,
         ["id", "tenant_name", "visibility", "created_by", "uploaded_at", "title", "package_name", "package_version",
          "archive_name", "package_source", "supported_platform", "distribution", "distribution_version",
          "distribution_release"]
@@ -253,7 +277,8 @@ impl Resource {
     );
     resource!(
         /// Groups of users.
-        USER_GROUPS, "Group", "api_user_groups", search "name", order "created_at, name", seen by VisibilitySource::None,
+        USER_GROUPS, "Group", "api_user_groups", search "name", order "created_at, name",
+        seen by VisibilitySource::None,
         ["name", "role", "created_at"]
     );
     resource!(
@@ -264,7 +289,8 @@ impl Resource {
     );
     resource!(
         /// The audit log.
-        AUDIT_LOG, "AuditLog", "api_audit_log", search "ref_table", order "created_at, id", seen by VisibilitySource::None,
+        AUDIT_LOG, "AuditLog", "api_audit_log", search "ref_table", order "created_at, id",
+        seen by VisibilitySource::None,
         ["id", "created_at", "creator_name", "execution_id", "operation", "ref_table"]
     );
     resource!(
@@ -275,18 +301,21 @@ impl Resource {
 
     resource!(
         /// Secrets, without their values.
-        SECRETS, "Secret", "api_secrets", search "key", order "created_at, tenant_name, key", seen by VisibilitySource::Itself,
-        ["key", "tenant_name", "created_at", "updated_at", "visibility", "created_by", "is_hidden_value", "provider_name"]
+        SECRETS, "Secret", "api_secrets", search "key", order "created_at, tenant_name, key",
+        seen by VisibilitySource::Itself,
+        ["key", "tenant_name", "created_at", "updated_at", "visibility", "created_by", "is_hidden_value",
+         "provider_name"]
     );
     resource!(
         /// Secrets providers, without their confidential fields.
-        SECRETS_PROVIDERS, "SecretsProvider", "api_secrets_providers", search "name", order "created_at, tenant_name, name",
-        seen by VisibilitySource::Itself,
+        SECRETS_PROVIDERS, "SecretsProvider", "api_secrets_providers", search "name",
+        order "created_at, tenant_name, name", seen by VisibilitySource::Itself,
         ["name", "tenant_name", "created_at", "updated_at", "visibility", "created_by", "type"]
     );
     resource!(
         /// Sites, the locations of deployments.
-        SITES, "Site", "api_sites", search "name", order "created_at, tenant_name, name", seen by VisibilitySource::Itself,
+        SITES, "Site", "api_sites", search "name", order "created_at, tenant_name, name",
+        seen by VisibilitySource::Itself,
         ["name", "tenant_name", "created_at", "visibility", "created_by", "latitude", "longitude"]
     );
     resource!(
@@ -302,14 +331,14 @@ impl Resource {
     );
     resource!(
         /// Filters of blueprints.
-        BLUEPRINTS_FILTERS, "BlueprintsFilter", "api_blueprints_filters", search "id", order "created_at, tenant_name, id",
-        seen by VisibilitySource::Itself,
+        BLUEPRINTS_FILTERS, "BlueprintsFilter", "api_blueprints_filters", search "id",
+        order "created_at, tenant_name, id", seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "created_by"]
     );
     resource!(
         /// Filters of deployments.
-        DEPLOYMENTS_FILTERS, "DeploymentsFilter", "api_deployments_filters", search "id", order "created_at, tenant_name, id",
-        seen by VisibilitySource::Itself,
+        DEPLOYMENTS_FILTERS, "DeploymentsFilter", "api_deployments_filters", search "id",
+        order "created_at, tenant_name, id", seen by VisibilitySource::Itself,
         ["id", "tenant_name", "created_at", "updated_at", "visibility", "created_by"]
     );
 
@@ -382,11 +411,13 @@ impl Resource {
         match field {
             "installation_status" if self == Self::DEPLOYMENTS => Ok(
                 "(SELECT CASE WHEN bool_and(i.state = 'started') THEN 'active' ELSE 'inactive' END
-                    FROM deployments t JOIN node_instances i ON i.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)",
+                    FROM deployments t JOIN node_instances i ON i.deployment_row_id = t.row_id
+                    WHERE t.ctid = api_deployments.place)",
             ),
             "deployment_status" if self == Self::DEPLOYMENTS => Ok("(object ->> 'deployment_status')"),
             "schedules" if self == Self::DEPLOYMENTS => Ok("(SELECT min(s.id) FROM deployments t
-                    JOIN execution_schedules s ON s.deployment_row_id = t.row_id WHERE t.ctid = api_deployments.place)"),
+                    JOIN execution_schedules s ON s.deployment_row_id = t.row_id
+                    WHERE t.ctid = api_deployments.place)"),
             _ => self.column(field),
         }
     }

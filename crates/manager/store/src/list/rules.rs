@@ -113,7 +113,8 @@ impl Conditions {
         self.field_rule("o.name", operator, values);
         let condition = self.clauses.pop().unwrap_or_default();
         self.clauses.push(format!(
-            "{negation}EXISTS (SELECT FROM nodes t, jsonb_object_keys(unfold_operations(t.operations)) o (name) WHERE t.ctid = api_nodes.place AND {condition})"
+            "{negation}EXISTS (SELECT FROM nodes t, jsonb_object_keys(unfold_operations(t.operations)) o (name)
+                WHERE t.ctid = api_nodes.place AND {condition})"
         ));
     }
 
@@ -148,7 +149,8 @@ impl Conditions {
             LabelOperator::IsNotNull => format!("t.labels @> ${}", self.bind(json!([{"key": key}]))),
             LabelOperator::IsNull => format!("NOT t.labels @> ${}", self.bind(json!([{"key": key}]))),
             LabelOperator::NotAnyOf => format!(
-                "EXISTS (SELECT FROM jsonb_array_elements(t.labels) l WHERE l ->> 'key' = ${} AND l ->> 'value' <> ALL(${}))",
+                "EXISTS (SELECT FROM jsonb_array_elements(t.labels) l
+                    WHERE l ->> 'key' = ${} AND l ->> 'value' <> ALL(${}))",
                 self.bind(key.to_owned()),
                 self.bind(values.to_vec())
             ),

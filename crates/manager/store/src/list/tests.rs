@@ -162,7 +162,8 @@ async fn check_list_costs(rows: u32) {
         (
             Resource::EVENTS,
             &format!(
-                "execution_id={execution} deployment_id=dep77 node_instance_id=rare level=error severity=error sort=reported_timestamp"
+                "execution_id={execution} deployment_id=dep77 node_instance_id=rare level=error severity=error \
+                 sort=reported_timestamp"
             ),
         ),
         (Resource::TASKS_GRAPHS, &format!("id={graph} execution_id={execution}")),
@@ -426,7 +427,8 @@ async fn last_page_of_large_execution_does_not_scan_later_events(store: &Store, 
     let lines = |execution: &str| {
         format!(
             "INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, message)
-            SELECT gen_random_uuid(), {execution}, 'default_tenant', 'cloudify_log', clock_timestamp(), 'more' FROM generate_series(1, 50000)"
+            SELECT gen_random_uuid(), {execution}, 'default_tenant', 'cloudify_log', clock_timestamp(), 'more'
+            FROM generate_series(1, 50000)"
         )
     };
     let (large, later) = (lines(&format!("'{execution}'")), lines("md5('e1.1')::uuid"));

@@ -203,7 +203,12 @@ async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps)
                 let (read, total) = (preparation.as_secs_f64(), started_at.elapsed().as_secs_f64());
                 let count: usize = samples.iter().flatten().map(|series| series.samples.len()).sum();
                 json!({
-                    "timings": {"queryPreparationTime": read, "innerEvalTime": total - read, "evalTotalTime": total, "execTotalTime": total},
+                    "timings": {
+                        "queryPreparationTime": read,
+                        "innerEvalTime": total - read,
+                        "evalTotalTime": total,
+                        "execTotalTime": total,
+                    },
                     "samples": {"totalQueryableSamples": count},
                 })
             });

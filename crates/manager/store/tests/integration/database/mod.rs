@@ -412,8 +412,9 @@ async fn deployment_update_finishes_or_rolls_back() {
         },
         difference: json!({"added": ["c_abc123"]}),
         sections: json!({
-            "description": null, "inputs": {"i": 1}, "outputs": {"o": {"value": 1}}, "capabilities": {}, "workflows": {},
-            "groups": {}, "scaling_groups": {}, "resource_tags": {"t": 1}, "runtime_only_evaluation": false,
+            "description": null, "inputs": {"i": 1}, "outputs": {"o": {"value": 1}}, "capabilities": {},
+            "workflows": {}, "groups": {}, "scaling_groups": {}, "resource_tags": {"t": 1},
+            "runtime_only_evaluation": false,
         }),
         nodes: vec![node("a", link("c")), node("c", json!([]))],
         added: vec![NewInstance {
@@ -493,9 +494,8 @@ async fn deployment_update_finishes_or_rolls_back() {
     let rejected = store
         .execution_create(&new_execution(ExecutionId(Uuid::now_v7())))
         .await;
-    assert!(
-        matches!(rejected, Err(StoreError::Conflict(reason)) if reason.contains("update first of deployment dep was interrupted"))
-    );
+    let expected_reason = "update first of deployment dep was interrupted";
+    assert!(matches!(rejected, Err(StoreError::Conflict(reason)) if reason.contains(expected_reason)));
     assert!(
         store
             .execution_resume(&proofs::object_with_id(TENANT, claim.id), claim.id, "hash", false)

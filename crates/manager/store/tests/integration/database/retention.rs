@@ -60,8 +60,8 @@ async fn every_table_has_a_bound() {
     );
 }
 
-/// Inserts executions of the deployment, given as rows of a name, a workflow, a status, their operations and their age in
-/// days. Each has a task graph with one operation, and one event.
+/// Inserts executions of the deployment, given as rows of a name, a workflow, a status, their operations and their age
+/// in days. Each has a task graph with one operation, and one event.
 async fn insert_executions(client: &Client, rows: &str) {
     let sql = format!(
         "WITH new AS (
@@ -150,7 +150,8 @@ async fn a_backlog_is_deleted_in_batches_and_the_totals_follow() {
         FROM generate_series(1, 1200) n";
     insert_executions(&client, rows).await;
     let chatty = "INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp)
-        SELECT gen_random_uuid(), md5('e9')::uuid, 'default_tenant', 'cloudify_log', now() FROM generate_series(1, 25000)";
+        SELECT gen_random_uuid(), md5('e9')::uuid, 'default_tenant', 'cloudify_log', now()
+        FROM generate_series(1, 25000)";
     client.batch_execute(chatty).await.unwrap();
     let total = async |deployment: &str| {
         let mut query = tenant_query().with("deployment_id", deployment);
@@ -190,7 +191,8 @@ async fn other_history_expires_by_its_age() {
         INSERT INTO deployment_modifications (id, deployment_row_id, status, created_at, modified_nodes, node_instances)
             SELECT a.id, d.row_id, 'finished', at, '{}', '{}' FROM ages a, deployments d;
         INSERT INTO deployment_updates (id, deployment_row_id, state, created_at, old_blueprint_id, new_blueprint_id,
-                old_inputs, new_inputs, runtime_only_evaluation, plan, steps, node_instances, labels_to_create, dependents)
+                old_inputs, new_inputs, runtime_only_evaluation, plan, steps, node_instances, labels_to_create,
+                dependents)
             SELECT age, row_id, 'successful', at, 'deleted', 'bp', '{}', '{}', false, '{}', '[]', '{}', '[]', '[]'
             FROM ages, deployments";
     client.batch_execute(rows).await.unwrap();
