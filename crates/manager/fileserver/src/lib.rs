@@ -24,11 +24,10 @@ use conclave_auth::Authenticator;
 use conclave_auth::Permission;
 use conclave_auth::{TenantPermit, TenantPool};
 use conclave_filesync::{FileSync, UploadLimits};
-use conclave_store::Store;
+use conclave_store::{RetryPolicy, Store};
 use conclave_workdirs::Workdirs;
 use http::HeaderMap;
 use serde::Deserialize;
-use tokio::time::Instant;
 
 use crate::error::FileServerError;
 use crate::resource_path::{ReadAccess, ResourceKind, ResourcePath};
@@ -108,8 +107,6 @@ async fn archive_slot(tenant: &str) -> Result<TenantPermit, FileServerError> {
     acquired.map_err(FileServerError::system("wait for an archive slot"))
 }
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-
 impl FileServer {
     /// Authorizes a read.
     async fn authorize_read(
@@ -128,7 +125,7 @@ impl FileServer {
         }
         // Retry while the database is unavailable. Cloudify's library does not retry, so a failover would otherwise
         // fail an operation that is downloading its script.
-        let deadline = Instant::now() + self.store.timeout();
+        let mut retry = RetryPolicy::with_timeout(self.store.timeout());
         loop {
             let attempt = async {
                 let principal = self.authenticator.authenticate(headers, client).await?;
@@ -136,9 +133,7 @@ impl FileServer {
                 Ok::<_, FileServerError>((principal, filter))
             };
             match attempt.await {
-                Err(error) if error.is_database_unavailable() && Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_INTERVAL).await
-                }
+                Err(error) if error.is_database_unavailable() && !retry.is_expired() => retry.wait().await,
                 result => {
                     let (principal, filter) = result?;
                     let first_tenant = principal.tenants().into_iter().next();

@@ -1,13 +1,14 @@
 //! Retries read requests that lose their database connection. Clients would otherwise repeat the same request or give
 //! up.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
+use conclave_store::RetryPolicy;
 
 /// Marks a response whose only error is that the database became unavailable.
 #[derive(Debug, Clone, Copy)]
@@ -16,25 +17,24 @@ pub(crate) struct DatabaseUnavailable;
 /// Retry timeout, long enough for a failover. A request that had to wait for a connection has already exceeded it and
 /// is not retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn retry_reads(request: Request, next: Next) -> Response {
     if !matches!(*request.method(), Method::GET | Method::HEAD) || !request.body().is_end_stream() {
         return next.run(request).await;
     }
     let (parts, _empty) = request.into_parts();
-    let start = Instant::now();
+    let mut retry = RetryPolicy::with_timeout(RETRY_TIMEOUT);
     loop {
         let request = Request::from_parts(parts.clone(), Body::empty());
         let response = next.clone().run(request).await;
-        if response.extensions().get::<DatabaseUnavailable>().is_none() || start.elapsed() > RETRY_TIMEOUT {
+        if response.extensions().get::<DatabaseUnavailable>().is_none() || retry.is_expired() {
             return response;
         }
         tracing::debug!(
             path = parts.uri.path(),
             "the database connection was lost during a read; retrying"
         );
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        retry.wait().await;
     }
 }
 

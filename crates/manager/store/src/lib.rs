@@ -138,7 +138,7 @@ pub use recovered::RecoveredStore;
 pub use remote_tasks::{RemoteTask, TaskOffer};
 pub use restore::TableRows;
 pub use retention::{ExpiringRows, ExpiryCursor};
-pub use retry::{Transient, retry_on_unavailable};
+pub use retry::{RetryPolicy, Transient, retry_on_unavailable};
 pub use schedules::{Occurrence, ScheduleSpec, StoredSchedule};
 pub use schema::SchemaRelease;
 pub use secrets::{NewSecret, SecretChange, SecretRow};

@@ -1,16 +1,12 @@
 //! Node instances.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
 use conclave_types::InstallToken;
 use serde_json::Value;
-use tokio::time::Instant;
 
-use crate::{ObjectAuthority, Store, StoreError};
-
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+use crate::{ObjectAuthority, RetryPolicy, Store, StoreError};
 
 /// Changes to a node instance. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default)]
@@ -78,17 +74,18 @@ impl Store {
         patch: &InstancePatch,
         earlier_calls: i32,
     ) -> Result<i32, StoreError> {
-        let (deadline, mut unknown_outcomes) = (Instant::now() + self.timeout(), earlier_calls);
+        let mut retry = RetryPolicy::with_timeout(self.timeout());
+        let mut unknown_outcomes = earlier_calls;
         loop {
             match self.node_instance_write(by, id, patch, unknown_outcomes).await {
                 Err(StoreError::UnknownOutcome) => unknown_outcomes += 1,
                 Err(StoreError::Unavailable(_)) if unknown_outcomes > 0 => {}
                 other => return other,
             }
-            if Instant::now() >= deadline {
+            if retry.is_expired() {
                 return Err(StoreError::UnknownOutcome);
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            retry.wait().await;
         }
     }
 

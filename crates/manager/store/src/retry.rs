@@ -3,11 +3,53 @@
 use std::time::Duration;
 
 use conclave_runtime::Backoff;
+use tokio::time::Instant;
 
 use crate::{StoreError, request_transaction};
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+const FIRST_REQUEST_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// This delay adds to the pause that a client sees during a failover, so it must stay short.
+const MAX_REQUEST_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The delays between the attempts of one database request, and the deadline for retrying it. The caller decides which
+/// failures to retry.
+#[derive(Debug)]
+pub struct RetryPolicy {
+    backoff: Backoff,
+    deadline: Option<Instant>,
+}
+
+impl RetryPolicy {
+    /// Creates the policy for a request that a client is waiting for. The timeout starts now, so create the policy
+    /// before the first attempt.
+    pub fn with_timeout(timeout: Duration) -> Self {
+        Self {
+            backoff: Backoff::new(FIRST_REQUEST_RETRY_DELAY, MAX_REQUEST_RETRY_DELAY),
+            deadline: Some(Instant::now() + timeout),
+        }
+    }
+
+    fn without_timeout() -> Self {
+        Self {
+            backoff: Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY),
+            deadline: None,
+        }
+    }
+
+    /// Returns whether the deadline has passed, in which case the caller must stop retrying.
+    pub fn is_expired(&self) -> bool {
+        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+    }
+
+    /// Waits until the next attempt is due.
+    pub async fn wait(&mut self) {
+        let delay = self.backoff.next_delay();
+        tokio::time::sleep(delay).await;
+    }
+}
 
 /// An error that a database outage can cause.
 pub trait Transient {
@@ -34,13 +76,13 @@ where
     E: Transient,
     F: Future<Output = Result<T, E>>,
 {
-    let mut backoff = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
+    let mut retry = RetryPolicy::without_timeout();
     loop {
         match request().await {
             Err(error) if error.is_transient() && !request_transaction::is_active() => {}
             result => return result,
         }
-        tokio::time::sleep(backoff.next_delay()).await;
+        retry.wait().await;
     }
 }
 
@@ -65,5 +107,21 @@ mod tests {
             Err(StoreError::Conflict(_))
         ));
         assert_eq!(retry_on_unavailable(request).await.unwrap(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn policy_with_timeout_waits_at_most_50_ms_and_expires() {
+        let timeout = Duration::from_secs(1);
+        // Tokio's timer rounds up to the next millisecond.
+        let max_delay = Duration::from_millis(51);
+        let start = Instant::now();
+        let mut retry = RetryPolicy::with_timeout(timeout);
+        while start.elapsed() < timeout {
+            assert!(!retry.is_expired());
+            let before = Instant::now();
+            retry.wait().await;
+            assert!(before.elapsed() <= max_delay);
+        }
+        assert!(retry.is_expired());
     }
 }
