@@ -10,6 +10,7 @@ mod authority;
 mod changes;
 mod database;
 mod filters;
+mod fixtures;
 mod pause;
 mod request_transactions;
 mod snapshots;

@@ -2,8 +2,8 @@
 
 use conclave_model::SnapshotId;
 use conclave_store::{
-    ListQuery, NewBlueprint, NewDeployment, NewExecution, NewSnapshot, NewSnapshotJob, Resource, SnapshotJob,
-    SnapshotTask, Store, StoreError, TableRows, TenantScope, TenantUser, Visibility,
+    ListQuery, NewBlueprint, NewExecution, NewSnapshot, NewSnapshotJob, Resource, SnapshotJob, SnapshotTask, Store,
+    StoreError, TableRows, TenantScope, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
 use conclave_testkit::proofs;
@@ -11,6 +11,8 @@ use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use uuid::Uuid;
+
+use crate::fixtures::new_deployment;
 
 const TENANT: &str = "default_tenant";
 
@@ -36,31 +38,7 @@ async fn blueprint(store: &Store, id: &str) {
 }
 
 async fn deployment(store: &Store) {
-    let new = NewDeployment {
-        tenant: proofs::tenant(TENANT),
-        id: "dep".into(),
-        display_name: "dep".into(),
-        blueprint: "first".into(),
-        visibility: Visibility::TENANT,
-        creator: 0,
-        description: None,
-        inputs: json!({}),
-        outputs: json!({}),
-        capabilities: json!({}),
-        workflows: json!({}),
-        groups: json!({}),
-        scaling_groups: json!({}),
-        site: None,
-        labels: Vec::new(),
-        resource_tags: json!({}),
-        runtime_only_evaluation: false,
-        create_execution: ExecutionId(Uuid::now_v7()),
-        nodes: Vec::new(),
-        instances: Vec::new(),
-        dependencies: Vec::new(),
-        schedules: Vec::new(),
-        default_groups: Vec::new(),
-    };
+    let new = new_deployment(TENANT, "dep", "first");
     store.deployment_create(&new).await.unwrap();
 }
 

@@ -13,6 +13,8 @@ use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::fixtures::new_deployment;
+
 const NORTH: &str = "north";
 const SOUTH: &str = "south";
 
@@ -108,29 +110,12 @@ fn deployment(tenant: &str, id: &str, visibility: Visibility, creator: i32) -> N
         scaling_groups: json!([]),
     };
     NewDeployment {
-        tenant: proofs::tenant(tenant),
-        id: id.into(),
-        display_name: id.into(),
-        blueprint: id.into(),
         visibility,
         creator,
-        description: None,
-        inputs: json!({}),
-        outputs: json!({}),
-        capabilities: json!({}),
-        workflows: json!({}),
-        groups: json!({}),
-        scaling_groups: json!({}),
-        site: None,
         labels: serde_json::from_value(json!([{"key": "for", "value": visibility.as_str()}])).unwrap(),
-        resource_tags: json!({}),
-        runtime_only_evaluation: false,
-        create_execution: ExecutionId(Uuid::now_v7()),
         nodes: vec![node],
         instances: vec![instance],
-        dependencies: Vec::new(),
-        schedules: Vec::new(),
-        default_groups: Vec::new(),
+        ..new_deployment(tenant, id, id)
     }
 }
 

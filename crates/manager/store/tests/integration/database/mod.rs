@@ -23,6 +23,8 @@ use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, Graph
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::fixtures::new_deployment;
+
 const TENANT: &str = "default_tenant";
 
 fn admin_in(tenant: &str) -> TenantUser {
@@ -92,29 +94,9 @@ async fn create_deployment_in(store: &Store, tenant: &str, suffix: &str) {
         scaling_groups: json!([]),
     };
     let deployment = NewDeployment {
-        tenant: proofs::tenant(tenant),
-        id: "dep".into(),
-        display_name: "dep".into(),
-        blueprint: "bp".into(),
-        visibility: Visibility::TENANT,
-        creator: 0,
-        description: None,
-        inputs: json!({}),
-        outputs: json!({}),
-        capabilities: json!({}),
-        workflows: json!({}),
-        groups: json!({}),
-        scaling_groups: json!({}),
-        site: None,
-        labels: Vec::new(),
-        resource_tags: json!({}),
-        runtime_only_evaluation: false,
-        create_execution: ExecutionId(Uuid::now_v7()),
         nodes: vec![node("a"), node("b")],
         instances: vec![instance("a"), instance("b")],
-        dependencies: Vec::new(),
-        schedules: Vec::new(),
-        default_groups: Vec::new(),
+        ..new_deployment(tenant, "dep", "bp")
     };
     store.deployment_create(&deployment).await.unwrap();
 }

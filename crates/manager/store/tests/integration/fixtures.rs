@@ -1,0 +1,37 @@
+//! Test data that several test modules share.
+
+use conclave_store::{NewDeployment, Visibility};
+use conclave_testkit::proofs;
+use conclave_types::ExecutionId;
+use serde_json::json;
+use uuid::Uuid;
+
+/// Returns an empty deployment that the first administrator creates, with tenant visibility. Use struct update syntax
+/// to set other fields.
+pub(crate) fn new_deployment(tenant: &str, id: &str, blueprint: &str) -> NewDeployment {
+    NewDeployment {
+        tenant: proofs::tenant(tenant),
+        id: id.into(),
+        display_name: id.into(),
+        blueprint: blueprint.into(),
+        visibility: Visibility::TENANT,
+        creator: 0,
+        description: None,
+        inputs: json!({}),
+        outputs: json!({}),
+        capabilities: json!({}),
+        workflows: json!({}),
+        groups: json!({}),
+        scaling_groups: json!({}),
+        site: None,
+        labels: Vec::new(),
+        resource_tags: json!({}),
+        runtime_only_evaluation: false,
+        create_execution: ExecutionId(Uuid::now_v7()),
+        nodes: Vec::new(),
+        instances: Vec::new(),
+        dependencies: Vec::new(),
+        schedules: Vec::new(),
+        default_groups: Vec::new(),
+    }
+}
