@@ -1,7 +1,8 @@
 //! Node identity and encryption: the cluster's certificate authority (CA), node certificates, and the TLS
 //! configurations for nodes and clients.
 //!
-//! This is the only crate that uses rustls directly. It does not interpret the data sent over the connections.
+//! This is the only crate that uses rustls directly. It also has the HTTP client, which [`download()`] uses for
+//! user-supplied URLs. It does not interpret the data sent over the connections.
 //!
 //! A node's certificate contains its identity as a DNS name, `node-<id>.<cluster id>.conclave.internal`. Clients verify
 //! that exact name, so the handshake fails if an address now belongs to another node.
@@ -14,6 +15,7 @@ mod certificate_authority;
 mod client;
 mod connection_limit;
 mod credentials;
+mod download;
 mod drain_body;
 mod egress_filter;
 mod error;
@@ -40,6 +42,7 @@ pub use ca_bundle::CaBundle;
 pub use certificate_authority::{CertificateAuthority, HostName};
 pub use client::{ExternalConnector, PeerConnector, PeerStream, join_channel};
 pub use credentials::{Credentials, Validity};
+pub use download::{DownloadError, DownloadLimits, download, resolve_url};
 pub use egress_filter::EgressFilter;
 pub use error::NetError;
 pub use https_client::{BufferedResponse, HttpsClient};

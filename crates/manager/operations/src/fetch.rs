@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use conclave_net::{DownloadError, DownloadLimits, download};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 
-use crate::download::{DownloadError, DownloadLimits, download};
 use crate::files;
 use crate::outcome::OperationError;
 use crate::sandbox::{Program, Sandbox};

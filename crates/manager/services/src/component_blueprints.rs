@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_model::{BlueprintId, ErrorCode, TenantName};
-use conclave_operations::{DownloadLimits, download};
+use conclave_net::{DownloadLimits, download};
 use conclave_runtime::{TempWorkDir, compute};
 use futures::TryStreamExt;
 use serde::Deserialize;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use conclave_blueprint::{
     DirectoryResolver, Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin, Value as PlanValue,
 };
-use conclave_operations::resolve_url;
+use conclave_net::resolve_url;
 use conclave_store::{PluginRow, StoredBlueprint};
 use conclave_types::Package;
 use serde::{Deserialize, Serialize};

@@ -6,11 +6,12 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use conclave_net::{EgressFilter, HttpsClient};
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
+
+use crate::{EgressFilter, HttpsClient};
 
 /// Timeout for receiving the response headers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
