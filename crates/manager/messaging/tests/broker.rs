@@ -13,7 +13,7 @@ use conclave_messaging::{
 };
 use conclave_net::MemberKeys;
 use conclave_runtime::Tasks;
-use conclave_testkit::{TestBroker, free_port};
+use conclave_testkit::{TestBroker, free_port, wait_until};
 use tokio::sync::{mpsc, watch};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -188,7 +188,7 @@ async fn member_key_rotation_changes_the_password_without_a_restart() {
     let removed = publisher(vec![broker.address()], removed, &tasks).await;
     rotate_keys(&broker, 9);
     let member = publisher(vec![broker.address()], broker.access(), &tasks).await;
-    wait_until(|| !removed.is_connected()).await;
+    wait_until("the disconnection of the removed member", || !removed.is_connected());
     // The change also closes a connection that was opened with the new password just before it ended.
     tokio::time::timeout(TIMEOUT, member.connected()).await.unwrap();
     broker.wait_running().await;
@@ -214,24 +214,21 @@ async fn clients_that_disconnect_during_a_password_change_cause_no_restart() {
             leaving.push(publisher(vec![broker.address()], old_access.clone(), &leaving_tasks).await);
         }
         rotate_keys(&broker, secret);
-        wait_until(|| !leaving.iter().all(Publisher::is_connected)).await;
+        // `wait_until` polls too slowly here: the clients must leave while the broker is still closing connections.
+        let first_disconnection = async {
+            while leaving.iter().all(Publisher::is_connected) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, first_disconnection).await.unwrap();
         leaving_tasks.stop(TIMEOUT).await;
-        wait_until(|| !staying.is_connected()).await;
+        wait_until("the disconnection of the remaining client", || !staying.is_connected());
         publisher(vec![broker.address()], broker.access(), &tasks).await;
         broker.wait_running().await;
         assert_eq!(broker.pid(), pid, "rotation {secret} restarted the broker");
     }
     tasks.stop(TIMEOUT).await;
     broker.stop().await;
-}
-
-async fn wait_until(condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, waiting).await.unwrap();
 }
 
 /// Asserts that every listening socket of the process, according to the kernel's tables, is bound to 127.0.0.1.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_operations::{
@@ -15,7 +15,7 @@ use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use conclave_testkit::{Capability, require};
 use serde_json::{Map, Value, json};
 
-use crate::support::{create_test_root, data, execution_environment_options, home, shared};
+use crate::support::{create_test_root, data, execution_environment_options, home, shared, wait_until};
 
 /// Plugin functions, one for each way in which an operation can finish.
 const PLUGIN: &str = r#"
@@ -415,14 +415,6 @@ fn is_alive(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")
         .is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
-}
-
-async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {description}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
