@@ -6,6 +6,7 @@ use conclave_store::{
 };
 use conclave_types::GraphId;
 use conclave_workflow::{Graph, Phase, Program, Step, Task, Topology};
+use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::events::task_event;
@@ -15,12 +16,10 @@ impl Run {
     /// Loads the deployment's current nodes and instances.
     pub(crate) async fn topology(&self) -> Result<Topology, StopReason> {
         let [nodes, instances] = self.retry(|| self.store().topology_get(&self.claim)).await?;
-        let read = |rows: Vec<JsonText>| {
-            let values = rows.into_iter().map(|JsonText(text)| serde_json::from_str(&text));
-            let values: Result<Vec<_>, _> = values.collect();
-            values.map_err(|error| StopReason::Fatal(format!("its deployment cannot be read: {error}")))
+        let decode = move || -> Result<Topology, serde_json::Error> {
+            Ok(Topology::new(decode_rows(nodes)?, decode_rows(instances)?))
         };
-        compute(move || Ok(Topology::new(read(nodes)?, read(instances)?))).await?
+        compute(decode).await?.map_err(unreadable_deployment)
     }
 
     /// Returns the stored graph with its failure reason, if it has failed. Plans and stores a new graph if there is
@@ -99,6 +98,17 @@ impl Run {
             },
         })
     }
+}
+
+fn decode_rows<T: DeserializeOwned>(rows: Vec<JsonText>) -> Result<Vec<T>, serde_json::Error> {
+    rows.into_iter()
+        .map(|JsonText(text)| serde_json::from_str(&text))
+        .collect()
+}
+
+/// Returns the reason to fail an execution whose deployment has a row that cannot be decoded.
+pub(crate) fn unreadable_deployment(error: serde_json::Error) -> StopReason {
+    StopReason::Fatal(format!("its deployment cannot be read: {error}"))
 }
 
 fn store(task: &Task) -> Result<StoredOperation, StoreError> {

@@ -8,6 +8,7 @@ use conclave_blueprint::topology::Instance;
 use conclave_blueprint::{Map, Plan, Value as PlanValue};
 use conclave_model::DeploymentId;
 use conclave_store::{DeploymentRows, NewInstance, NewModification, WritableResource};
+use conclave_workflow::rows::{Node, NodeInstance, ScalingGroups, null_as_default};
 use conclave_workflow::{Effect, Phase, Program, Scaling, Topology};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -15,6 +16,7 @@ use uuid::Uuid;
 use crate::Executor;
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
+use crate::graphs::unreadable_deployment;
 use crate::rows::{RandomSuffix, new_instances};
 use crate::run::{Run, StopReason};
 
@@ -70,13 +72,9 @@ impl Run {
         let stored = self
             .retry(|| store.blueprint_plan_get(&claim.tenant, &claim.blueprint))
             .await?;
-        let topology = Topology::new(
-            rows.nodes.iter().map(|node| json!(node)).collect(),
-            rows.instances.iter().map(|instance| json!(instance)).collect(),
-        );
-        let scaling = program
-            .scaling(&topology, &rows.deployment.scaling_groups)
-            .map_err(fatal)?;
+        let topology = to_topology(&rows).map_err(unreadable_deployment)?;
+        let groups: ScalingGroups = null_as_default(&rows.deployment.scaling_groups).map_err(unreadable_deployment)?;
+        let scaling = program.scaling(&topology, &groups).map_err(fatal)?;
         let planning = plan(rows, stored, to_nodes_param(&scaling), json!({}));
         planning.await.map_err(fatal)
     }
@@ -100,6 +98,37 @@ impl Executor {
         let new = plan(rows, stored, nodes, context).await?;
         Ok(store.modification_create(deployment, &new).await?)
     }
+}
+
+/// Builds the topology from a deployment's rows. It fails if one of their JSON columns is malformed.
+fn to_topology(rows: &DeploymentRows) -> Result<Topology, serde_json::Error> {
+    let mut nodes = Vec::new();
+    for row in &rows.nodes {
+        nodes.push(Node {
+            id: row.id.to_string(),
+            type_hierarchy: row.type_hierarchy.clone(),
+            host_id: row.host_id.as_ref().map(ToString::to_string),
+            properties: row.properties.clone(),
+            operations: null_as_default(&row.operations)?,
+            relationships: null_as_default(&row.relationships)?,
+            number_of_instances: Some(row.number_of_instances.into()),
+            min_number_of_instances: Some(row.min_number_of_instances.into()),
+            max_number_of_instances: Some(row.max_number_of_instances.into()),
+        });
+    }
+    let mut instances = Vec::new();
+    for row in &rows.instances {
+        instances.push(NodeInstance {
+            id: row.id.to_string(),
+            node_id: row.node_id.to_string(),
+            state: Some(row.state.clone()),
+            host_id: row.host_id.as_ref().map(ToString::to_string),
+            relationships: null_as_default(&row.relationships)?,
+            scaling_groups: null_as_default(&row.scaling_groups)?,
+            system_properties: row.system_properties.clone(),
+        });
+    }
+    Ok(Topology::new(nodes, instances))
 }
 
 /// Converts a scaling request to the `nodes` format that API clients use.

@@ -17,6 +17,7 @@ mod graph;
 mod lifecycle;
 mod order;
 pub mod report;
+pub mod rows;
 mod stored;
 mod topology;
 

@@ -8,95 +8,84 @@ use serde_json::Value;
 use crate::builtin::Link;
 use crate::composition::Composition;
 use crate::graph::{OperationTask, Placement, RelationshipSide};
+use crate::rows::{InstanceCounts, Node, NodeInstance, NodeRelationship, Operation, Operations};
 
 const COMPUTE: &str = "cloudify.nodes.Compute";
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 
-/// Nodes and instances in API format. Only the fields read here are required, and operations without an implementation
-/// may be omitted.
+/// A deployment's nodes and instances. It is built from database rows whenever it is needed, and is never stored.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Topology {
-    nodes: Arc<HashMap<String, Value>>,
+    nodes: Arc<HashMap<String, Node>>,
     /// The instances in plan order.
-    instances: Vec<Value>,
+    instances: Vec<NodeInstance>,
+    /// The index of each instance in `instances`, by ID.
     positions: HashMap<String, usize>,
 }
 
-/// An instance's relationship.
-pub(crate) struct InstanceRelationship<'t> {
+/// An instance's relationship, together with its declaration.
+pub(crate) struct ResolvedRelationship<'t> {
     pub(crate) target: &'t str,
     pub(crate) target_node: &'t str,
     /// The node's declaration of this relationship.
-    declared: &'t Value,
+    declared: &'t NodeRelationship,
 }
 
-impl<'t> InstanceRelationship<'t> {
+impl<'t> ResolvedRelationship<'t> {
     /// Returns the target's lifecycle operation that the source waits for, instead of waiting for the target's entire
     /// lifecycle.
     pub(crate) fn awaited_operation(&self) -> Option<&'t str> {
-        self.declared["properties"]["operation"]
+        self.declared.properties["operation"]
             .as_str()
             .filter(|name| !name.is_empty())
     }
 }
 
 impl Topology {
-    pub fn new(nodes: Vec<Value>, instances: Vec<Value>) -> Self {
-        let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
-        let positions = instances.iter().enumerate();
+    pub fn new(nodes: Vec<Node>, instances: Vec<NodeInstance>) -> Self {
+        let nodes = nodes.into_iter().map(|node| (node.id.clone(), node)).collect();
+        Self::with_shared_nodes(Arc::new(nodes), instances)
+    }
+
+    fn with_shared_nodes(nodes: Arc<HashMap<String, Node>>, instances: Vec<NodeInstance>) -> Self {
+        let ids = instances.iter().map(|instance| instance.id.clone());
+        let positions = ids.zip(0..).collect();
         Self {
-            positions: positions.map(|(at, instance)| (text(instance, "id"), at)).collect(),
-            nodes: Arc::new(nodes.into_iter().map(|node| (text(&node, "id"), node)).collect()),
+            nodes,
             instances,
+            positions,
         }
     }
 
     /// Returns a topology with the instances that `keep_instance` accepts, and the relationships between them that
     /// `keep_link` accepts.
     pub(crate) fn filtered(&self, keep_instance: impl Fn(&str) -> bool, keep_link: impl Fn(&Link) -> bool) -> Self {
-        let kept = self
-            .instances
-            .iter()
-            .filter(|instance| instance["id"].as_str().is_some_and(&keep_instance));
-        let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
-        let pruned = kept.cloned().map(|mut instance| {
-            let source = text(&instance, "id");
-            if let Some(relationships) = instance["relationships"].as_array_mut() {
-                relationships.retain(|relationship| {
-                    let link = Link {
-                        source: source.clone(),
-                        target: text(relationship, "target_id"),
-                        type_name: text(relationship, "type"),
-                    };
-                    keep_instance(&link.target) && keep_link(&link)
-                });
-            }
-            instance
-        });
-        let instances: Vec<Value> = pruned.collect();
-        let positions = instances.iter().enumerate();
-        Self {
-            positions: positions.map(|(at, instance)| (text(instance, "id"), at)).collect(),
-            nodes: Arc::clone(&self.nodes),
-            instances,
+        let kept = self.instances.iter().filter(|instance| keep_instance(&instance.id));
+        let mut instances: Vec<NodeInstance> = kept.cloned().collect();
+        for instance in &mut instances {
+            instance.relationships.retain(|relationship| {
+                let link = Link {
+                    source: instance.id.clone(),
+                    target: relationship.target_id.clone().unwrap_or_default(),
+                    type_name: relationship.type_name.clone(),
+                };
+                keep_instance(&link.target) && keep_link(&link)
+            });
         }
+        Self::with_shared_nodes(Arc::clone(&self.nodes), instances)
     }
 
     /// Returns the IDs of all instances, in plan order.
     pub fn instance_ids(&self) -> impl Iterator<Item = &str> {
-        self.instances.iter().filter_map(|instance| instance["id"].as_str())
+        self.instances.iter().map(|instance| instance.id.as_str())
     }
 
-    fn instance(&self, id: &str) -> Option<&Value> {
+    fn instance(&self, id: &str) -> Option<&NodeInstance> {
         self.instances.get(*self.positions.get(id)?)
     }
 
-    fn text(&self, instance: &str, field: &str) -> Option<&str> {
-        self.instance(instance)?[field].as_str()
-    }
-
-    fn node(&self, instance: &str) -> &Value {
-        self.nodes.get(self.node_of(instance)).unwrap_or(&Value::Null)
+    fn node(&self, instance: &str) -> Option<&Node> {
+        self.nodes.get(&self.instance(instance)?.node_id)
     }
 
     pub(crate) fn has(&self, instance: &str) -> bool {
@@ -104,59 +93,57 @@ impl Topology {
     }
 
     pub(crate) fn node_of(&self, instance: &str) -> &str {
-        self.text(instance, "node_id").unwrap_or_default()
+        self.instance(instance).map_or("", |instance| instance.node_id.as_str())
     }
 
     /// Returns the name and the instance ID of each scaling group that an instance is a member of.
     pub(crate) fn groups_of(&self, instance: &str) -> impl Iterator<Item = (&str, &str)> {
-        let groups = self
-            .instance(instance)
-            .and_then(|instance| instance["scaling_groups"].as_array());
+        let groups = self.instance(instance).map(|instance| &instance.scaling_groups);
         let groups = groups.into_iter().flatten();
-        groups.filter_map(|group| group["name"].as_str().zip(group["id"].as_str()))
+        groups.filter_map(|group| group.name.as_deref().zip(group.id.as_deref()))
     }
 
     pub(crate) fn state_of(&self, instance: &str) -> &str {
-        self.text(instance, "state").unwrap_or("uninitialized")
+        let state = self.instance(instance).and_then(|instance| instance.state.as_deref());
+        state.unwrap_or("uninitialized")
     }
 
     /// Updates an instance's state.
     pub(crate) fn set_state(&mut self, instance: &str, state: &str) {
         if let Some(at) = self.positions.get(instance) {
-            self.instances[*at]["state"] = state.into();
+            self.instances[*at].state = Some(state.to_owned());
         }
     }
 
     /// Returns the instance's host.
     pub(crate) fn host_of(&self, instance: &str) -> Option<&str> {
-        self.text(instance, "host_id")
+        self.instance(instance)?.host_id.as_deref()
     }
 
     /// Returns the current, minimum and maximum instance counts of a node.
-    pub(crate) fn limits(&self, node: &str) -> Option<[Option<i64>; 3]> {
+    pub(crate) fn instance_counts(&self, node: &str) -> Option<InstanceCounts> {
         let node = self.nodes.get(node)?;
-        let keys = [
-            "number_of_instances",
-            "min_number_of_instances",
-            "max_number_of_instances",
-        ];
-        Some(keys.map(|key| node[key].as_i64()))
+        Some(InstanceCounts {
+            current_instances: node.number_of_instances,
+            min_instances: node.min_number_of_instances,
+            max_instances: node.max_number_of_instances,
+        })
     }
 
     /// Returns the node that hosts a node.
     pub(crate) fn host_node(&self, node: &str) -> Option<&str> {
-        self.nodes.get(node)?["host_id"].as_str()
+        self.nodes.get(node)?.host_id.as_deref()
     }
 
     /// Returns an instance's system properties, which hold the results of checks.
     pub(crate) fn check_results(&self, instance: &str) -> &Value {
         self.instance(instance)
-            .map_or(&Value::Null, |instance| &instance["system_properties"])
+            .map_or(&Value::Null, |instance| &instance.system_properties)
     }
 
     pub(crate) fn types_of(&self, instance: &str) -> impl Iterator<Item = &str> {
-        let types = self.node(instance)["type_hierarchy"].as_array();
-        types.into_iter().flatten().filter_map(Value::as_str)
+        let types = self.node(instance).map(|node| &node.type_hierarchy);
+        types.into_iter().flatten().map(String::as_str)
     }
 
     pub(crate) fn is_host(&self, instance: &str) -> bool {
@@ -166,7 +153,7 @@ impl Topology {
     /// Returns a host's agent install method, or `None` if the instance is not a host. If an intrinsic function
     /// determines the method, this returns `remote` and the agent operations evaluate the function.
     pub(crate) fn install_method(&self, instance: &str) -> Option<&str> {
-        let properties = &self.node(instance)["properties"];
+        let properties = &self.node(instance)?.properties;
         self.is_host(instance).then(|| {
             match (
                 properties["install_agent"].as_bool(),
@@ -181,36 +168,30 @@ impl Topology {
 
     /// Returns an instance's relationships in blueprint order. Two relationships to the same node's instances remain
     /// separate.
-    pub(crate) fn relationships(&self, instance: &str) -> Vec<InstanceRelationship<'_>> {
-        let declared = self.node(instance)["relationships"].as_array();
-        let actual = self
-            .instance(instance)
-            .and_then(|instance| instance["relationships"].as_array());
-        let declaration = |relationship: &Value| {
-            declared.into_iter().flatten().find(|declared| {
-                declared["target_id"] == relationship["target_name"] && declared["type"] == relationship["type"]
-            })
+    pub(crate) fn relationships(&self, instance: &str) -> Vec<ResolvedRelationship<'_>> {
+        let Some(node) = self.node(instance) else {
+            return Vec::new();
         };
-        actual
-            .into_iter()
-            .flatten()
-            .filter_map(|relationship| {
-                Some(InstanceRelationship {
-                    target: relationship["target_id"].as_str()?,
-                    target_node: relationship["target_name"].as_str()?,
-                    declared: declaration(relationship)?,
-                })
+        let relationships = self.instance(instance).map(|instance| &instance.relationships);
+        let resolved = relationships.into_iter().flatten().filter_map(|relationship| {
+            let declared = node.relationships.iter().find(|declared| {
+                declared.target_id == relationship.target_name && declared.type_name == relationship.type_name
+            })?;
+            Some(ResolvedRelationship {
+                target: relationship.target_id.as_deref()?,
+                target_node: relationship.target_name.as_deref()?,
+                declared,
             })
-            .collect()
+        });
+        resolved.collect()
     }
 
     /// Returns these instances and all instances that they contain at any depth, without duplicates.
     pub(crate) fn contained(&self, roots: &[&str]) -> Vec<&str> {
         let mut contents: HashMap<&str, Vec<&str>> = HashMap::new();
         for id in self.instance_ids() {
-            let is_container = |related: &InstanceRelationship<'_>| {
-                let hierarchy = related.declared["type_hierarchy"].as_array();
-                hierarchy.into_iter().flatten().any(|name| name == CONTAINED_IN)
+            let is_container = |related: &ResolvedRelationship<'_>| {
+                related.declared.type_hierarchy.iter().any(|name| name == CONTAINED_IN)
             };
             for related in self.relationships(id).into_iter().filter(is_container) {
                 contents.entry(related.target).or_default().push(id);
@@ -247,8 +228,8 @@ impl Topology {
 
     /// Returns the way in which an instance stands for another deployment, if it does.
     pub(crate) fn composition(&self, instance: &str) -> Option<Composition> {
-        let operations = &self.node(instance)["operations"];
-        Composition::of(|name| operations[name]["operation"].as_str())
+        let operations = &self.node(instance)?.operations;
+        Composition::of(|name| operations.get(name).map(|operation| operation.function.as_str()))
     }
 
     pub(crate) fn is_composition(&self, instance: &str) -> bool {
@@ -257,7 +238,8 @@ impl Topology {
 
     /// Returns the call of an instance's operation, or `None` if the operation has no implementation.
     pub(crate) fn operation(&self, instance: &str, name: &str) -> Option<OperationTask> {
-        let declared = self.operation_task(&self.node(instance)["operations"][name], name, instance, None);
+        let declared = self.node(instance)?.operations.get(name);
+        let declared = declared.map(|operation| self.operation_task(operation, name, instance, None));
         let Some(built_in) = self.composition_operation(instance, name) else {
             return declared;
         };
@@ -273,7 +255,8 @@ impl Topology {
         let composition = self.composition(instance)?;
         let function = composition.implicit_function(name)?;
         let (defining, _) = composition.defining_operation();
-        let template = self.operation_task(&self.node(instance)["operations"][defining], name, instance, None)?;
+        let defining_operation = self.node(instance)?.operations.get(defining)?;
+        let template = self.operation_task(defining_operation, name, instance, None);
         Some(OperationTask { function, ..template })
     }
 
@@ -281,22 +264,22 @@ impl Topology {
     pub(crate) fn relationship_operations(
         &self,
         source: &str,
-        related: &InstanceRelationship<'_>,
+        related: &ResolvedRelationship<'_>,
         name: &str,
     ) -> Vec<OperationTask> {
-        let side = |key: &str, is_target: bool| {
+        let side = |operations: &Operations, is_target: bool| {
+            let operation = operations.get(name)?;
             let ends = RelationshipSide {
                 source: source.into(),
                 target: related.target.into(),
                 is_target,
             };
             let instance = if is_target { related.target } else { source };
-            self.operation_task(&related.declared[key][name], name, instance, Some(ends))
+            Some(self.operation_task(operation, name, instance, Some(ends)))
         };
-        [side("source_operations", false), side("target_operations", true)]
-            .into_iter()
-            .flatten()
-            .collect()
+        let on_source = side(&related.declared.source_operations, false);
+        let on_target = side(&related.declared.target_operations, true);
+        on_source.into_iter().chain(on_target).collect()
     }
 
     /// Returns a stored call as it would be planned now, or `None` if that is no longer clear.
@@ -315,35 +298,34 @@ impl Topology {
 
     fn operation_task(
         &self,
-        stored: &Value,
+        stored: &Operation,
         name: &str,
         instance: &str,
         relationship: Option<RelationshipSide>,
-    ) -> Option<OperationTask> {
-        let function = stored["operation"].as_str().filter(|function| !function.is_empty())?;
-        let executor = stored["executor"].as_str().unwrap_or("central_deployment_agent");
-        Some(OperationTask {
+    ) -> OperationTask {
+        let executor = stored.executor.as_deref().unwrap_or("central_deployment_agent");
+        OperationTask {
             operation: name.to_owned(),
             instance: instance.to_owned(),
             node: self.node_of(instance).to_owned(),
             relationship,
-            plugin: stored["plugin"].as_str().unwrap_or_default().to_owned(),
-            function: function.to_owned(),
+            plugin: stored.plugin.clone(),
+            function: stored.function.clone(),
             executor: executor.to_owned(),
             placement: Placement::of(executor, instance, self.host_of(instance)),
-            inputs: stored["inputs"].clone(),
-            has_functions: stored["has_intrinsic_functions"] == Value::Bool(true),
-            max_retries: stored["max_retries"].as_i64(),
-            retry_interval: stored["retry_interval"].as_f64(),
-            timeout: stored["timeout"].as_f64(),
-            timeout_recoverable: stored["timeout_recoverable"] == Value::Bool(true),
+            inputs: stored.inputs.clone(),
+            has_functions: stored.has_intrinsic_functions,
+            max_retries: stored.max_retries,
+            retry_interval: stored.retry_interval,
+            timeout: stored.timeout,
+            timeout_recoverable: stored.timeout_recoverable,
             until_true: false,
             check_result: None,
             retry_number: 0,
             retried_task: None,
             is_reset: false,
             execute_after_ms: 0,
-        })
+        }
     }
 }
 

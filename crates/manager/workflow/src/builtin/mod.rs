@@ -23,6 +23,7 @@ pub use update::{Link, UPDATE_OPERATIONS, UpdateDiff};
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure, TaskKind};
 use crate::lifecycle::{INCOMPLETE_STATES, InstanceAction, build_lifecycle_graph, install, rollback, uninstall};
+use crate::rows::ScalingGroups;
 use crate::topology::Topology;
 
 /// The plugin and module of the built-in workflows in a deployment's plan.
@@ -342,7 +343,7 @@ impl Program {
     ///
     /// # Errors
     /// Fails if the parameters name no scalable entity, or the blueprint does not allow the instance count.
-    pub fn scaling(&self, topology: &Topology, groups: &Value) -> Result<Scaling, PlanError> {
+    pub fn scaling(&self, topology: &Topology, groups: &ScalingGroups) -> Result<Scaling, PlanError> {
         scale::requested_scaling(&self.call.parameters, topology, groups)
     }
 

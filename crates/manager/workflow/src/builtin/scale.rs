@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::{Effect, NextAction, Phase, PlanError, is_set};
 use crate::engine::GraphOutcome;
+use crate::rows::ScalingGroups;
 use crate::topology::Topology;
 
 /// The requested instance count of a scalable entity.
@@ -78,7 +79,11 @@ fn delta(parameters: &Value) -> Result<i64, PlanError> {
 }
 
 /// Returns the entity to scale and its new instance count. `groups` are the deployment's scaling groups.
-pub(super) fn requested_scaling(parameters: &Value, topology: &Topology, groups: &Value) -> Result<Scaling, PlanError> {
+pub(super) fn requested_scaling(
+    parameters: &Value,
+    topology: &Topology,
+    groups: &ScalingGroups,
+) -> Result<Scaling, PlanError> {
     let rejected = |text: String| Err(PlanError::Parameter(text));
     let delta = delta(parameters)?;
     let named = parameters["scalable_entity_name"]
@@ -93,18 +98,13 @@ pub(super) fn requested_scaling(parameters: &Value, topology: &Topology, groups:
             .filter_map(Value::as_str);
         items.chain(parameters[key].as_str()).map(str::to_owned).collect()
     };
-    let (include, exclude) = (list("include_instances"), list("exclude_instances"));
+    let include = list("include_instances");
+    let exclude = list("exclude_instances");
     if delta > 0 && !(include.is_empty() && exclude.is_empty()) {
         return rejected("Instances cannot be included or excluded when scaling up.".into());
     }
-    let (entity, limits) = match groups.get(named) {
-        Some(group) => {
-            let properties = &group["properties"];
-            (
-                named,
-                ["current_instances", "min_instances", "max_instances"].map(|key| properties[key].as_i64()),
-            )
-        }
+    let (entity, counts) = match groups.get(named) {
+        Some(group) => (named, group.counts),
         None => {
             let node = if is_set(parameters, "scale_compute") {
                 topology.host_node(named)
@@ -112,21 +112,21 @@ pub(super) fn requested_scaling(parameters: &Value, topology: &Topology, groups:
                 Some(named)
             };
             let node = node.unwrap_or(named);
-            let Some(limits) = topology.limits(node) else {
+            let Some(counts) = topology.instance_counts(node) else {
                 return rejected(format!("No scalable entity named {named} was found"));
             };
-            (node, limits)
+            (node, counts)
         }
     };
-    let [current, min, max] = limits;
-    let current = current.unwrap_or(1);
+    let current = counts.current_instances.unwrap_or(1);
     let instances = current + delta;
     if instances < 0 {
         return rejected(format!(
             "Provided delta: {delta} is illegal. current number of instances of entity {named} is {current}"
         ));
     }
-    let max = max.filter(|max| *max >= 0);
+    let min = counts.min_instances;
+    let max = counts.max_instances.filter(|max| *max >= 0);
     if min.is_some_and(|min| instances < min) || max.is_some_and(|max| instances > max) {
         let max = max.map_or_else(|| "any number of".to_owned(), |max| format!("at most {max}"));
         return rejected(format!(

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use conclave_workflow::{Effect, GraphOutcome, NextAction, Phase, Program, Topology, UpdateDiff, WorkflowCall};
+use conclave_workflow::{Effect, GraphOutcome, NextAction, Phase, Program, UpdateDiff, WorkflowCall};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::support::{Ids, RunLog, row_of, rows, run_phase, run_program};
+use crate::support::{Ids, RunLog, decode_topology, row_of, rows, run_phase, run_program};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const OPERATIONS: &[&str] = &["create", "configure", "delete", "check_status", "check_drift"];
@@ -50,7 +50,7 @@ fn run_update(components: &[&str], changed: &[&str], fail: &dyn Fn(&str) -> bool
                 ..Phase::succeeded(format!("{effect:?}"))
             },
             NextAction::Graph(name) => {
-                let topology = Topology::new(nodes.clone(), instances.clone());
+                let topology = decode_topology(&nodes, &instances);
                 let graph = program.graph(&completed, &topology, &mut ids).unwrap();
                 run_phase(&name, graph, &mut instances, &mut ids, fail, &mut log)
             }

@@ -2,12 +2,12 @@
 
 use conclave_types::OperationState;
 use conclave_workflow::{
-    Engine, Failure, FailureKind, Graph, GraphOutcome, Program, Settings, Task, TaskKind, Topology, WorkflowCall,
+    Engine, Failure, FailureKind, Graph, GraphOutcome, Program, Settings, Task, TaskKind, WorkflowCall,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::support::{Ids, row_of, rows, settings};
+use crate::support::{Ids, decode_topology, row_of, rows, settings};
 
 /// A simulated database with a deployment and the stored graph of a workflow.
 struct FakeDatabase {
@@ -32,7 +32,7 @@ impl FakeDatabase {
             parameters: json!({}),
         };
         let mut ids = Ids(0);
-        let topology = Topology::new(nodes.clone(), instances.clone());
+        let topology = decode_topology(&nodes, &instances);
         let graph = Program::find(call).unwrap().graph(&[], &topology, &mut ids).unwrap();
         Self {
             nodes,
@@ -56,7 +56,7 @@ impl FakeDatabase {
             settings,
         );
         if engine.needs_topology() {
-            engine.set_topology(Topology::new(self.nodes.clone(), self.instances.clone()), &mut self.ids);
+            engine.set_topology(decode_topology(&self.nodes, &self.instances), &mut self.ids);
         }
         engine
     }

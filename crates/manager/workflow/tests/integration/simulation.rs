@@ -16,7 +16,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::support::{Ids, row_of, rows, settings};
+use crate::support::{Ids, decode_topology, row_of, rows, settings};
 
 const SEEDS: u64 = 1000;
 const OPERATIONS: [&str; 5] = ["create", "configure", "start", "stop", "delete"];
@@ -102,7 +102,7 @@ impl World {
     }
 
     fn topology(&self) -> Topology {
-        Topology::new(self.nodes.clone(), self.instances.clone())
+        decode_topology(&self.nodes, &self.instances)
     }
 
     fn inject_fault(&mut self) -> bool {

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_workflow::{Effect, GraphOutcome, Link, NextAction, Phase, Program, Topology, UpdateDiff};
+use conclave_workflow::{Effect, GraphOutcome, Link, NextAction, Phase, Program, UpdateDiff};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::support::{Ids, RunLog, row_of, rows, run_phase};
+use crate::support::{Ids, RunLog, decode_topology, row_of, rows, run_phase};
 
 /// Nodes with one instance each, their operations and their relationships.
 #[derive(Clone, Debug, Default)]
@@ -174,7 +174,7 @@ impl Deployment {
                     }
                 }
                 _ => {
-                    let topology = Topology::new(self.nodes.clone(), self.instances.clone());
+                    let topology = decode_topology(&self.nodes, &self.instances);
                     let graph = program.graph(&completed, &topology, &mut ids).unwrap();
                     let mut run_log = RunLog::default();
                     let phase = run_phase(&name, graph, &mut self.instances, &mut ids, fail, &mut run_log);

@@ -10,7 +10,7 @@ use conclave_workflow::{
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::support::{Ids, rows, run_program, settings};
+use crate::support::{Ids, decode_topology, rows, run_program, settings};
 
 /// Returns `count` nodes, each connected to the previous one. Every node has create, start and stop operations.
 fn chain(count: usize, state: &str) -> Topology {
@@ -40,7 +40,7 @@ fn chain(count: usize, state: &str) -> Topology {
             json!({"id": format!("n{n}_x"), "node_id": format!("n{n}"), "state": state, "relationships": links})
         })
         .collect();
-    Topology::new(nodes, instances)
+    decode_topology(&nodes, &instances)
 }
 
 fn call(function: &str, parameters: Value) -> WorkflowCall {
@@ -388,7 +388,7 @@ fn hosted_operation_is_placed_on_its_host() {
         nodes[0]["operations"]["cloudify.interfaces.lifecycle.create"]["executor"] = json!(executor);
         instances[0]["host_id"] = host;
         instances[0]["state"] = json!("uninitialized");
-        let graph = planned(&Topology::new(nodes.clone(), instances.clone()), "install", json!({}));
+        let graph = planned(&decode_topology(&nodes, &instances), "install", json!({}));
         let mut calls = graph.tasks.into_iter().filter_map(|task| match task.kind {
             TaskKind::Operation(call) => Some(call.placement),
             _ => None,

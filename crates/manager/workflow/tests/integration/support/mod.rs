@@ -1,10 +1,12 @@
 //! Helpers that build deployments and run workflows without a manager.
 
 use conclave_types::OperationId;
+use conclave_workflow::rows::{Node, NodeInstance};
 use conclave_workflow::{
     Engine, Failure, FailureKind, Graph, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, Step, Topology,
     WorkflowCall,
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Generates sequential IDs.
@@ -25,6 +27,13 @@ pub fn settings() -> Settings {
         wait_after_fail: 600.0,
         is_dry_run: false,
     }
+}
+
+/// Decodes rows as the executor does after it has read them from the database.
+pub fn decode_topology(nodes: &[Value], instances: &[Value]) -> Topology {
+    let nodes = nodes.iter().map(|row| Node::deserialize(row).unwrap());
+    let instances = instances.iter().map(|row| NodeInstance::deserialize(row).unwrap());
+    Topology::new(nodes.collect(), instances.collect())
 }
 
 /// Returns the row with this ID.
@@ -129,7 +138,7 @@ pub fn run_program_with_log(
             NextAction::Effect(_) => unreachable!("none of these workflows changes the deployment"),
             NextAction::Graph(name) => name,
         };
-        let topology = Topology::new(nodes.to_vec(), instances.clone());
+        let topology = decode_topology(nodes, &instances);
         match program.graph(&completed, &topology, &mut ids) {
             Ok(graph) => completed.push(run_phase(&name, graph, &mut instances, &mut ids, &fail, &mut run_log)),
             Err(error) => return (GraphOutcome::Failed(error.to_string()), run_log),
