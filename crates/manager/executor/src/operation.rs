@@ -14,8 +14,8 @@ use tokio::sync::{OnceCell, oneshot};
 use crate::data::{DataError, DeploymentData};
 use crate::directory_lease::LocalWork;
 use crate::handle::Executor;
+use crate::operation_services::ManagerOperationServices;
 use crate::secret_mask::SecretMask;
-use crate::services::Services;
 
 /// One attempt at an operation, with everything needed to run it.
 #[derive(Clone)]
@@ -150,8 +150,8 @@ impl Attempt {
             .await
     }
 
-    pub(crate) fn services(&self) -> Services {
-        Services::new(&self.executor, &self.claim, self.id, &self.task, Arc::clone(&self.data))
+    pub(crate) fn services(&self) -> ManagerOperationServices {
+        ManagerOperationServices::new(&self.executor, &self.claim, self.id, &self.task, Arc::clone(&self.data))
     }
 
     pub(crate) async fn data(&self) -> Result<&DeploymentData, DataError> {

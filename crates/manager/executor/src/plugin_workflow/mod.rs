@@ -25,8 +25,8 @@ use tokio::sync::{mpsc, oneshot};
 use crate::data::{DataError, DeploymentData};
 use crate::directory_lease::LocalWork;
 use crate::handle::Executor;
+use crate::operation_services::ManagerOperationServices;
 use crate::run::{Run, STATUS_POLL_INTERVAL, StopReason};
-use crate::services::Services;
 use crate::workflow_recorder::WorkflowRecorder;
 use dispatcher::OperationDispatcher;
 
@@ -101,7 +101,7 @@ impl Run {
             plugin: call.plugin.name.clone(),
             ..OperationTask::default()
         };
-        let services = Arc::new(Services::new(
+        let services = Arc::new(ManagerOperationServices::new(
             &self.executor,
             &self.claim,
             OperationId(self.claim.id.0),

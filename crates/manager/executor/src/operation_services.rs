@@ -20,7 +20,8 @@ use uuid::Uuid;
 use crate::data::{DataError, DeploymentData};
 use crate::handle::Executor;
 
-pub(crate) struct Services {
+/// The manager's implementation of [`OperationServices`] for one operation or one workflow of a plugin.
+pub(crate) struct ManagerOperationServices {
     store: Store,
     logs: EventSink,
     workdirs: Workdirs,
@@ -37,7 +38,7 @@ fn non_empty(text: &str) -> Option<String> {
     Some(text).filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
-impl Services {
+impl ManagerOperationServices {
     pub(crate) fn new(
         executor: &Executor,
         claim: &ClaimedExecution,
@@ -127,7 +128,7 @@ fn candidate_paths(claim: &ClaimedExecution, blueprint: &StoredBlueprint, path: 
 }
 
 #[async_trait::async_trait]
-impl LocalServices for Services {
+impl LocalServices for ManagerOperationServices {
     async fn queue_lines(&self, lines: Vec<TaskLogLine>) -> u64 {
         for line in lines {
             self.logs.send(self.record(line)).await;
@@ -145,7 +146,7 @@ impl LocalServices for Services {
 }
 
 #[async_trait::async_trait]
-impl OperationServices for Services {
+impl OperationServices for ManagerOperationServices {
     async fn log(&self, level: &str, text: &str) {
         self.logs.send(self.line(Some(level), text)).await;
     }
