@@ -70,7 +70,21 @@ struct Hook {
     _description: Option<String>,
 }
 
-fn read_hooks(file: &Path) -> Result<Vec<Hook>, BoxError> {
+/// Error from loading a hooks file.
+#[derive(Debug, thiserror::Error)]
+pub enum HooksFileError {
+    /// The file cannot be read, or its text encoding is invalid.
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    /// The file is not valid YAML.
+    #[error(transparent)]
+    Syntax(#[from] conclave_yaml::YamlError),
+    /// A field is missing, unknown or of the wrong type.
+    #[error(transparent)]
+    Schema(#[from] serde_json::Error),
+}
+
+fn read_hooks(file: &Path) -> Result<Vec<Hook>, HooksFileError> {
     let text = std::fs::read(file).and_then(conclave_yaml::decode)?;
     let parsed: Option<HooksFile> = serde_json::from_value(conclave_yaml::to_json(&text)?)?;
     Ok(parsed.and_then(|file| file.hooks).unwrap_or_default())
@@ -80,8 +94,8 @@ fn read_hooks(file: &Path) -> Result<Vec<Hook>, BoxError> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is invalid.
-pub fn check_hooks_file(file: &Path) -> Result<(), String> {
-    read_hooks(file).map(drop).map_err(|error| error.to_string())
+pub fn check_hooks_file(file: &Path) -> Result<(), HooksFileError> {
+    read_hooks(file).map(drop)
 }
 
 impl Executor {

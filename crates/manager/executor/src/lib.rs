@@ -58,7 +58,7 @@ pub use data::{Audience, DataError, DeploymentData, Evaluated, Section};
 pub use error::{StartError, UpdateError};
 pub use groups::ExecutionGroupRequest;
 pub use handle::{Executor, ExecutorOptions};
-pub use hooks::check_hooks_file;
+pub use hooks::{HooksFileError, check_hooks_file};
 pub use library_tasks::OperationUpdate;
 pub use log_filter::LogFilter;
 pub use permissions::{AFFECTS_PRIVATE_DEPLOYMENT, authorize_on_behalf};

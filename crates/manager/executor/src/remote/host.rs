@@ -29,6 +29,23 @@ const INFLUENTIAL_PERMISSIONS: [Permission; 4] = [
     Permission::NodeInstanceUpdate,
 ];
 
+/// The reason why no agent serves a host. Unlike a database outage, it is not retried.
+#[derive(Debug, thiserror::Error)]
+enum NoAgent {
+    /// The host or its proxy does not exist, or is not visible to the user.
+    #[error(transparent)]
+    HostNotFound(StoreError),
+    #[error("{host} has not started, or its agent_config.install_method is none")]
+    NotStarted { host: String },
+    #[error(
+        "{user} can change this deployment, but is not permitted to run code in tenant {tenant}, \
+         which owns the proxy agent"
+    )]
+    ProxyForbidden { user: Username, tenant: TenantName },
+    #[error("its proxy agents form a cycle")]
+    ProxyCycle,
+}
+
 impl Executor {
     /// Returns the deployment of a node instance that is visible to the reader, and the configuration of its host's
     /// agent. Values in `overrides` take precedence.
@@ -81,7 +98,7 @@ impl Attempt {
 
     /// Returns the agent that serves a host, or the reason why there is none. A proxy is followed only into tenants in
     /// which all who can influence the execution may run code.
-    async fn agent(&self, host: &str) -> Result<Result<AgentRow, String>, DataError> {
+    async fn agent(&self, host: &str) -> Result<Result<AgentRow, NoAgent>, DataError> {
         let store = self.executor.store();
         let mut reader = TenantUser {
             tenant: self.claim.tenant.clone(),
@@ -93,7 +110,9 @@ impl Attempt {
         let mut instance = host.to_owned();
         for _ in 0..MAX_PROXY_DEPTH {
             let config = match self.executor.agent_config(&reader, &instance, None).await {
-                Err(DataError::Store(missing @ StoreError::NotFound(_))) => return Ok(Err(missing.to_string())),
+                Err(DataError::Store(missing @ StoreError::NotFound(_))) => {
+                    return Ok(Err(NoAgent::HostNotFound(missing)));
+                }
                 found => found?.1,
             };
             if let Some(agent) = store
@@ -104,23 +123,18 @@ impl Attempt {
                 return Ok(Ok(agent));
             }
             let Some((next, tenant)) = config.proxy() else {
-                return Ok(Err(format!(
-                    "{} has not started, or its agent_config.install_method is none",
-                    config.host()
-                )));
+                let host = config.host().to_owned();
+                return Ok(Err(NoAgent::NotStarted { host }));
             };
             if let Some(tenant) = tenant.map(TenantName::from).filter(|tenant| *tenant != reader.tenant) {
                 if let Some(user) = self.user_without_rights_in(&tenant).await? {
-                    return Ok(Err(format!(
-                        "{user} can change this deployment, but is not permitted to run code in tenant {tenant}, \
-                         which owns the proxy agent"
-                    )));
+                    return Ok(Err(NoAgent::ProxyForbidden { user, tenant }));
                 }
                 reader.tenant = tenant;
             }
             next.clone_into(&mut instance);
         }
-        Ok(Err("its proxy agents form a cycle".into()))
+        Ok(Err(NoAgent::ProxyCycle))
     }
 
     /// Returns a user who can choose what this execution runs and where, and who may not run code in `tenant`. The
