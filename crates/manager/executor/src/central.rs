@@ -264,7 +264,11 @@ impl Executor {
         }
         let attempt = retry_on_unavailable(|| self.attempt_of(&row, token.expose())).await?;
         retry_on_unavailable(|| attempt.data()).await?;
-        tracing::info!(execution = %row.execution, operation = %row.offer.id, "continuing an operation of the management worker");
+        tracing::info!(
+            execution = %row.execution,
+            operation = %row.offer.id,
+            "continuing an operation of the management worker"
+        );
         let (services, never) = (attempt.services(), Shutdown::never());
         let operation = async {
             task.finish(&services, &never)

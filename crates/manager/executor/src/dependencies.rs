@@ -8,8 +8,8 @@ use crate::data::{DataError, DeploymentData};
 use crate::run::Run;
 
 impl Run {
-    /// Evaluates the targets with what the execution has left behind. A target that cannot be evaluated yet keeps its value.
-    /// Returns the reason if a target would form a cycle. That dependency is not stored.
+    /// Evaluates the targets with what the execution has left behind. A target that cannot be evaluated yet keeps
+    /// its value. Returns the reason if a target would form a cycle. That dependency is not stored.
     pub(crate) async fn resolve_dependency_targets(&self) -> Result<Option<String>, StoreError> {
         let (store, claim) = (self.store(), &self.claim);
         let computed = store.computed_dependencies(claim).await?;

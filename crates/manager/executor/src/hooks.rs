@@ -1,4 +1,5 @@
-//! Event hooks: Python functions that run when an execution is queued, starts or ends (docs/applications/workflows.md#event-hooks).
+//! Event hooks: Python functions that run when an execution is queued, starts or ends
+//! (docs/applications/workflows.md#event-hooks).
 
 use std::path::Path;
 use std::time::Duration;
@@ -165,13 +166,27 @@ impl Executor {
         };
         store.hook_token_create(user.id, id, &tenant, &new).await?;
         let hook_context = json!({
-            "message_type": "hook", "event_type": event, "timestamp": timestamp, "arguments": null, "rest_token": token.value(),
-            "is_system_workflow": execution.is_system_workflow, "blueprint_id": execution.blueprint_id,
-            "deployment_id": execution.deployment_id, "execution_id": id, "workflow_id": execution.workflow_id,
-            "tenant_name": tenant, "tenant": {"name": tenant}, "execution_parameters": execution.parameters,
+            "message_type": "hook",
+            "event_type": event,
+            "timestamp": timestamp,
+            "arguments": null,
+            "rest_token": token.value(),
+            "is_system_workflow": execution.is_system_workflow,
+            "blueprint_id": execution.blueprint_id,
+            "deployment_id": execution.deployment_id,
+            "execution_id": id,
+            "workflow_id": execution.workflow_id,
+            "tenant_name": tenant,
+            "tenant": {"name": tenant},
+            "execution_parameters": execution.parameters,
         });
         let function = if package.is_some() { rest } else { &hook.implementation };
-        let fields = json!({"task_name": ENTRY_POINT, "task_id": new.id, "tenant": {"name": tenant}, "timeout": TIMEOUT.as_secs()});
+        let fields = json!({
+            "task_name": ENTRY_POINT,
+            "task_id": new.id,
+            "tenant": {"name": tenant},
+            "timeout": TIMEOUT.as_secs(),
+        });
         let call = OperationCall {
             context: OperationContext::parse(&fields)?,
             inputs: Map::from_iter([

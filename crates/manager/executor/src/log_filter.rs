@@ -128,7 +128,11 @@ impl LineFilter for LogFilter {
                 Ok(mask) => drop(contexts.insert(context.execution, (context.tenant, mask))),
                 Err(error @ StoreError::Unavailable(_)) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(execution = %context.execution, %error, "failed to load an execution's secrets; dropping its log lines");
+                    tracing::warn!(
+                        execution = %context.execution,
+                        %error,
+                        "failed to load an execution's secrets; dropping its log lines"
+                    );
                 }
             }
         }

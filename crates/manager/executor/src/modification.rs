@@ -134,7 +134,9 @@ fn to_topology(rows: &DeploymentRows) -> Result<Topology, serde_json::Error> {
 /// Converts a scaling request to the `nodes` format that API clients use.
 fn to_nodes_param(scaling: &Scaling) -> Value {
     json!({&scaling.entity: {
-        "instances": scaling.instances, "removed_ids_include_hint": scaling.include, "removed_ids_exclude_hint": scaling.exclude,
+        "instances": scaling.instances,
+        "removed_ids_include_hint": scaling.include,
+        "removed_ids_exclude_hint": scaling.exclude,
     }})
 }
 

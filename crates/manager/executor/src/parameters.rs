@@ -18,7 +18,8 @@ use crate::references::{DefinedNames, InputReference};
 /// The plugin of the built-in workflows.
 pub(crate) const BUILTIN: &str = "default_workflows";
 
-/// The types of the parameters that the built-in workflows declare without one. A value of another type would be ignored.
+/// The types of the parameters that the built-in workflows declare without one. A value of another type would be
+/// ignored.
 const IMPLIED_TYPES: [(&str, &[&str]); 4] = [
     (
         "boolean",
@@ -66,8 +67,8 @@ pub(crate) fn merge_with_defaults(
         .collect();
     if !unknown.is_empty() && !allow_custom {
         return Err(StartError::Parameters(format!(
-            "Workflow \"{workflow}\" does not have the following parameters declared: {}. Remove these parameters or use the flag \
-             for allowing custom parameters",
+            "Workflow \"{workflow}\" does not have the following parameters declared: {}. Remove these parameters \
+             or use the flag for allowing custom parameters",
             unknown.join(", ")
         )));
     }
@@ -337,7 +338,10 @@ mod tests {
             "tags": {"type": "dict", "default": {}},
             "plot": {"type": "garden.Plot", "required": false},
         });
-        let data_types = json!({"garden.Plot": {"properties": {"width": {"type": "integer"}, "sunny": {"type": "boolean", "default": true}}}});
+        let data_types = json!({"garden.Plot": {"properties": {
+            "width": {"type": "integer"},
+            "sunny": {"type": "boolean", "default": true},
+        }}});
         let mut search = DeploymentSearch::default();
         search.names.add_node("bed", &["t".into()], &json!({"i.dig": {}}));
         let workflow = Workflow {

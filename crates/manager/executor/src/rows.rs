@@ -94,8 +94,11 @@ pub fn new_node(node: &Node) -> NewNode {
     };
     let relationships = node.relationships.iter().map(|relationship| {
         json!({
-            "type": relationship.type_name, "target_id": relationship.target_id, "type_hierarchy": relationship.type_hierarchy,
-            "properties": relationship.properties, "source_operations": relationship.source_operations,
+            "type": relationship.type_name,
+            "target_id": relationship.target_id,
+            "type_hierarchy": relationship.type_hierarchy,
+            "properties": relationship.properties,
+            "source_operations": relationship.source_operations,
             "target_operations": relationship.target_operations,
         })
     });

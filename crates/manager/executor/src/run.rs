@@ -188,7 +188,11 @@ impl Run {
 
     async fn release(&self) {
         if let Err(error) = self.store().execution_release(&self.claim).await {
-            tracing::info!(execution = %self.claim.id, %error, "failed to release an execution; another manager will take it over when this one is detected as down");
+            tracing::info!(
+                execution = %self.claim.id,
+                %error,
+                "failed to release an execution; another manager will take it over when this one is detected as down"
+            );
         }
     }
 
@@ -453,7 +457,10 @@ impl Run {
         if matches!(recorded, Ok(Ok(()))) {
             self.receipts.drain(..).for_each(Receipt::confirm);
         } else {
-            tracing::info!(execution = %self.claim.id, "failed to record the results of the last operations; leaving them to the next owner");
+            tracing::info!(
+                execution = %self.claim.id,
+                "failed to record the results of the last operations; leaving them to the next owner"
+            );
         }
     }
 

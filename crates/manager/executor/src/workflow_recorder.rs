@@ -167,7 +167,8 @@ impl WorkflowRecorder {
         }
         if !is_valid_transition(from, to) {
             return Err(RecordError::Status(format!(
-                "Invalid relationship - can't change status from {from} to {to} for \"{}\" execution while running \"{}\" workflow.",
+                "Invalid relationship - can't change status from {from} to {to} for \"{}\" execution \
+                 while running \"{}\" workflow.",
                 self.claim.id, self.claim.workflow
             )));
         }

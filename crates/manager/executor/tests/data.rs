@@ -241,9 +241,22 @@ async fn functions_read_their_deployment_and_others() {
 
     // Functions are also evaluated in the plugin, deployment and workflow fields of an operation's context.
     let task = json!({
-        "operation": "i.dig", "instance": "host_plant1", "node": "host", "relationship": null, "plugin": "tool", "function": "tool.dig",
-        "executor": "central_deployment_agent", "inputs": {}, "has_functions": false, "max_retries": null, "retry_interval": null,
-        "timeout": null, "timeout_recoverable": false, "retry_number": 0, "retried_task": null, "execute_after_ms": 0,
+        "operation": "i.dig",
+        "instance": "host_plant1",
+        "node": "host",
+        "relationship": null,
+        "plugin": "tool",
+        "function": "tool.dig",
+        "executor": "central_deployment_agent",
+        "inputs": {},
+        "has_functions": false,
+        "max_retries": null,
+        "retry_interval": null,
+        "timeout": null,
+        "timeout_recoverable": false,
+        "retry_number": 0,
+        "retried_task": null,
+        "execute_after_ms": 0,
     });
     let claim = ClaimedExecution {
         settings: json!({}),

@@ -201,9 +201,22 @@ mod tests {
     #[test]
     fn error_includes_causes_and_traceback() {
         let call: OperationTask = serde_json::from_value(json!({
-            "operation": "i.create", "instance": "a_1", "node": "a", "relationship": null, "plugin": "p", "function": "p.f",
-            "executor": "auto", "inputs": {}, "has_functions": false, "max_retries": null, "retry_interval": null, "timeout": null,
-            "timeout_recoverable": false, "retry_number": 0, "retried_task": null, "execute_after_ms": 0,
+            "operation": "i.create",
+            "instance": "a_1",
+            "node": "a",
+            "relationship": null,
+            "plugin": "p",
+            "function": "p.f",
+            "executor": "auto",
+            "inputs": {},
+            "has_functions": false,
+            "max_retries": null,
+            "retry_interval": null,
+            "timeout": null,
+            "timeout_recoverable": false,
+            "retry_number": 0,
+            "retried_task": null,
+            "execute_after_ms": 0,
         }))
         .unwrap();
         let traceback = "Traceback (most recent call last):\n  File \"f.py\", line 1\nKeyError: 'x'";

@@ -593,7 +593,8 @@ impl DeploymentData {
             };
             if self.depth >= MAX_CAPABILITY_DEPTH {
                 let message = format!(
-                    "capabilities refer through more than {MAX_CAPABILITY_DEPTH} deployments: check for a reference cycle"
+                    "capabilities refer through more than {MAX_CAPABILITY_DEPTH} deployments: \
+                     check for a reference cycle"
                 );
                 return Ok(all(BlueprintError::new(ErrorClass::Limit, message, "")));
             }

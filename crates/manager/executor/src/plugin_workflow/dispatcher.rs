@@ -61,7 +61,11 @@ impl OperationDispatcher {
                     let _receiver_dropped = this.messages.send(WorkflowMessage::Reply { id, reply }).await;
                 }
                 Ok(None) | Err(StopReason::Stopping) => {}
-                Err(_fenced) => tracing::info!(execution = %this.claim.id, operation = id, "the result was not recorded: another manager has taken over the execution"),
+                Err(_fenced) => tracing::info!(
+                    execution = %this.claim.id,
+                    operation = id,
+                    "the result was not recorded: another manager has taken over the execution"
+                ),
             }
         });
     }

@@ -27,8 +27,8 @@ pub(crate) enum FollowResult {
 }
 
 impl Attempt {
-    /// Waits for the operation's task, and withdraws it if its worker is lost. An operation without a task is offered to
-    /// the node that holds the directories. With `workflows.spread_operations`, the ring chooses by node instance.
+    /// Waits for the operation's task, and withdraws it if its worker is lost. An operation without a task is offered
+    /// to the node that holds the directories. With `workflows.spread_operations`, the ring chooses by node instance.
     pub(crate) async fn follow_task(&self, is_resumed: bool) -> Result<FollowResult, StoreError> {
         let options = &self.executor.inner.options;
         let mut changes = self.executor.inner.remote_task_changes.subscribe();

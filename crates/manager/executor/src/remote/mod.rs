@@ -122,7 +122,10 @@ impl Attempt {
                         .run_service_task(&agent, "cancel-operation", execution, POLL_INTERVAL)
                         .await
                     {
-                        tracing::info!(%error, "failed to notify an agent of a cancellation; its next heartbeat will deliver it");
+                        tracing::info!(
+                            %error,
+                            "failed to notify an agent of a cancellation; its next heartbeat will deliver it"
+                        );
                     }
                 }
                 wait_for_change(self.id, &mut changes, POLL_INTERVAL).await;

@@ -114,6 +114,9 @@ pub(super) fn build_update_plan(
         .iter()
         .chain(added.map(|modified| &modified.instance))
         .collect();
+    let runtime_only_evaluation = parameters
+        .runtime_only_evaluation
+        .unwrap_or(deployment.runtime_only_evaluation);
     Ok(UpdatePlan {
         preview: preview_update(&plan, rows, &all, &difference, parameters),
         references: assumed.into_references(),
@@ -121,10 +124,15 @@ pub(super) fn build_update_plan(
         start: UpdateStart {
             difference: serde_json::to_value(difference).map_err(internal_error)?,
             sections: json!({
-                "description": plan_json["description"], "inputs": plan_json["inputs"], "outputs": plan_json["outputs"],
-                "capabilities": plan_json["capabilities"], "workflows": plan_json["workflows"], "groups": plan_json["groups"], "resource_tags": plan_json["resource_tags"],
+                "description": plan_json["description"],
+                "inputs": plan_json["inputs"],
+                "outputs": plan_json["outputs"],
+                "capabilities": plan_json["capabilities"],
+                "workflows": plan_json["workflows"],
+                "groups": plan_json["groups"],
+                "resource_tags": plan_json["resource_tags"],
                 "scaling_groups": with_current_counts(&plan.scaling_groups, &scaling_groups).to_json(),
-                "runtime_only_evaluation": parameters.runtime_only_evaluation.unwrap_or(deployment.runtime_only_evaluation),
+                "runtime_only_evaluation": runtime_only_evaluation,
             }),
             added: added_instance_rows(rows, &modification),
             relationships: changes.interim_relationships()?,

@@ -1,5 +1,5 @@
-//! The built-in workflows (docs/applications/workflows.md). Each is a program that chooses its next phase when the previous one
-//! ends.
+//! The built-in workflows (docs/applications/workflows.md). Each is a program that chooses its next phase when the
+//! previous one ends.
 //!
 //! The choice depends only on the outcomes of the earlier phases. A manager that takes over an execution therefore
 //! reruns the program, finds the stored phases and resumes the unfinished one.
@@ -310,8 +310,8 @@ impl Program {
         }
     }
 
-    /// Gives the unfinished operations of a stored graph the inputs that the deployment declares now. An update between a
-    /// failure and the resume may have corrected them.
+    /// Gives the unfinished operations of a stored graph the inputs that the deployment declares now. An update
+    /// between a failure and the resume may have corrected them.
     pub fn refresh_inputs(&self, graph: &mut Graph, topology: &Topology) {
         for task in graph
             .tasks

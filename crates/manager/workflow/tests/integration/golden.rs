@@ -83,8 +83,12 @@ fn instance_traces_match_cloudify() {
             let related = related
                 .map(|to| json!({"type": to["type"], "target_id": to["target_id"], "target_name": to["target_id"]}));
             json!({
-                "id": node["id"], "node_id": node["id"], "host_id": node["host_id"], "state": state.unwrap_or("uninitialized"),
-                "relationships": related.collect::<Value>(), "system_properties": {},
+                "id": node["id"],
+                "node_id": node["id"],
+                "host_id": node["host_id"],
+                "state": state.unwrap_or("uninitialized"),
+                "relationships": related.collect::<Value>(),
+                "system_properties": {},
             })
         };
         let text = |key: &str| expected[key].as_str().unwrap().to_owned();

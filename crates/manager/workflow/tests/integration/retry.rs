@@ -257,7 +257,9 @@ proptest! {
     /// started.
     #[test]
     fn manager_crashes_do_not_change_the_outcome(
-        failures in prop::collection::vec(0usize..3, 8), retries in 0i64..4, deaths in prop::collection::vec(1usize..40, 0..6),
+        failures in prop::collection::vec(0usize..3, 8),
+        retries in 0i64..4,
+        deaths in prop::collection::vec(1usize..40, 0..6),
     ) {
         let place = |name: &str| {
             let operation = ALL.iter().position(|operation| name.ends_with(operation));

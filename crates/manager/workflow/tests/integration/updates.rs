@@ -286,9 +286,8 @@ fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
         (GraphOutcome::Succeeded, reinstall.map(str::to_owned).as_slice())
     );
     let (outcome, _) = run(&update, json!({"skip_reinstall": true}), &fails);
-    assert!(
-        matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("skip_reinstall prevents reinstalling them: host_1"))
-    );
+    let expected = "skip_reinstall prevents reinstalling them: host_1";
+    assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains(expected)));
     // The node's own drift check reports that no update is needed.
     assert_eq!(run(&["check_drift"], json!({}), &|_| false).1, ["host_1:check_drift"]);
     assert_eq!(
@@ -386,7 +385,11 @@ proptest! {
     /// restored.
     #[test]
     fn update_is_fully_applied_or_fully_rolled_back(
-        old in blueprints(), new in blueprints(), changed in 0usize..5, failing in 0usize..40, deaths in proptest::collection::vec(0usize..6, 0..4),
+        old in blueprints(),
+        new in blueprints(),
+        changed in 0usize..5,
+        failing in 0usize..40,
+        deaths in proptest::collection::vec(0usize..6, 0..4),
         install_first in any::<bool>(),
     ) {
         let both: Vec<&str> = old.nodes.keys().filter(|name| new.nodes.contains_key(*name)).copied().collect();

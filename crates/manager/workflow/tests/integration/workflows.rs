@@ -22,8 +22,12 @@ fn chain(count: usize, state: &str) -> Topology {
         if n == 0 {
             json!([])
         } else {
-            json!([{"type": "connected", "target_id": format!("n{}", n - 1),
-        "source_operations": {"cloudify.interfaces.relationship_lifecycle.establish": operation("link.sh")}, "target_operations": {}}])
+            json!([{
+                "type": "connected",
+                "target_id": format!("n{}", n - 1),
+                "source_operations": {"cloudify.interfaces.relationship_lifecycle.establish": operation("link.sh")},
+                "target_operations": {},
+            }])
         }
     };
     let nodes: Vec<Value> = (0..count)
@@ -36,7 +40,12 @@ fn chain(count: usize, state: &str) -> Topology {
         .collect();
     let instances: Vec<Value> = (0..count)
         .map(|n| {
-            let links = if n == 0 { json!([]) } else { json!([{"type": "connected", "target_name": format!("n{}", n - 1), "target_id": format!("n{}_x", n - 1)}]) };
+            let links = if n == 0 {
+                json!([])
+            } else {
+                let target = format!("n{}", n - 1);
+                json!([{"type": "connected", "target_name": target, "target_id": format!("{target}_x")}])
+            };
             json!({"id": format!("n{n}_x"), "node_id": format!("n{n}"), "state": state, "relationships": links})
         })
         .collect();
@@ -406,7 +415,11 @@ proptest! {
     /// With any failures and a crash at any point, the workflow terminates, and no operation runs after one of its
     /// dependencies has failed.
     #[test]
-    fn workflow_terminates_despite_failures_and_a_crash(count in 1usize..6, crash in 1usize..40, failing in proptest::collection::vec(any::<bool>(), 18)) {
+    fn workflow_terminates_despite_failures_and_a_crash(
+        count in 1usize..6,
+        crash in 1usize..40,
+        failing in proptest::collection::vec(any::<bool>(), 18),
+    ) {
         let position = |name: &str| {
             let node: usize = name[1..].split('_').next().unwrap().parse().unwrap();
             node * 3 + ["create", "start", "establish"].iter().position(|operation| name.ends_with(operation)).unwrap()
@@ -425,7 +438,8 @@ proptest! {
     /// twice.
     #[test]
     fn a_crash_costs_one_attempt_at_most(count in 1usize..6, crash in 1usize..60) {
-        let (outcome, record) = run(planned(&chain(count, "uninitialized"), "install", json!({})), |_, _| None, &[crash]);
+        let graph = planned(&chain(count, "uninitialized"), "install", json!({}));
+        let (outcome, record) = run(graph, |_, _| None, &[crash]);
         prop_assert_eq!(outcome, GraphOutcome::Succeeded);
         prop_assert!(record.tasks.iter().all(|task| task.state == OperationState::Succeeded));
         let operations = record.tasks.iter().filter(|task| matches!(task.kind, TaskKind::Operation(_))).count();
@@ -437,7 +451,9 @@ proptest! {
     /// once.
     #[test]
     fn crashes_do_not_use_up_retries(
-        count in 1usize..5, deaths in proptest::collection::vec(0usize..80, 0..8), failures in proptest::collection::vec(0i64..4, 15),
+        count in 1usize..5,
+        deaths in proptest::collection::vec(0usize..80, 0..8),
+        failures in proptest::collection::vec(0i64..4, 15),
     ) {
         let names = ["create", "start", "establish"];
         let wanted = |name: &str| {
@@ -448,11 +464,15 @@ proptest! {
         let graph = || planned(&chain(count, "uninitialized"), "install", json!({}));
         let ((calm, without), (outcome, record)) = (run(graph(), fail, &[]), run(graph(), fail, &deaths));
         prop_assert_eq!(calm, outcome);
-        let recorded = |record: &FakeDatabase| record.events.iter().filter(|note| note.starts_with("Task failed") || note.starts_with("Task succeeded")).count();
+        let recorded = |record: &FakeDatabase| {
+            let is_result = |note: &str| note.starts_with("Task failed") || note.starts_with("Task succeeded");
+            record.events.iter().filter(|note| is_result(note)).count()
+        };
         prop_assert_eq!(recorded(&without), recorded(&record));
         for (name, attempts) in &record.attempts {
             let own = without.attempts[name];
-            prop_assert!((own..=own + deaths.len()).contains(attempts), "{} ran {} times instead of {}", name, attempts, own);
+            let allowed = own..=own + deaths.len();
+            prop_assert!(allowed.contains(attempts), "{} ran {} times instead of {}", name, attempts, own);
         }
     }
 

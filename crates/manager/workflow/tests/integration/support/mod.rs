@@ -148,16 +148,28 @@ pub fn run_program_with_log(
 
 /// Builds the rows for nodes with one instance each, with the given operations and relationships.
 pub fn rows(nodes: &[(&str, &[&str])], related: &[(&str, &str)]) -> (Vec<Value>, Vec<Value>) {
-    let script = json!({"plugin": "script", "operation": "script_runner.tasks.run", "executor": "central_deployment_agent", "inputs": {}});
+    let script = json!({
+        "plugin": "script",
+        "operation": "script_runner.tasks.run",
+        "executor": "central_deployment_agent",
+        "inputs": {},
+    });
     let links = |name: &str| -> Vec<&str> {
         let own = related.iter().filter(|(source, _)| *source == name);
         own.map(|(_, target)| *target).collect()
     };
     let declared = |name: &str| -> Value {
         let link = |target: &str| {
-            json!({"type": "r", "target_id": target, "type_hierarchy": ["cloudify.relationships.contained_in"],
-                   "source_operations": {"cloudify.interfaces.relationship_lifecycle.establish": script,
-                                         "cloudify.interfaces.relationship_lifecycle.unlink": script}, "target_operations": {}})
+            json!({
+                "type": "r",
+                "target_id": target,
+                "type_hierarchy": ["cloudify.relationships.contained_in"],
+                "source_operations": {
+                    "cloudify.interfaces.relationship_lifecycle.establish": script,
+                    "cloudify.interfaces.relationship_lifecycle.unlink": script,
+                },
+                "target_operations": {},
+            })
         };
         links(name).into_iter().map(link).collect()
     };
@@ -187,7 +199,13 @@ pub fn rows(nodes: &[(&str, &[&str])], related: &[(&str, &str)]) -> (Vec<Value>,
         json!({"id": name, "type_hierarchy": ["t"], "operations": operations(names), "relationships": declared(name)})
     });
     let instances = nodes.iter().map(|(name, _)| {
-        json!({"id": format!("{name}_1"), "node_id": name, "state": "started", "relationships": own(name), "system_properties": {}})
+        json!({
+            "id": format!("{name}_1"),
+            "node_id": name,
+            "state": "started",
+            "relationships": own(name),
+            "system_properties": {},
+        })
     });
     (node_rows.collect(), instances.collect())
 }
