@@ -15,11 +15,9 @@ pub(crate) fn track(
     mut ready: watch::Receiver<bool>,
     tasks: &Tasks,
 ) -> watch::Receiver<WriteAvailability> {
-    let ((state_sender, state_receiver), (finished_sender, mut finished_receiver), shutdown) = (
-        watch::channel(WriteAvailability::Serving),
-        mpsc::channel(16),
-        tasks.shutdown(),
-    );
+    let (state_sender, state_receiver) = watch::channel(WriteAvailability::Serving);
+    let (finished_sender, mut finished_receiver) = mpsc::channel(16);
+    let shutdown = tasks.shutdown();
     let watching = async move {
         // Until the database is ready, the node is replaying old changes that finished long ago.
         drop(ready.wait_for(|ready| *ready).await);
@@ -71,7 +69,7 @@ pub(crate) fn track(
             }
         }
     };
-    tasks.spawn("primary change history", async move {
+    tasks.spawn_event_loop("primary change history", async move {
         shutdown.run_until(async { tokio::join!(watching, writing) }).await;
     });
     state_receiver

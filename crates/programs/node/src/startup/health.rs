@@ -1,0 +1,139 @@
+//! The fourth stage of the startup: the probes, the driver of rolling restarts, and the health reporter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use conclave_auth::Ldap;
+use conclave_consensus::AdminClient;
+use conclave_net::PublicCertificate;
+use conclave_runtime::{Tasks, clock, progress};
+use conclave_status_api::{Webhook, drive_restarts};
+
+use super::{Components, Startup};
+use crate::api_probe::ApiProbe;
+use crate::backup::Backups;
+use crate::condition::ConditionReporter;
+use crate::load_shedding::LoadShedder;
+use crate::monitors::Monitors;
+use crate::report::{HealthReporter, Memory, RESTART_TASK};
+use crate::servers::Servers;
+use crate::store_probe::StoreProbe;
+use crate::{condition, elections, file_probe, ldap_probe, shared_settings};
+
+/// The probes, and the components that this stage shares with the API.
+pub(super) struct Health {
+    monitors: Monitors,
+    pub(super) admin: Arc<AdminClient>,
+    pub(super) ldap: Ldap,
+    pub(super) shedder: Arc<LoadShedder>,
+}
+
+/// The values of which the health reporter takes ownership.
+pub(super) struct ReporterOptions {
+    pub(super) backups: Backups,
+    pub(super) certificate: Option<PublicCertificate>,
+    pub(super) webhooks: Vec<Webhook>,
+}
+
+impl Health {
+    /// Starts the probes, the task that reports this node's condition, and the driver of rolling restarts.
+    pub(super) fn start(startup: &Startup<'_>, components: &Components) -> Result<Self> {
+        let config = startup.config;
+        let consul = &startup.tasks.consul;
+        let control_plane = &components.control_plane;
+        let consensus = &control_plane.consensus;
+        let monitors = start_monitors(startup, components);
+        let condition = ConditionReporter {
+            consensus: consensus.clone(),
+            never_primary: config.database.never_primary,
+            database: control_plane.database.managed().cloned(),
+            monitors: monitors.clone(),
+        };
+        consul.spawn_periodic(
+            condition::TASK,
+            progress::MAX_AGE,
+            consul.until_shutdown(condition.run()),
+        );
+
+        let admin = AdminClient::new(startup.identity.clone(), &config.node.address, config.ports.peer)?;
+        let admin = Arc::new(admin);
+        let restarts = drive_restarts(
+            consensus.clone(),
+            control_plane.status_api.collector(),
+            Arc::clone(&admin),
+        );
+        consul.spawn_periodic(RESTART_TASK, progress::MAX_AGE, consul.until_shutdown(restarts));
+        Ok(Self {
+            monitors,
+            admin,
+            ldap: Ldap::new(components.storage.store.clone(), components.storage.secrets.clone()),
+            shedder: LoadShedder::new(control_plane.requests.shed.clone()),
+        })
+    }
+
+    /// Starts the remaining tasks on which the health report depends, and gives the reporter to the control plane.
+    pub(super) fn start_reporter(&self, startup: &Startup<'_>, components: &Components, options: ReporterOptions) {
+        let config = startup.config;
+        let tasks = startup.tasks;
+        let Components {
+            control_plane,
+            storage,
+            application,
+        } = components;
+        let reporter = HealthReporter {
+            identity: startup.identity.clone(),
+            started_at: clock::now(),
+            max_cluster_version: config.max_cluster_version(),
+            configuration: shared_settings::digests(config, startup.identity),
+            operator_certificate: options.certificate,
+            consensus: control_plane.consensus.clone(),
+            database: control_plane.database.clone(),
+            backups: options.backups,
+            files: storage.files.clone(),
+            gossip: control_plane.gossip.clone(),
+            messaging: storage.messaging.clone(),
+            secrets: storage.secrets.clone(),
+            database_only: config.testing.database_only,
+            executor: application.executor.clone(),
+            sandboxes: Arc::clone(&application.sandboxes),
+            metrics: Arc::clone(&application.metrics),
+            schema: storage.schema.clone(),
+            monitors: self.monitors.clone(),
+            is_ldap_unavailable: ldap_probe::watch(self.ldap.clone(), &tasks.services),
+            elections: elections::watch(control_plane.consensus.clone(), &tasks.consul),
+            webhooks: control_plane
+                .status_api
+                .start_history(options.webhooks, &tasks.services),
+            servers: Servers {
+                postgres: control_plane
+                    .database
+                    .managed()
+                    .map(conclave_postgres::Database::starts),
+                rabbitmq: storage.messaging.broker.starts(),
+                influxdb: application.metrics.starts(),
+                worker: application.worker.starts(),
+            },
+            requests: control_plane.requests.clone(),
+            shedder: Arc::clone(&self.shedder),
+            task_groups: tasks.all().map(Tasks::clone),
+            memory: Memory::default(),
+        };
+        // This is the only place that sets the value, so it cannot fail.
+        let _ignored = control_plane.reporter.set(reporter);
+    }
+}
+
+fn start_monitors(startup: &Startup<'_>, components: &Components) -> Monitors {
+    let consul = &startup.tasks.consul;
+    let services = &startup.tasks.services;
+    let control_plane = &components.control_plane;
+    let storage = &components.storage;
+    let stuck_after = Duration::from_secs(startup.config.workflows.stuck_after);
+    Monitors {
+        store: StoreProbe::start(storage.store.clone(), storage.write_pause.clone(), stuck_after, consul),
+        api: ApiProbe::start(storage.store.clone(), storage.schema.clone(), services, consul),
+        disk: control_plane.disk.clone(),
+        is_file_port_blocked: file_probe::watch(storage.files.clone(), control_plane.consensus.clone(), services),
+    }
+}

@@ -1,0 +1,172 @@
+//! The last stage of the startup: the ports for users, agents and local tools. [`crate::listeners`] has already bound
+//! the ports that the node cannot run without.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Result;
+use axum::Router;
+use conclave_console::ConsoleOptions;
+use conclave_drill::DrillTarget;
+use conclave_net::{PublicCertificate, ServerTls, serve};
+use conclave_rest::RestParts;
+use conclave_runtime::{Tasks, progress};
+use tokio::net::TcpListener;
+
+use super::application::Api;
+use super::control_plane::ControlPlane;
+use super::health::Health;
+use super::{Components, Startup};
+use crate::report::HealthReporter;
+use crate::{loopback, public_ports};
+
+/// Serves the status API and the Consul API.
+pub(super) fn serve_status(
+    startup: &Startup<'_>,
+    control_plane: &ControlPlane,
+    listener: TcpListener,
+    certificate: Option<PublicCertificate>,
+) -> Result<()> {
+    let identity = startup.identity;
+    let tls = ServerTls::for_users_and_peers(identity)?.with_public_certificate(identity, certificate);
+    let status_router = control_plane
+        .status_api
+        .router(&startup.config.status_api.allowed_origins);
+    let router = status_router.merge(control_plane.consul_api.router());
+    serve(&startup.tasks.consul, "status", listener, tls, router);
+    Ok(())
+}
+
+/// Starts the task that reloads the operator's certificate, if there is one.
+pub(super) fn start_certificate_reload(startup: &Startup<'_>, certificate: Option<PublicCertificate>) {
+    let Some(certificate) = certificate else {
+        return;
+    };
+    let services = &startup.tasks.services;
+    let reloading = public_ports::reload_certificate(certificate, services.shutdown());
+    services.spawn_periodic("certificate reload", progress::MAX_AGE, reloading);
+}
+
+/// Serves the redirect from HTTP to HTTPS, if a port is configured for it.
+pub(super) fn serve_redirect(startup: &Startup<'_>) {
+    let config = startup.config;
+    let Some(port) = config.ports.redirect else {
+        return;
+    };
+    let services = &startup.tasks.services;
+    let address = SocketAddr::new(config.listen_address(), port);
+    let redirecting = public_ports::redirect(address, config.ports.rest, config.node.address.to_string());
+    spawn_optional_listener(services, "redirect", services.until_shutdown(redirecting));
+}
+
+/// Serves the loopback ports for metrics queries and for the probe of the log pipeline.
+pub(super) fn serve_loopback(startup: &Startup<'_>, control_plane: &ControlPlane, api: &Api) {
+    let config = startup.config;
+    let services = &startup.tasks.services;
+    let metrics_address = SocketAddr::new(config.loopback(), config.ports.metrics);
+    let influxdb = conclave_rest::influxdb_router(api.state.clone());
+    let queries = loopback::metrics(metrics_address, influxdb, services.shutdown());
+    spawn_optional_listener(services, "metrics queries", queries);
+
+    let probe_address = SocketAddr::new(config.loopback(), config.ports.logs_probe);
+    let reporter = Arc::clone(&control_plane.reporter);
+    let is_log_pipeline_healthy = move || reporter.get().is_some_and(HealthReporter::is_log_pipeline_healthy);
+    let probe = loopback::logs_probe(probe_address, is_log_pipeline_healthy, services.shutdown());
+    spawn_optional_listener(services, "log probe", probe);
+}
+
+/// Spawns a critical task for a port that the node can run without. A panic restarts the node. If `listener` returns
+/// because its port is in use, the task waits for the shutdown instead, because a restart would not free the port.
+fn spawn_optional_listener(tasks: &Tasks, name: &'static str, listener: impl Future<Output = ()> + Send + 'static) {
+    let shutdown = tasks.shutdown();
+    tasks.spawn_event_loop(name, async move {
+        listener.await;
+        shutdown.requested().await;
+    });
+}
+
+/// The bound ports of the REST API, and their TLS settings.
+pub(super) struct ApiPorts {
+    pub(super) rest: TcpListener,
+    pub(super) internal: TcpListener,
+    pub(super) tls: ServerTls,
+    /// The operator's certificate. Only the port for users presents it.
+    pub(super) certificate: Option<PublicCertificate>,
+}
+
+/// The routes of the REST API and of the console.
+pub(super) struct ApiRoutes {
+    state: Arc<RestParts>,
+    rest: Router,
+    console: Router,
+}
+
+impl ApiRoutes {
+    /// Adds request metrics to the REST API, and starts the console on top of it.
+    pub(super) fn start(startup: &Startup<'_>, components: &Components, api: Api) -> Result<Self> {
+        let control_plane = &components.control_plane;
+        let rest = control_plane.requests.clone().instrument(api.router);
+        let options = ConsoleOptions {
+            write_availability: components.storage.write_availability.clone(),
+            rest: rest.clone(),
+            oidc: api.state.services.oidc.clone(),
+            status: control_plane.status_api.router(&[]),
+            store: components.storage.store.clone(),
+            secret: startup.identity.cluster_key.derive("console").into(),
+        };
+        let console = conclave_console::start(options, &startup.tasks.services)?;
+        Ok(Self {
+            state: api.state,
+            rest,
+            console,
+        })
+    }
+
+    /// Serves the port for users, and the internal port for agents, workers and drills.
+    pub(super) fn serve(self, startup: &Startup<'_>, health: &Health, drills: DrillTarget, ports: ApiPorts) {
+        let identity = startup.identity;
+        let services = &startup.tasks.services;
+        let public_tls = ports
+            .tls
+            .clone()
+            .with_public_certificate(identity, ports.certificate.clone());
+        let protected = health.shedder.protect(self.rest.clone().merge(self.console));
+        let ca_download = public_ports::ca_download(identity.ca_bundle.clone(), ports.certificate);
+        serve(services, "rest", ports.rest, public_tls, protected.merge(ca_download));
+
+        let internal_router = self
+            .rest
+            .merge(conclave_rest::agent_router(self.state.clone()))
+            .merge(conclave_rest::worker_router(self.state))
+            .merge(drills.router());
+        serve(services, "internal rest", ports.internal, ports.tls, internal_router);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use conclave_runtime::StopReport;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    #[tokio::test]
+    async fn optional_listener_that_returns_is_not_a_critical_failure() {
+        let tasks = Tasks::new("test");
+        spawn_optional_listener(&tasks, "port in use", async {});
+        let failure = tokio::time::timeout(Duration::from_millis(50), tasks.critical_failure()).await;
+        assert!(failure.is_err());
+        assert_eq!(tasks.stop(TIMEOUT).await, StopReport::Clean);
+    }
+
+    #[tokio::test]
+    async fn optional_listener_that_panics_is_a_critical_failure() {
+        let tasks = Tasks::new("test");
+        spawn_optional_listener(&tasks, "broken", async { panic!("the listener has a bug") });
+        let failure = tokio::time::timeout(TIMEOUT, tasks.critical_failure()).await;
+        assert_eq!(failure.unwrap(), "broken");
+    }
+}

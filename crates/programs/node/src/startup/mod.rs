@@ -1,0 +1,190 @@
+//! Starts the components of a node, from the control plane upwards. [`start_node`] lists the stages in their order.
+
+mod application;
+mod control_plane;
+mod health;
+mod listeners;
+mod storage;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Result;
+use conclave_config::NodeConfig;
+use conclave_consensus::{AdminClient, Consensus};
+use conclave_messaging::Broker;
+use conclave_net::{NodeIdentity, ServerTls};
+use conclave_runtime::{Tasks, progress};
+use conclave_status_api::StatusCollector;
+use conclave_workflow::Settings;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use crate::database::DatabaseBackend;
+use crate::listeners::Listeners;
+use crate::preflight::Preflight;
+use crate::{log_bundles, restart};
+use application::Application;
+use control_plane::{ControlPlane, ControlPlaneSockets};
+use health::{Health, ReporterOptions};
+use listeners::{ApiPorts, ApiRoutes};
+use storage::Storage;
+
+/// The components that the running process and its shutdown need.
+pub(crate) struct RunningNode {
+    pub(crate) consensus: Consensus,
+    pub(crate) admin: Arc<AdminClient>,
+    pub(crate) status: StatusCollector,
+    pub(crate) database: DatabaseBackend,
+    pub(crate) broker: Broker,
+    /// Becomes `true` when an operator requests a restart.
+    pub(crate) restart: watch::Receiver<bool>,
+}
+
+/// The node's task groups, in startup order.
+pub(crate) struct TaskGroups {
+    /// Consensus, failure detection, the database and peer RPCs. They run on the dedicated control-plane runtime.
+    pub(crate) control_plane: Tasks,
+    /// The Consul API and the cluster status. They also run on the control-plane runtime, because clients use them to
+    /// decide which nodes are alive.
+    pub(crate) consul: Tasks,
+    /// File replication and messaging, which run on the services runtime.
+    pub(crate) stores: Tasks,
+    pub(crate) services: Tasks,
+}
+
+impl TaskGroups {
+    pub(crate) fn all(&self) -> [&Tasks; 4] {
+        [&self.control_plane, &self.consul, &self.stores, &self.services]
+    }
+}
+
+/// The inputs that every stage of the startup needs.
+struct Startup<'a> {
+    config: &'a NodeConfig,
+    /// The path of this executable.
+    program: &'a Path,
+    identity: &'a NodeIdentity,
+    tasks: &'a TaskGroups,
+}
+
+/// The components of the first three stages, on which health reporting and the API are built.
+struct Components {
+    control_plane: ControlPlane,
+    storage: Storage,
+    application: Application,
+}
+
+pub(crate) async fn start_node(
+    config: &NodeConfig,
+    preflight: Preflight,
+    program: &Path,
+    identity: NodeIdentity,
+    listeners: Listeners,
+    services_runtime: &Handle,
+    task_groups: &TaskGroups,
+) -> Result<RunningNode> {
+    let startup = Startup {
+        config,
+        program,
+        identity: &identity,
+        tasks: task_groups,
+    };
+    let sockets = ControlPlaneSockets {
+        peer: listeners.peer,
+        gossip: listeners.gossip,
+        datagrams: listeners.datagrams,
+        proxy: listeners.proxy,
+        relay: listeners.relay,
+    };
+    let control_plane = ControlPlane::start(&startup, sockets).await?;
+
+    // The components below open their connections on the services runtime.
+    let _runtime_guard = services_runtime.enter();
+    let (storage, backups) = Storage::start(&startup, &control_plane, listeners.files)?;
+    let application = Application::start(&startup, &control_plane, &storage).await?;
+    let components = Components {
+        control_plane,
+        storage,
+        application,
+    };
+
+    let health = Health::start(&startup, &components)?;
+    let user_tls = ServerTls::for_users(&identity)?;
+    let certificate = preflight.certificate;
+    let reporter_options = ReporterOptions {
+        backups,
+        certificate: certificate.clone(),
+        webhooks: preflight.webhooks,
+    };
+    health.start_reporter(&startup, &components, reporter_options);
+    listeners::serve_status(
+        &startup,
+        &components.control_plane,
+        listeners.status,
+        certificate.clone(),
+    )?;
+    listeners::start_certificate_reload(&startup, certificate.clone());
+    listeners::serve_redirect(&startup);
+
+    let is_embedded = preflight.config_file.is_none();
+    let api = application::start_api(&startup, &components, &health, is_embedded)?;
+    listeners::serve_loopback(&startup, &components.control_plane, &api);
+    let routes = ApiRoutes::start(&startup, &components, api)?;
+    let drills = application::start_drills(&startup, &components, preflight.config_file, preflight.drill_schedule)?;
+    let ports = ApiPorts {
+        rest: listeners.rest,
+        internal: listeners.internal,
+        tls: user_tls,
+        certificate,
+    };
+    routes.serve(&startup, &health, drills, ports);
+
+    start_log_bundles(&startup, &components.storage);
+    let restart = watch_restart_requests(&startup, &components.control_plane);
+    Ok(RunningNode {
+        consensus: components.control_plane.consensus,
+        admin: health.admin,
+        status: components.control_plane.status_api.collector(),
+        database: components.control_plane.database,
+        broker: components.storage.messaging.broker,
+        restart,
+    })
+}
+
+/// Starts the task that adds this node's logs to log bundles.
+fn start_log_bundles(startup: &Startup<'_>, storage: &Storage) {
+    let services = &startup.tasks.services;
+    let contributing = log_bundles::contribute(
+        storage.store.clone(),
+        startup.config.node.name.clone(),
+        startup.config.data_dir.clone(),
+        services.shutdown(),
+    );
+    services.spawn_periodic("log bundles", progress::MAX_AGE, contributing);
+}
+
+/// Returns a flag that becomes `true` when an operator requests a restart.
+fn watch_restart_requests(startup: &Startup<'_>, control_plane: &ControlPlane) -> watch::Receiver<bool> {
+    let services = &startup.tasks.services;
+    let (sender, receiver) = watch::channel(false);
+    let handling = restart::handle_requests(
+        startup.config.data_dir.clone(),
+        control_plane.consensus.clone(),
+        control_plane.database.managed().cloned(),
+        sender,
+        services.shutdown(),
+    );
+    services.spawn_event_loop("restart requests", handling);
+    receiver
+}
+
+pub(crate) fn workflow_settings(config: &NodeConfig) -> Settings {
+    Settings {
+        max_retries: config.workflows.task_retries,
+        retry_interval: config.workflows.task_retry_interval,
+        lifecycle_retries: config.workflows.subgraph_retries,
+        wait_after_fail: 600.0,
+        is_dry_run: false,
+    }
+}
