@@ -242,7 +242,7 @@ impl Reconciler {
         let watched = self.root.path().to_owned();
         let (watch, watch_failure) = match run_blocking(move || Ok(Watch::start(&watched))).await? {
             Ok(watch) => (Some(watch), None),
-            Err(reason) => (None, Some(reason)),
+            Err(error) => (None, Some(error.to_string())),
         };
         if let Some(reason) = &watch_failure {
             tracing::warn!(reason, "file watching is unavailable; using periodic scans");

@@ -79,18 +79,18 @@ impl Watch {
     ///
     /// Returns the reason as an error if watching is not possible at all. If only some directories cannot be watched,
     /// the reason arrives as [`WatchEvent::Degraded`].
-    pub(crate) fn start(root: &Path) -> Result<Self, String> {
+    pub(crate) fn start(root: &Path) -> Result<Self, WatchError> {
         Self::start_with_limits(root, Limits::default())
     }
 
-    fn start_with_limits(root: &Path, limits: Limits) -> Result<Self, String> {
+    fn start_with_limits(root: &Path, limits: Limits) -> Result<Self, WatchError> {
         let (events, receiver) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (queue, messages) = sync_channel(MESSAGE_QUEUE_CAPACITY);
         let lost = Arc::default();
-        let root = std::path::absolute(root).map_err(describe_io_error)?;
+        let root = std::path::absolute(root).map_err(WatchError::from_io)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut watcher = Watcher {
-            dir_fd: rustix::fs::openat(CWD, &root, flags, Mode::empty()).map_err(describe_io_error)?,
+            dir_fd: rustix::fs::openat(CWD, &root, flags, Mode::empty()).map_err(WatchError::from_io)?,
             root,
             inotify: InotifyEventHandler::open(0, &queue, &lost)?,
             queue: queue.clone(),
@@ -107,7 +107,7 @@ impl Watch {
             .name("files-watch".into())
             // The thread exits when the receiver is dropped, so it has nowhere to report the result.
             .spawn(move || drop(watcher.run(&messages)))
-            .map_err(describe_io_error)?;
+            .map_err(WatchError::from_io)?;
         Ok(Self {
             events: receiver,
             queue,
@@ -115,27 +115,39 @@ impl Watch {
     }
 }
 
-fn describe_io_error(error: impl Into<io::Error>) -> String {
-    let error = error.into();
-    match Errno::from_io_error(&error) {
-        Some(Errno::MFILE) => {
-            "the inotify instance limit was reached: raise fs.inotify.max_user_instances; until then, changes are \
-             found by scans"
-                .into()
-        }
-        _ => format!("{error}; changes are found by scans"),
-    }
+/// The reason why a directory cannot be watched.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WatchError {
+    #[error(
+        "the inotify instance limit was reached: raise fs.inotify.max_user_instances; until then, changes are found \
+         by scans"
+    )]
+    InstanceLimit,
+    #[error(
+        "the inotify watch limit was reached: raise fs.inotify.max_user_watches; until then, changes are found by scans"
+    )]
+    WatchLimit,
+    #[error("{0}; changes are found by scans")]
+    Io(#[source] io::Error),
+    #[error("{0}; changes are found by scans")]
+    Notify(#[source] notify::Error),
 }
 
-fn describe_watch_error(error: notify::Error) -> String {
-    match error.kind {
-        notify::ErrorKind::MaxFilesWatch => {
-            "the inotify watch limit was reached: raise fs.inotify.max_user_watches; until then, changes are found \
-             by scans"
-                .into()
+impl WatchError {
+    fn from_io(error: impl Into<io::Error>) -> Self {
+        let error = error.into();
+        match Errno::from_io_error(&error) {
+            Some(Errno::MFILE) => Self::InstanceLimit,
+            _ => Self::Io(error),
         }
-        notify::ErrorKind::Io(error) => describe_io_error(error),
-        _ => format!("{error}; changes are found by scans"),
+    }
+
+    fn from_notify(error: notify::Error) -> Self {
+        match error.kind {
+            notify::ErrorKind::MaxFilesWatch => Self::WatchLimit,
+            notify::ErrorKind::Io(error) => Self::from_io(error),
+            _ => Self::Notify(error),
+        }
     }
 }
 
@@ -154,13 +166,17 @@ struct InotifyEventHandler {
 }
 
 impl InotifyEventHandler {
-    fn open(generation: u64, queue: &SyncSender<Message>, lost: &Arc<AtomicBool>) -> Result<INotifyWatcher, String> {
+    fn open(
+        generation: u64,
+        queue: &SyncSender<Message>,
+        lost: &Arc<AtomicBool>,
+    ) -> Result<INotifyWatcher, WatchError> {
         let handler = Self {
             generation,
             queue: queue.clone(),
             lost: Arc::clone(lost),
         };
-        INotifyWatcher::new(handler, Config::default()).map_err(describe_watch_error)
+        INotifyWatcher::new(handler, Config::default()).map_err(WatchError::from_notify)
     }
 }
 
@@ -236,7 +252,7 @@ impl Watcher {
                 match result {
                     Ok(event) if event.need_rescan() => self.restart()?,
                     Ok(event) => self.process_event(&event)?,
-                    Err(error) => self.failure = Some(describe_watch_error(error)),
+                    Err(error) => self.failure = Some(WatchError::from_notify(error).to_string()),
                 }
             }
             // The restart happens now. Waiting for the next event would drop that event, and its file would have to
@@ -276,7 +292,7 @@ impl Watcher {
                 self.inotify = inotify;
                 self.watch_editable_dirs();
             }
-            Err(reason) => self.failure = Some(reason),
+            Err(reason) => self.failure = Some(reason.to_string()),
         }
         self.send_event(WatchEvent::Lost)
     }
@@ -315,7 +331,7 @@ impl Watcher {
         match self.add_watch(None) {
             Ok(Some(_)) => {}
             Ok(None) => self.failure = Some("the resource directory is missing; changes are found by scans".into()),
-            Err(reason) => self.failure = Some(reason),
+            Err(reason) => self.failure = Some(reason.to_string()),
         }
         for editable_dir in EDITABLE_DIRS {
             let Ok(path) = FilePath::new(editable_dir) else {
@@ -336,7 +352,7 @@ impl Watcher {
                 Ok(None) => continue,
                 Err(reason) => {
                     // Periodic scans find the changes in this directory.
-                    self.failure = Some(reason);
+                    self.failure = Some(reason.to_string());
                     continue;
                 }
             };
@@ -369,17 +385,15 @@ impl Watcher {
     }
 
     /// Watches one directory and returns its open descriptor. Returns `None` if the path is not a directory.
-    fn add_watch(&mut self, dir: Option<&FilePath>) -> Result<Option<OwnedFd>, String> {
+    fn add_watch(&mut self, dir: Option<&FilePath>) -> Result<Option<OwnedFd>, WatchError> {
         let bytes = dir.map_or(b".".as_slice(), |dir| dir.as_bytes());
         let dir_fd = match open_beneath(self.dir_fd.as_fd(), bytes, OFlags::RDONLY | OFlags::DIRECTORY) {
             Ok(dir_fd) => dir_fd,
             Err(error) if is_not_found(&error) => return Ok(None),
-            Err(error) => return Err(describe_io_error(error)),
+            Err(error) => return Err(WatchError::from_io(error)),
         };
         if self.watched >= self.limits.watches {
-            return Err(describe_watch_error(notify::Error::new(
-                notify::ErrorKind::MaxFilesWatch,
-            )));
+            return Err(WatchError::WatchLimit);
         }
         self.watched += 1;
         // If something replaces the directory meanwhile, even a link, the existing watch on the parent reports that and
@@ -398,7 +412,7 @@ impl Watcher {
                 kind: notify::ErrorKind::Io(error),
                 ..
             }) if is_gone(&error) => Ok(None),
-            Err(error) => Err(describe_watch_error(error)),
+            Err(error) => Err(WatchError::from_notify(error)),
         }
     }
 }

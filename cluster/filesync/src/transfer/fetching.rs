@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::Peers;
+use super::{Peers, TransferError};
 use crate::core::fetch::{ChunkRequest, FetchEvent, FetchScheduler};
 use crate::error::run_blocking;
 use crate::store::ChunkStore;
@@ -160,12 +160,12 @@ impl Driver {
                     stored &= self.store_chunks(std::mem::take(&mut batch)).await;
                 }
             }
-            Ok::<_, String>(())
+            Ok::<_, TransferError>(())
         };
         let outcome = outcome.await;
         stored &= self.store_chunks(batch).await;
         if let Err(reason) = &outcome {
-            tracing::debug!(peer = %request.peer, reason, "failed to fetch chunks from a peer");
+            tracing::debug!(peer = %request.peer, %reason, "failed to fetch chunks from a peer");
         }
         let event = if outcome.is_ok() && stored {
             FetchEvent::Completed(request.id)

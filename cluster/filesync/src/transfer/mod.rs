@@ -6,7 +6,7 @@ mod replicator;
 mod service;
 
 pub(crate) use fetching::BackgroundFetcher;
-pub(crate) use peers::Peers;
+pub(crate) use peers::{Peers, TransferError};
 pub(crate) use replicator::ChunkReplicator;
 pub(crate) use service::{ChunkService, MembershipCheck};
 

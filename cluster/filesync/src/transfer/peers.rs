@@ -27,6 +27,30 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// query takes as long as it would save.
 const SMALL_BATCH_BYTES: usize = 256 << 10;
 
+/// The reason why a chunk transfer to or from a peer failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransferError {
+    #[error("the node has left the cluster")]
+    NotMember,
+    /// The channel to the peer cannot be created.
+    #[error(transparent)]
+    Channel(#[from] conclave_net::NetError),
+    /// The peer did not report in time which chunks it is missing.
+    #[error("timed out waiting for a response")]
+    QueryTimeout,
+    #[error("the transfer timed out")]
+    TransferTimeout,
+    /// The connection failed, the peer rejected the request, or its response is invalid.
+    #[error("{}", .0.message())]
+    Status(#[from] tonic::Status),
+    /// The task that hashes the received chunks panicked or was cancelled.
+    #[error(transparent)]
+    Hashing(#[from] tokio::task::JoinError),
+    /// The task that sends the chunks panicked or was cancelled.
+    #[error("the task ended without a result")]
+    Interrupted,
+}
+
 /// The hash of a chunk for which a peer sent corrupt data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CorruptChunk(pub(crate) ContentHash);
@@ -98,17 +122,16 @@ impl Peers {
         self.consensus.state().borrow().nodes().len() / 2 + 1
     }
 
-    fn client(&self, node: NodeId, class: TrafficClass) -> Result<ContentsClient<Channel>, String> {
+    fn client(&self, node: NodeId, class: TrafficClass) -> Result<ContentsClient<Channel>, TransferError> {
         let state = self.consensus.state().borrow().clone();
-        let record = state.nodes().get(&node).ok_or("the node has left the cluster")?;
+        let record = state.nodes().get(&node).ok_or(TransferError::NotMember)?;
         let key = (node, record.address.clone(), record.ports.files, class);
         let mut channels = self.channels.lock();
         channels.retain(|(id, ..), _| state.nodes().contains_key(id));
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
-                let channel = self.connector.channel(node.0, &record.address, record.ports.files);
-                let channel = channel.map_err(|error| error.to_string())?;
+                let channel = self.connector.channel(node.0, &record.address, record.ports.files)?;
                 channels.insert(key, channel.clone());
                 channel
             }
@@ -128,7 +151,7 @@ impl Peers {
     }
 
     /// Sends a node the chunks that it is missing. The node has stored them durably when this returns.
-    pub(crate) async fn send_chunks(&self, node: NodeId, chunks: &[Chunk]) -> Result<(), String> {
+    pub(crate) async fn send_chunks(&self, node: NodeId, chunks: &[Chunk]) -> Result<(), TransferError> {
         let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len()).sum();
         let class = if bytes <= SMALL_BATCH_BYTES {
             TrafficClass::Small
@@ -144,15 +167,14 @@ impl Peers {
             };
             let missing = tokio::time::timeout(CALL_TIMEOUT.get(), client.missing(request))
                 .await
-                .map_err(|_| "timed out waiting for a response".to_owned())?
-                .map_err(|status| status.message().to_owned())?;
+                .map_err(|_| TransferError::QueryTimeout)??;
             let missing: Result<BTreeSet<_>, _> = missing
                 .into_inner()
                 .hashes
                 .iter()
                 .map(|hash| hash_from_proto(hash))
                 .collect();
-            let missing = missing.map_err(|status| status.message().to_owned())?;
+            let missing = missing?;
             if missing.is_empty() {
                 return Ok(());
             }
@@ -165,14 +187,13 @@ impl Peers {
             .sum();
         tokio::time::timeout(BATCH_TIMEOUT, client.give(stream::iter(outgoing)))
             .await
-            .map_err(|_| "the transfer timed out".to_owned())?
-            .map_err(|status| status.message().to_owned())?;
+            .map_err(|_| TransferError::TransferTimeout)??;
         count(&self.counters.bytes_sent, sent);
         Ok(())
     }
 
     /// Requests chunks from a node.
-    pub(crate) async fn fetch(&self, node: NodeId, hashes: &[ContentHash]) -> Result<FetchResponse, String> {
+    pub(crate) async fn fetch(&self, node: NodeId, hashes: &[ContentHash]) -> Result<FetchResponse, TransferError> {
         let class = if hashes.len() == 1 {
             TrafficClass::Small
         } else {
@@ -185,8 +206,7 @@ impl Peers {
         let response = tokio::time::timeout(CALL_TIMEOUT.get(), client.fetch(request));
         let messages = response
             .await
-            .map_err(timeout_message)?
-            .map_err(status_message)?
+            .map_err(|_| TransferError::TransferTimeout)??
             .into_inner();
         Ok(FetchResponse {
             node,
@@ -202,24 +222,16 @@ impl Peers {
             let fetched = async {
                 let mut response = self.fetch(node, &[hash]).await?;
                 let first_batch = response.next().await?;
-                Ok::<_, String>(first_batch.and_then(|(valid, _)| valid.into_iter().next()))
+                Ok::<_, TransferError>(first_batch.and_then(|(valid, _)| valid.into_iter().next()))
             };
             match fetched.await {
                 Ok(Some(chunk)) => return Some(chunk),
                 Ok(None) => {}
-                Err(reason) => tracing::debug!(%node, reason, "failed to fetch a chunk from a peer"),
+                Err(reason) => tracing::debug!(%node, %reason, "failed to fetch a chunk from a peer"),
             }
         }
         None
     }
-}
-
-fn timeout_message(_: tokio::time::error::Elapsed) -> String {
-    "the transfer timed out".to_owned()
-}
-
-fn status_message(status: tonic::Status) -> String {
-    status.message().to_owned()
 }
 
 /// A stream of chunks from a peer.
@@ -233,9 +245,9 @@ pub(crate) struct FetchResponse {
 impl FetchResponse {
     /// Returns the verified chunks of the next message and the hashes of its corrupt chunks. Returns `None` at the end
     /// of the stream.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Vec<Chunk>, Vec<CorruptChunk>)>, String> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(Vec<Chunk>, Vec<CorruptChunk>)>, TransferError> {
         let message = tokio::time::timeout(BATCH_TIMEOUT, self.messages.message());
-        let Some(message) = message.await.map_err(timeout_message)?.map_err(status_message)? else {
+        let Some(message) = message.await.map_err(|_| TransferError::TransferTimeout)?? else {
             return Ok(None);
         };
         let verified = tokio::task::spawn_blocking(move || {
@@ -244,10 +256,11 @@ impl FetchResponse {
                 .map(|chunk| (hash_from_proto(&chunk.hash), hash_of(&chunk.data), chunk.data))
                 .collect::<Vec<_>>()
         });
-        let verified = verified.await.map_err(|error| error.to_string())?;
-        let (mut valid, mut corrupt) = (Vec::new(), Vec::new());
+        let verified = verified.await?;
+        let mut valid = Vec::new();
+        let mut corrupt = Vec::new();
         for (claimed, hash, bytes) in verified {
-            let claimed = claimed.map_err(status_message)?;
+            let claimed = claimed?;
             count(&self.counters.bytes_received, bytes.len());
             if claimed == hash && self.requested.contains(&hash) {
                 valid.push(Chunk { hash, bytes });

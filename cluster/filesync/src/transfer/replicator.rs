@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::Peers;
+use super::{Peers, TransferError};
 use crate::FileSyncError;
 use crate::chunk::Chunk;
 use crate::error::run_blocking;
@@ -42,7 +42,7 @@ pub(crate) struct ChunkReplicator {
     local: LocalWriter,
     targets: Vec<Target>,
     /// The transfers. Each returns its peer, which has then stored every batch that was queued for it.
-    running: JoinSet<Result<NodeId, String>>,
+    running: JoinSet<Result<NodeId, TransferError>>,
     majority: usize,
     last_error: Arc<Mutex<String>>,
 }
@@ -95,7 +95,8 @@ impl ChunkReplicator {
         let count = majority.max(2);
         let targets = peers.others().into_iter().take(count).map(|node| {
             let (queue, batches) = mpsc::channel::<Batch>(BATCH_QUEUE_CAPACITY);
-            let (peers, last_error) = (peers.clone(), Arc::clone(&last_error));
+            let peers = peers.clone();
+            let last_error = Arc::clone(&last_error);
             let transfer = tasks.spawn("chunks to a peer", async move {
                 let transfer = ReceiverStream::new(batches)
                     .map(|batch| send_batch(&peers, node, batch))
@@ -103,18 +104,13 @@ impl ChunkReplicator {
                     .try_for_each(|()| std::future::ready(Ok(())));
                 let transfer = transfer.await;
                 if let Err(reason) = &transfer {
-                    tracing::debug!(%node, reason, "failed to send chunks to a peer");
+                    tracing::debug!(%node, %reason, "failed to send chunks to a peer");
                     let mut last_error = last_error.lock();
                     *last_error = format!("node {node}: {reason}");
                 }
                 transfer.map(|()| node)
             });
-            running.spawn(async move {
-                transfer
-                    .join()
-                    .await
-                    .unwrap_or(Err("the task ended without a result".into()))
-            });
+            running.spawn(async move { transfer.join().await.unwrap_or(Err(TransferError::Interrupted)) });
             Target { node, queue }
         });
         Self {
@@ -167,7 +163,7 @@ impl ChunkReplicator {
     }
 }
 
-async fn send_batch(peers: &Peers, node: NodeId, batch: Batch) -> Result<(), String> {
+async fn send_batch(peers: &Peers, node: NodeId, batch: Batch) -> Result<(), TransferError> {
     peers.send_chunks(node, &batch).await
 }
 
@@ -217,7 +213,11 @@ mod tests {
                 while batches.recv().await.is_some() {
                     tokio::time::sleep(delay).await;
                 }
-                if fails { Err("disk full".into()) } else { Ok(node) }
+                if fails {
+                    Err(tonic::Status::resource_exhausted("disk full").into())
+                } else {
+                    Ok(node)
+                }
             });
         }
         for _ in 0..3 {
