@@ -152,7 +152,10 @@ impl StatusCollector {
         let me = self.consensus.me();
         let with_skews = responses.into_iter().zip(skews(&readings));
         with_skews
-            .map(|((node, response), skew)| NodeStatus::from_report(node, response.report, skew, node.id == me))
+            .map(|((node, response), skew)| {
+                let report = response.report.map_err(|error| error.to_string());
+                NodeStatus::from_report(node, report, skew, node.id == me)
+            })
             .collect()
     }
 

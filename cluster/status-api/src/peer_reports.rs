@@ -2,10 +2,11 @@
 //! is asked in the background, so that it delays no status.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{NodeId, NodeRecord};
-use conclave_consensus::Consensus;
+use conclave_consensus::{Consensus, ConsensusError};
 use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::NodeReport;
 use conclave_status::clock_skew::ClockReading;
@@ -23,30 +24,46 @@ const MAX_RESPONSE_AGE: FailureTimeout = FailureTimeout::from_secs(5);
 /// The age from which a caller that does not wait requests a new report.
 const REFRESH_AGE: Duration = Duration::from_secs(2);
 
+/// The reason why a node's report is missing.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum ReportError {
+    #[error("the leader has marked it as down")]
+    MarkedDown,
+    #[error("did not respond within {} ms", .0.as_millis())]
+    Timeout(Duration),
+    #[error(transparent)]
+    Request(ConsensusError),
+    #[error("its report cannot be read: {0}")]
+    Undecodable(#[source] Arc<serde_json::Error>),
+}
+
 /// A node's report, or the reason why there is none.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerResponse {
-    pub(crate) report: Result<NodeReport, String>,
+    pub(crate) report: Result<NodeReport, ReportError>,
     pub(crate) clock: Option<ClockReading>,
-    has_timed_out: bool,
     received_at: Instant,
 }
 
 impl PeerResponse {
     pub(crate) fn marked_down() -> Self {
-        Self {
-            report: Err("the leader has marked it as down".into()),
-            ..Self::timed_out(Duration::ZERO)
-        }
+        Self::failed(ReportError::MarkedDown)
     }
 
     fn timed_out(waited: Duration) -> Self {
+        Self::failed(ReportError::Timeout(waited))
+    }
+
+    fn failed(error: ReportError) -> Self {
         Self {
-            report: Err(format!("did not respond within {} ms", waited.as_millis())),
+            report: Err(error),
             clock: None,
-            has_timed_out: true,
             received_at: Instant::now(),
         }
+    }
+
+    fn has_timed_out(&self) -> bool {
+        matches!(self.report, Err(ReportError::Timeout(_)))
     }
 }
 
@@ -85,7 +102,7 @@ impl PeerReports {
         }
         let peer = self.peer(node.id);
         self.start_request(node.id, &peer);
-        if let Some(timed_out) = peer.borrow().recent().filter(|last| last.has_timed_out) {
+        if let Some(timed_out) = peer.borrow().recent().filter(|last| last.has_timed_out()) {
             return timed_out.clone();
         }
         let wait = if node.alive { REPORT_TIMEOUT } else { DOWN_NODE_WAIT };
@@ -156,7 +173,7 @@ async fn request(consensus: &Consensus, node: NodeId) -> PeerResponse {
         return PeerResponse::timed_out(REPORT_TIMEOUT.get());
     };
     let received_at = clock::now();
-    let report = response.map_err(|error| error.to_string()).and_then(decode);
+    let report = response.map_err(ReportError::Request).and_then(decode);
     let clock = report.as_ref().ok().map(|report| ClockReading {
         sent_at,
         remote_time: report.clock,
@@ -165,11 +182,10 @@ async fn request(consensus: &Consensus, node: NodeId) -> PeerResponse {
     PeerResponse {
         report,
         clock,
-        has_timed_out: false,
         received_at: Instant::now(),
     }
 }
 
-fn decode(report: serde_json::Value) -> Result<NodeReport, String> {
-    serde_json::from_value(report).map_err(|error| format!("its report cannot be read: {error}"))
+fn decode(report: serde_json::Value) -> Result<NodeReport, ReportError> {
+    serde_json::from_value(report).map_err(|error| ReportError::Undecodable(Arc::new(error)))
 }

@@ -4,11 +4,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_cluster_state::consul::{CheckDefinition, CheckKind, CheckStatus};
-use conclave_net::{ProbeClient, ProbeTls};
+use conclave_net::{NetError, ProbeClient, ProbeTls};
 use tokio::net::TcpStream;
 
 /// Maximum number of characters of the response body to keep in the output.
 const MAX_OUTPUT_CHARS: usize = 1024;
+
+/// The reason why an HTTP probe got no response.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error("the check is not a valid HTTP request")]
+    NotHttp,
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    Send(#[from] NetError),
+}
 
 /// The configuration of one HTTP or TCP probe.
 pub(super) struct Probe {
@@ -37,7 +48,7 @@ impl Probe {
             CheckKind::Tcp { address } => self.probe_tcp(address).await,
             CheckKind::Http { .. } => match self.probe_http().await {
                 Ok(result) => result,
-                Err(error) => (CheckStatus::Critical, error),
+                Err(error) => (CheckStatus::Critical, error.to_string()),
             },
             CheckKind::Passive | CheckKind::Ttl { .. } => (CheckStatus::Critical, "nothing to probe".into()),
         }
@@ -51,7 +62,7 @@ impl Probe {
         }
     }
 
-    async fn probe_http(&self) -> Result<(CheckStatus, String), String> {
+    async fn probe_http(&self) -> Result<(CheckStatus, String), ProbeError> {
         let CheckKind::Http {
             url,
             method,
@@ -61,7 +72,7 @@ impl Probe {
             tls_server_name,
         } = &self.kind
         else {
-            return Err("the check is not a valid HTTP request".into());
+            return Err(ProbeError::NotHttp);
         };
         let method = if method.is_empty() { "GET" } else { method };
         let mut request = http::Request::builder()
@@ -73,18 +84,12 @@ impl Probe {
                 request = request.header(name, value);
             }
         }
-        let request = request
-            .body(Bytes::from(body.clone()))
-            .map_err(|error| error.to_string())?;
+        let request = request.body(Bytes::from(body.clone()))?;
         let tls = ProbeTls {
             skip_verify: *tls_skip_verify,
             server_name: Some(tls_server_name.clone()).filter(|name| !name.is_empty()),
         };
-        let response = self
-            .client
-            .send(request, &tls, self.timeout)
-            .await
-            .map_err(|error| error.to_string())?;
+        let response = self.client.send(request, &tls, self.timeout).await?;
         let text = String::from_utf8_lossy(&response.body);
         let output: String = text.chars().take(MAX_OUTPUT_CHARS).collect();
         let status = match response.status {

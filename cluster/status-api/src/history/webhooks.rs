@@ -41,6 +41,20 @@ pub enum WebhookError {
     Client(#[from] NetError),
 }
 
+/// The reason why an event was not delivered. The message is safe to show in the public status.
+#[derive(Debug, thiserror::Error)]
+enum DeliveryError {
+    /// The history or the webhook's position cannot be decoded.
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+    /// The receiver responded with an error status.
+    #[error(transparent)]
+    Rejected(WebhookFailure),
+    /// The request got no response. The message omits the cause, which may name the receiver.
+    #[error("the request failed; the leader's log has the cause")]
+    Request(#[source] WebhookFailure),
+}
+
 /// The current delivery failures, by the webhook's position in the configuration. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct WebhookStatus(Arc<Mutex<BTreeMap<usize, String>>>);
@@ -108,7 +122,8 @@ impl Webhook {
     }
 
     async fn deliver(&self, index: usize, consensus: &Consensus, status: &WebhookStatus) {
-        let (mut states, mut backoff) = (consensus.state(), Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY));
+        let mut states = consensus.state();
+        let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
         let digest = Sha256::digest(self.receiver.url().to_string());
         let position = WEBHOOK_POSITION.of(STANDARD.encode(&digest[..12]));
         loop {
@@ -123,7 +138,7 @@ impl Webhook {
                     }
                 }
                 Some(Err(failure)) => {
-                    status.set(index, Some(failure));
+                    status.set(index, Some(failure.to_string()));
                     tokio::time::sleep(backoff.next_delay()).await;
                     continue;
                 }
@@ -137,16 +152,15 @@ impl Webhook {
     }
 
     /// Sends the next event, if there is one, and returns the webhook's new position.
-    async fn deliver_next(&self, state: &ClusterState, position: &Setting<u64>) -> Result<Option<u64>, String> {
-        let undecodable = |error: SettingError| error.to_string();
-        let Some(last_id) = state.setting(position).map_err(undecodable)? else {
+    async fn deliver_next(&self, state: &ClusterState, position: &Setting<u64>) -> Result<Option<u64>, DeliveryError> {
+        let Some(last_id) = state.setting(position)? else {
             // A new webhook starts with the next event.
-            return Ok(Some(Head::read(state).map_err(undecodable)?.last_id));
+            return Ok(Some(Head::read(state)?.last_id));
         };
         if state.is_held() {
             return Ok(None);
         }
-        let next = events_after(state, last_id).next().transpose().map_err(undecodable)?;
+        let next = events_after(state, last_id).next().transpose()?;
         let Some((event, facts)) = next.zip(state.facts()) else {
             return Ok(None);
         };
@@ -154,24 +168,22 @@ impl Webhook {
         Ok(Some(event.id))
     }
 
-    /// Sends one event. The error is safe to show in the status.
-    async fn send(&self, cluster_id: &str, event: &HistoryEvent) -> Result<(), String> {
+    /// Sends one event.
+    async fn send(&self, cluster_id: &str, event: &HistoryEvent) -> Result<(), DeliveryError> {
         let message = WebhookMessage {
             id: format!("{cluster_id}-{}", event.id),
             event: serde_json::json!(Payload { cluster_id, event }),
             text: format!("Cluster {cluster_id}, {}: {}", event.subject, event.text),
             link: None,
         };
-        self.receiver
-            .send(&self.client, &message)
-            .await
-            .map_err(|failure| match failure {
-                WebhookFailure::Status(_) => failure.to_string(),
-                WebhookFailure::Request(error) => {
-                    tracing::warn!(error, "failed to send an event to a webhook; retrying");
-                    "the request failed; the leader's log has the cause".into()
-                }
-            })
+        match self.receiver.send(&self.client, &message).await {
+            Ok(()) => Ok(()),
+            Err(failure @ WebhookFailure::Status(_)) => Err(DeliveryError::Rejected(failure)),
+            Err(failure @ WebhookFailure::Request(_)) => {
+                tracing::warn!(error = %failure, "failed to send an event to a webhook; retrying");
+                Err(DeliveryError::Request(failure))
+            }
+        }
     }
 }
 
