@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use conclave_runtime::{Shutdown, progress};
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
 
 use crate::log_store::{LogSize, LogStore};
 use crate::snapshot::SnapshotStore;
 use crate::state_machine::Raft;
+use crate::types::Group;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of entries retained behind a snapshot, so that a member that was briefly down can catch up without a
@@ -53,6 +55,22 @@ impl CompactionPolicy {
     }
 }
 
+/// The reason why a compaction step failed.
+#[derive(Debug, thiserror::Error)]
+enum CompactionError {
+    /// The committed index cannot be written to the Raft log.
+    #[error(transparent)]
+    Log(#[from] std::io::Error),
+    #[error(transparent)]
+    RaftStopped(Box<Fatal<Group>>),
+}
+
+impl From<Fatal<Group>> for CompactionError {
+    fn from(error: Fatal<Group>) -> Self {
+        Self::RaftStopped(Box::new(error))
+    }
+}
+
 /// Runs compaction periodically until shutdown.
 pub(crate) async fn run(
     policy: CompactionPolicy,
@@ -63,13 +81,18 @@ pub(crate) async fn run(
 ) {
     while shutdown.sleep(CHECK_INTERVAL).await {
         if let Err(error) = progress::record(step(policy, &raft, &log, &snapshots).await) {
-            tracing::warn!(error, "failed to compact the Raft log");
+            tracing::warn!(%error, "failed to compact the Raft log");
         }
     }
 }
 
-async fn step(policy: CompactionPolicy, raft: &Raft, log: &LogStore, snapshots: &SnapshotStore) -> Result<(), String> {
-    log.persist_committed().await.map_err(|error| error.to_string())?;
+async fn step(
+    policy: CompactionPolicy,
+    raft: &Raft,
+    log: &LogStore,
+    snapshots: &SnapshotStore,
+) -> Result<(), CompactionError> {
+    log.persist_committed().await?;
     let snapshot_bytes = snapshots.current().map_or(0, |snapshot| snapshot.snapshot.bytes());
     if !policy.is_due(log.size(), snapshot_bytes) {
         return Ok(());
@@ -86,13 +109,14 @@ async fn step(policy: CompactionPolicy, raft: &Raft, log: &LogStore, snapshots: 
     if let Some(point) = point
         && purged.is_none_or(|purged| purged.index < point)
     {
-        let purging = raft.trigger().purge_log(point).await;
-        return purging.map_err(|error| error.to_string());
+        raft.trigger().purge_log(point).await?;
+        return Ok(());
     }
     if applied <= snapshot {
         return Ok(());
     }
-    raft.trigger().snapshot().await.map_err(|error| error.to_string())
+    raft.trigger().snapshot().await?;
+    Ok(())
 }
 
 #[cfg(test)]

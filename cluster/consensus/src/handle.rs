@@ -213,10 +213,7 @@ impl Consensus {
         match leader {
             None => ProposeOutcome::NotLeader,
             Some(leader) if leader == self.me => self.propose_as_leader(proposal.clone()).await,
-            Some(leader) => self
-                .forward(leader, proposal)
-                .await
-                .unwrap_or_else(ProposeOutcome::Failed),
+            Some(leader) => self.forward(leader, proposal).await,
         }
     }
 
@@ -229,9 +226,13 @@ impl Consensus {
             })
     }
 
-    async fn forward(&self, leader: NodeId, proposal: &EncodedProposal) -> Result<ProposeOutcome, String> {
-        let leader = self.peer(leader).map_err(|error| error.to_string())?;
-        self.peers.forward(&leader, proposal).await
+    async fn forward(&self, leader: NodeId, proposal: &EncodedProposal) -> ProposeOutcome {
+        let leader = match self.peer(leader) {
+            Ok(leader) => leader,
+            Err(error) => return ProposeOutcome::Failed(error.to_string()),
+        };
+        let forwarded = self.peers.forward(&leader, proposal).await;
+        forwarded.unwrap_or_else(|error| ProposeOutcome::Failed(error.to_string()))
     }
 
     /// Returns a watch channel with the latest applied state.
@@ -282,7 +283,8 @@ impl Consensus {
                 .map_err(|error| unavailable(error.to_string()))?;
             linearizer.read_log_id().index()
         } else {
-            self.peers.read_index(&self.peer(leader)?).await.map_err(unavailable)?
+            let response = self.peers.read_index(&self.peer(leader)?).await;
+            response.map_err(|error| unavailable(error.to_string()))?
         };
         self.raft
             .wait(Some(CALL_TIMEOUT.get()))
@@ -329,9 +331,10 @@ impl Consensus {
     /// [`ConsensusError::Peer`] if the node is unknown.
     pub fn channel(&self, node: NodeId) -> Result<Channel, ConsensusError> {
         let peer = self.peer(node)?;
-        self.peers
-            .channel(&peer)
-            .map_err(|reason| ConsensusError::Peer { node, reason })
+        self.peers.channel(&peer).map_err(|error| ConsensusError::Peer {
+            node,
+            reason: error.to_string(),
+        })
     }
 
     /// Fetches a node's health report. This node's own report is returned without an RPC.
@@ -519,7 +522,7 @@ impl AdminClient {
         };
         let encoded = EncodedProposal::new(&proposal).map_err(|error| ConsensusError::Setup(error.to_string()))?;
         let result = self.proposals.propose(&encoded, false, PROPOSE_TIMEOUT).await;
-        match result.map_err(ConsensusError::Unavailable)? {
+        match result.map_err(|error| ConsensusError::Unavailable(error.to_string()))? {
             ProposeOutcome::Applied(Response::Refused(rejection)) => Err(rejection.into()),
             ProposeOutcome::Applied(response) => Ok(response),
             ProposeOutcome::NotLeader => Err(ConsensusError::Unavailable("the node found no leader".into())),

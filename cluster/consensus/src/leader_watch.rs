@@ -166,7 +166,7 @@ impl LeaderWatch {
         let confirmations = others.map(|peer| async {
             let result = self.peers.confirm_leader_exit(peer, view.vote, last).await;
             if let Err(why) = &result {
-                tracing::debug!(peer = peer.id, why, "the leader's failure was not confirmed");
+                tracing::debug!(peer = peer.id, %why, "the leader's failure was not confirmed");
             }
             result.is_ok()
         });

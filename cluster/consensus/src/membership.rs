@@ -10,12 +10,14 @@ use conclave_cluster_state::{Command, NodeId};
 use conclave_runtime::{FailureTimeout, Shutdown, progress};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers};
 use tokio::time::Instant;
 
 use crate::Consensus;
 use crate::handle::PROPOSE_TIMEOUT;
 use crate::state_machine::Raft;
+use crate::types::Group;
 
 /// A node that sends no acknowledgement for this long is declared dead.
 const DEAD_AFTER: FailureTimeout = FailureTimeout::from_millis(700);
@@ -65,6 +67,15 @@ enum Step {
     Forget(BTreeSet<u64>),
 }
 
+/// The reason why a step failed.
+#[derive(Debug, thiserror::Error)]
+enum StepError {
+    #[error("the node has left the cluster")]
+    NotRegistered,
+    #[error(transparent)]
+    Raft(Box<RaftError<Group, ClientWriteError<Group>>>),
+}
+
 /// Returns the next membership change, if one is needed. Registered nodes become learners, and learners that have
 /// caught up become voters, as long as the number of voters stays odd. Nodes that are no longer registered are removed.
 fn plan(observed: &Observed) -> Option<Step> {
@@ -109,7 +120,8 @@ impl Reconciler {
     }
 
     pub(crate) async fn run(mut self, shutdown: Shutdown) {
-        let (mut leadership, mut state) = (self.consensus.leadership(), self.consensus.state());
+        let mut leadership = self.consensus.leadership();
+        let mut state = self.consensus.state();
         while !shutdown.is_requested() {
             let is_leader = leadership.borrow_and_update().is_leader;
             let pause = if is_leader {
@@ -178,7 +190,7 @@ impl Reconciler {
         let outcome = tokio::time::timeout(STEP_TIMEOUT, self.apply_step(step)).await;
         match outcome {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(error, "membership change failed; retrying"),
+            Ok(Err(error)) => tracing::warn!(%error, "membership change failed; retrying"),
             Err(_) => tracing::warn!("membership change timed out; retrying"),
         }
     }
@@ -226,11 +238,11 @@ impl Reconciler {
         }
     }
 
-    async fn apply_step(&self, step: Step) -> Result<(), String> {
+    async fn apply_step(&self, step: Step) -> Result<(), StepError> {
         let changed = match step {
             Step::AddLearner(id) => {
                 let state = self.consensus.state().borrow().clone();
-                let node = state.nodes().get(&NodeId(id)).ok_or("the node has left the cluster")?;
+                let node = state.nodes().get(&NodeId(id)).ok_or(StepError::NotRegistered)?;
                 let node = BasicNode::new(conclave_net::host_port(&node.address, node.ports.peer));
                 self.raft.add_learner(id, node, false).await
             }
@@ -241,7 +253,7 @@ impl Reconciler {
                     .await
             }
         };
-        changed.map(drop).map_err(|error| error.to_string())
+        changed.map(drop).map_err(|error| StepError::Raft(Box::new(error)))
     }
 }
 

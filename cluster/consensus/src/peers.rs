@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::raft_client::RaftClient;
@@ -79,7 +80,7 @@ impl GrpcPeers {
 impl Peers for GrpcPeers {
     fn channel(&self, peer: &Peer) -> Result<Channel, PeerError> {
         let channel = self.channels.get(peer.id, &peer.address, TrafficClass::Rpc);
-        channel.map_err(|error| error.to_string())
+        channel.map_err(|error| PeerError::Channel(Arc::new(error)))
     }
 
     async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError> {
@@ -92,8 +93,7 @@ impl Peers for GrpcPeers {
         let mut client = MembershipClient::new(self.channel(leader)?);
         let response = tokio::time::timeout(CALL_TIMEOUT.get(), client.read_index(ReadIndexRequest {}))
             .await
-            .map_err(|_| "the leader is not responding".to_owned())?
-            .map_err(|status| status.message().to_owned())?;
+            .map_err(|_| PeerError::ReadIndexTimeout)??;
         Ok(response.into_inner().index)
     }
 
@@ -121,13 +121,12 @@ impl Peers for GrpcPeers {
         };
         let response = tokio::time::timeout(CALL_TIMEOUT.get(), client.confirm_loss(request))
             .await
-            .map_err(|_| "timed out waiting for a response".to_owned())?
-            .map_err(|status| status.message().to_owned())?
+            .map_err(|_| PeerError::ResponseTimeout)??
             .into_inner();
         if response.confirmed {
             Ok(())
         } else {
-            Err(response.reason)
+            Err(PeerError::NotConfirmed(response.reason))
         }
     }
 }

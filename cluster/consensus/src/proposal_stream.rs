@@ -64,13 +64,12 @@ impl ProposalStream {
                 to_leader_only,
                 reply,
             };
-            let closed = || "the connection to the node was closed".to_owned();
-            self.queue.send(outgoing).await.map_err(|_| closed())?;
-            outcome.await.map_err(|_| closed())?
+            self.queue.send(outgoing).await.map_err(|_| PeerError::Closed)?;
+            outcome.await.map_err(|_| PeerError::Closed)?
         };
         tokio::time::timeout(timeout, exchange)
             .await
-            .map_err(|_| format!("timed out after {} ms", timeout.as_millis()))?
+            .map_err(|_| PeerError::ProposalTimeout(timeout))?
     }
 }
 
@@ -109,24 +108,28 @@ async fn run_stream(
             to_leader_only: outgoing.to_leader_only,
         }
     };
-    let broken = || "the proposal stream was interrupted".to_owned();
-    requests.send(send(first, pending)).await.map_err(|_| broken())?;
+    requests
+        .send(send(first, pending))
+        .await
+        .map_err(|_| PeerError::StreamInterrupted)?;
     let mut responses = tokio::time::timeout(OPEN_TIMEOUT.get(), client.propose(ReceiverStream::new(stream)))
         .await
-        .map_err(|_| "timed out connecting".to_owned())?
-        .map_err(|status| status.message().to_owned())?
+        .map_err(|_| PeerError::ConnectTimeout)??
         .into_inner();
     loop {
         tokio::select! {
             biased;
             response = responses.message() => {
-                let response = response.map_err(|status| status.message().to_owned())?.ok_or_else(broken)?;
+                let response = response?.ok_or(PeerError::StreamInterrupted)?;
                 if let Some(waiter) = pending.remove(&response.id) {
                     let _ignored = waiter.send(outcome(response));
                 }
             }
             outgoing = receiver.recv() => match outgoing {
-                Some(outgoing) => requests.send(send(outgoing, pending)).await.map_err(|_| broken())?,
+                Some(outgoing) => {
+                    let request = send(outgoing, pending);
+                    requests.send(request).await.map_err(|_| PeerError::StreamInterrupted)?;
+                }
                 None => return Ok(()),
             },
         }
@@ -137,9 +140,9 @@ fn outcome(response: ProposeResponse) -> ProposeResult {
     match response.outcome {
         Some(Outcome::Applied(bytes)) => unpack(&bytes)
             .map(ProposeOutcome::Applied)
-            .map_err(|error| error.to_string()),
+            .map_err(|error| PeerError::InvalidResponse(error.to_string())),
         Some(Outcome::NotLeader(_)) => Ok(ProposeOutcome::NotLeader),
         Some(Outcome::Failed(reason)) => Ok(ProposeOutcome::Failed(reason)),
-        None => Err("the response contains no result".into()),
+        None => Err(PeerError::InvalidResponse("the response contains no result".into())),
     }
 }

@@ -40,8 +40,20 @@ mod kind {
     pub(super) const PURGED: u8 = 5;
 }
 
+/// A failed write or sync. It can be cloned, because every write of a batch reports the same error. The message
+/// includes the chain of causes.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{}", describe(.0))]
+pub(super) struct WriteError(Arc<io::Error>);
+
+impl WriteError {
+    fn new(error: impl Into<io::Error>) -> Self {
+        Self(Arc::new(error.into()))
+    }
+}
+
 /// Channel that reports whether a write reached the disk.
-pub(super) type Completion = oneshot::Sender<Result<(), String>>;
+pub(super) type Completion = oneshot::Sender<Result<(), WriteError>>;
 
 /// Timer that measures how long a write takes to reach the disk.
 pub(super) struct WriteTimer {
@@ -83,7 +95,7 @@ struct SegmentHeader {
 
 pub(crate) struct Writer {
     /// The first error. All later writes report it too, because no caller waits for the result of a purge.
-    failure: Option<String>,
+    failure: Option<WriteError>,
     wal: Wal,
     queue: mpsc::Receiver<Write>,
     header: SegmentHeader,
@@ -94,7 +106,7 @@ pub(crate) struct Writer {
 /// Writes that are in the file but have not been acknowledged yet.
 pub(crate) struct Batch {
     writes: Vec<Write>,
-    outcome: Result<(), String>,
+    outcome: Result<(), WriteError>,
     needs_sync: bool,
 }
 
@@ -167,7 +179,7 @@ impl Writer {
         let outcome = outcome.and_then(|()| Ok(self.wal.write()?));
         Batch {
             writes,
-            outcome: outcome.map_err(|error| describe(&error)),
+            outcome: outcome.map_err(WriteError::new),
             needs_sync,
         }
     }
@@ -175,7 +187,7 @@ impl Writer {
     /// Syncs the batch if any of its writes must be durable.
     fn sync(&mut self, batch: &mut Batch) {
         if batch.outcome.is_ok() && batch.needs_sync {
-            batch.outcome = self.wal.sync().map_err(|error| describe(&io::Error::from(error)));
+            batch.outcome = self.wal.sync().map_err(WriteError::new);
         }
     }
 

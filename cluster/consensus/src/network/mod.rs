@@ -112,10 +112,7 @@ impl RaftNetworkFactory<Group> for GrpcNetwork {
 
 impl GrpcNetwork {
     fn link(&self, target: u64, node: &BasicNode, class: TrafficClass) -> GrpcLink {
-        let channel = self
-            .channels
-            .get(target, &node.addr, class)
-            .map_err(|error| error.to_string());
+        let channel = self.channels.get(target, &node.addr, class);
         let client = channel.map(|channel| {
             RaftClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -137,7 +134,7 @@ impl GrpcNetwork {
 
 /// Client for one traffic class to one member.
 pub(crate) struct GrpcLink {
-    client: Result<RaftClient<Channel>, String>,
+    client: Result<RaftClient<Channel>, conclave_net::NetError>,
     class: TrafficClass,
     /// The heartbeat stream, while it is open.
     heartbeats: Option<heartbeats::HeartbeatStream>,

@@ -38,10 +38,17 @@ fn unreachable(reason: impl ToString) -> Unreachable<Group> {
     Unreachable::from_string(reason)
 }
 
+/// The description of a simulated failure.
+type SimError = String;
+
+fn peer_error(error: SimError) -> PeerError {
+    PeerError::Status(tonic::Status::unavailable(error))
+}
+
 impl World {
     /// Simulates the delivery of one message. If the link is partitioned, the future never completes, so the sender
     /// gets no error.
-    pub(super) async fn deliver(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), PeerError> {
+    pub(super) async fn deliver(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), SimError> {
         let (loss, max_delay_ms) = self.conditions(|conditions| (conditions.loss_permille, conditions.delay_ms_max));
         let delay_limit_ms = if chance(20) { max_delay_ms * 5 } else { max_delay_ms };
         let latency = self.conditions(|conditions| conditions.latency);
@@ -60,7 +67,7 @@ impl World {
     }
 
     /// Like [`Self::deliver`], for a message to the port on which a node listens.
-    async fn deliver_request(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), PeerError> {
+    async fn deliver_request(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), SimError> {
         if self.is_port_blocked(to) {
             return std::future::pending().await;
         }
@@ -68,11 +75,11 @@ impl World {
     }
 
     /// Simulates a request and its response.
-    async fn call<T, F, Fut>(&self, from: Origin, to: u64, kind: &'static str, work: F) -> Result<T, PeerError>
+    async fn call<T, F, Fut>(&self, from: Origin, to: u64, kind: &'static str, work: F) -> Result<T, SimError>
     where
         T: Send + 'static,
         F: Fn(Member) -> Fut,
-        Fut: Future<Output = Result<T, PeerError>> + Send + 'static,
+        Fut: Future<Output = Result<T, SimError>> + Send + 'static,
     {
         self.deliver_request(from, to, kind).await?;
         let Some((member, receiver)) = self.target(to) else {
@@ -123,7 +130,7 @@ impl SimLink {
     where
         T: Send + 'static,
         F: Fn(Member) -> Fut,
-        Fut: Future<Output = Result<T, PeerError>> + Send + 'static,
+        Fut: Future<Output = Result<T, SimError>> + Send + 'static,
     {
         let SimNetwork { world, me, .. } = &self.network;
         let response = tokio::time::timeout(option.hard_ttl(), world.call(*me, self.target, kind, work)).await;
@@ -336,7 +343,7 @@ impl RaftNetworkV2<Group> for SimLink {
 #[async_trait::async_trait]
 impl Peers for SimNetwork {
     fn channel(&self, _: &Peer) -> Result<Channel, PeerError> {
-        Err("there are no channels in a simulation".into())
+        Err(peer_error("there are no channels in a simulation".into()))
     }
 
     async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError> {
@@ -346,7 +353,7 @@ impl Peers for SimNetwork {
         };
         let response =
             tokio::time::timeout(CALL_TIMEOUT * 2, self.world.call(self.me, leader.id, "forward", work)).await;
-        response.map_err(|_| "no answer in time".to_owned())?
+        response.map_err(|_| PeerError::ResponseTimeout)?.map_err(peer_error)
     }
 
     async fn read_index(&self, leader: &Peer) -> Result<u64, PeerError> {
@@ -356,7 +363,7 @@ impl Peers for SimNetwork {
         };
         let response =
             tokio::time::timeout(CALL_TIMEOUT, self.world.call(self.me, leader.id, "read index", work)).await;
-        response.map_err(|_| "no answer in time".to_owned())?
+        response.map_err(|_| PeerError::ResponseTimeout)?.map_err(peer_error)
     }
 
     async fn wait_for_disconnect(&self, peer: &Peer) {
@@ -398,6 +405,6 @@ impl Peers for SimNetwork {
         };
         let response =
             tokio::time::timeout(CALL_TIMEOUT, self.world.call(self.me, peer.id, "confirm loss", work)).await;
-        response.map_err(|_| "no answer in time".to_owned())?
+        response.map_err(|_| PeerError::ResponseTimeout)?.map_err(peer_error)
     }
 }
