@@ -42,6 +42,11 @@ pub struct CreateOptions {
 ///
 /// # Errors
 /// Fails if the copy, the verification or the upload fails. A partial upload is never treated as a backup.
+#[tracing::instrument(
+    name = "base_backup",
+    skip_all,
+    fields(primary = options.host.as_str(), backup = tracing::field::Empty)
+)]
 pub async fn create(repository: &BackupRepository, options: &CreateOptions) -> Result<Manifest, BackupError> {
     let spool = ScratchDirectory::lock(&options.spool, &options.programs.account).await?;
     let result = copy_and_upload(repository, options, &spool).await;
@@ -73,6 +78,7 @@ async fn copy_and_upload(
         number += 1;
         id = format!("{}-{number}", backup_id(began_at));
     }
+    tracing::Span::current().record("backup", id.as_str());
     let parts = pack::upload(repository, system_id, &id, &data).await?;
     let manifest = Manifest {
         version: VERSION,

@@ -314,6 +314,7 @@ impl BackupRepository {
     ///
     /// # Errors
     /// [`BackupError::Conflict`] if the contents differ, or an error from the object store.
+    #[tracing::instrument(name = "upload_wal_segment", skip_all, fields(segment = %segment.name()))]
     pub async fn put_segment(&self, system_id: &str, segment: Segment, content: Bytes) -> Result<(), BackupError> {
         let name = format!("{system_id}/wal/{}.gz", segment.name());
         let plain = content.clone();

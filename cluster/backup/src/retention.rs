@@ -25,6 +25,7 @@ pub struct Pruned {
 /// Fails if `keep` is zero, another cluster owns the repository, a backup was created by a newer version, or the object
 /// store returns an error. The remaining backups are usable after a failure, because a backup is removed before its
 /// WAL.
+#[tracing::instrument(name = "prune_backups", skip_all, fields(system_id = system_id, keep = keep))]
 pub async fn prune(
     repository: &BackupRepository,
     system_id: &str,

@@ -163,6 +163,7 @@ impl WalArchiver {
         Ok(())
     }
 
+    #[tracing::instrument(name = "archive_wal", skip_all, fields(epoch = epoch))]
     async fn archive(&mut self, epoch: u64) -> Result<(), BackupError> {
         self.connect().await?;
         if self.progress.as_ref().is_none_or(|progress| progress.epoch != epoch) {

@@ -21,6 +21,11 @@ const STATE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 impl Service {
     /// Validates a join request, assigns the node ID and signs the node's certificates. A follower forwards the command
     /// to the leader but signs the certificates itself, because every member can decrypt the CA keys.
+    #[tracing::instrument(
+        name = "admit_node",
+        skip_all,
+        fields(node_name = request.node_name.as_str(), address = request.address.as_str())
+    )]
     pub(crate) async fn admit(&self, request: JoinRequest) -> Result<JoinResponse, Status> {
         let token = JoinSecret::parse(&request.token).map_err(|error| Status::unauthenticated(error.to_string()))?;
         let ports: NodePorts =

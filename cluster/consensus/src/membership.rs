@@ -186,6 +186,11 @@ impl Reconciler {
 
     async fn step(&mut self) {
         let Some(step) = plan(&self.observe()) else { return };
+        self.change_membership(step).await;
+    }
+
+    #[tracing::instrument(name = "membership_change", skip_all, fields(step = ?step))]
+    async fn change_membership(&self, step: Step) {
         tracing::info!(?step, "membership changes");
         let outcome = tokio::time::timeout(STEP_TIMEOUT, self.apply_step(step)).await;
         match outcome {

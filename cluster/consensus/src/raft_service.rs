@@ -107,6 +107,11 @@ impl RaftService for Service {
         frame(&self.member.raft.handle_transfer_leader(body).await.map_err(internal)?)
     }
 
+    #[tracing::instrument(
+        name = "receive_snapshot",
+        skip_all,
+        fields(vote = tracing::field::Empty, last_index = tracing::field::Empty)
+    )]
     async fn install_snapshot(&self, request: Rpc<Streaming<Frame>>) -> Result<RpcResponse<Frame>, Status> {
         let mut frames = request.into_inner();
         let head = frames
@@ -114,6 +119,9 @@ impl RaftService for Service {
             .await?
             .ok_or_else(|| Status::invalid_argument("an empty snapshot stream"))?;
         let (vote, meta): (Vote, SnapshotMeta) = unpack(&head.body).map_err(internal)?;
+        let span = tracing::Span::current();
+        span.record("vote", tracing::field::display(&vote));
+        span.record("last_index", meta.last_log_id.map(|log_id| log_id.index));
         let snapshots = self.member.snapshots.clone();
         let temp_file = Offload::Threads
             .run("raft-receive", move || snapshots.new_temp_snapshot())

@@ -28,6 +28,7 @@ impl AdminClient {
     /// # Errors
     /// [`ConsensusError::Setup`] if no majority would remain. The state machine rejects the removal of the primary's
     /// node and of the last node.
+    #[tracing::instrument(name = "remove_node", skip_all, fields(node = %node.id, node_name = node.name.as_str()))]
     pub async fn remove(&self, node: &NodeRecord) -> Result<(), ConsensusError> {
         match self
             .poll_until(|inspection| inspection.is_primary(node.id) || inspection.can_remove(node.id))

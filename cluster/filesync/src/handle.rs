@@ -213,6 +213,7 @@ impl FileSync {
     /// # Errors
     /// [`FileSyncError::Conflict`] if a precondition fails, and the errors of [`Self::put_tree`]. Nothing is changed in
     /// these cases.
+    #[tracing::instrument(name = "put_trees", skip_all, fields(trees = trees.len(), first_path = ?first_root(&trees)))]
     pub async fn put_trees(&self, trees: Vec<(Vec<u8>, PathBuf, Expected)>) -> Result<u64, FileSyncError> {
         let replicator = self.replicator();
         let (store, tree) = (self.sources.store.clone(), self.root.clone());
@@ -254,6 +255,7 @@ impl FileSync {
     ///
     /// # Errors
     /// [`FileSyncError::Conflict`] if the precondition `expected` fails. Nothing is changed in that case.
+    #[tracing::instrument(name = "put_file", skip_all, fields(path = ?String::from_utf8_lossy(path.as_ref())))]
     pub async fn put_file(
         &self,
         path: impl AsRef<[u8]>,
@@ -622,5 +624,13 @@ fn now() -> Modified {
     Modified {
         seconds: now.as_second(),
         nanoseconds: u32::try_from(now.subsec_nanosecond()).unwrap_or_default(),
+    }
+}
+
+/// Returns the root path of the first tree, which identifies a write in the manager log.
+fn first_root(trees: &[(Vec<u8>, PathBuf, Expected)]) -> String {
+    match trees.first() {
+        Some((root, ..)) => String::from_utf8_lossy(root).into_owned(),
+        None => String::new(),
     }
 }

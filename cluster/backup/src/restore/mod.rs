@@ -76,6 +76,11 @@ pub struct RestoredDatabase {
 /// # Errors
 /// Fails if anything is damaged or missing, the disk is too small, or recovery does not reach the target. The contents
 /// of the working directory are then unusable.
+#[tracing::instrument(
+    name = "restore_database",
+    skip_all,
+    fields(backup = source.manifest.id.as_str(), restore_target = %source.target)
+)]
 pub async fn recover(source: &RestoreSource, options: &RestoreOptions) -> Result<RecoveredServer, BackupError> {
     let work = &options.work;
     crate::scratch::stop_orphans(work).await?;

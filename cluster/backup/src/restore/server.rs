@@ -96,6 +96,7 @@ impl RecoveredServer {
     ///
     /// # Errors
     /// Fails if the server does not stop or a page is damaged.
+    #[tracing::instrument(name = "finish_restore", skip_all, fields(timeline = self.restored.timeline))]
     pub async fn finish(mut self) -> Result<RestoredDatabase, BackupError> {
         stop(&mut self.process, Signal::SIGINT).await?;
         let options = &self.options;

@@ -79,6 +79,7 @@ pub async fn archived_until(repository: &BackupRepository, system_id: &str) -> R
 ///
 /// # Errors
 /// Fails if the repository cannot be read or the disk is full.
+#[tracing::instrument(name = "restore_files", skip_all, fields(system_id = system_id))]
 pub async fn fetch_files(
     repository: &BackupRepository,
     system_id: &str,

@@ -123,6 +123,7 @@ impl GrpcNetwork {
             TrafficClass::Log | TrafficClass::Snapshot | TrafficClass::Rpc => &self.timings.append,
         };
         GrpcLink {
+            target,
             client,
             class,
             heartbeats: None,
@@ -134,6 +135,8 @@ impl GrpcNetwork {
 
 /// Client for one traffic class to one member.
 pub(crate) struct GrpcLink {
+    /// The member's ID.
+    target: u64,
     client: Result<RaftClient<Channel>, conclave_net::NetError>,
     class: TrafficClass,
     /// The heartbeat stream, while it is open.
@@ -255,6 +258,6 @@ impl RaftNetworkV2<Group> for GrpcLink {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Group>, StreamingError<Group>> {
         let client = self.client()?.clone();
-        snapshot::send(client, vote, snapshot, cancel).await
+        snapshot::send(self.target, client, vote, snapshot, cancel).await
     }
 }

@@ -29,7 +29,13 @@ const FRAME_DELAY: Duration = Duration::from_millis(2);
 /// The transfer fails if the receiver accepts no frame for this long, or takes this long to install the snapshot.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+#[tracing::instrument(
+    name = "send_snapshot",
+    skip_all,
+    fields(peer = peer, last_index = snapshot.meta.last_log_id.map(|log_id| log_id.index))
+)]
 pub(super) async fn send(
+    peer: u64,
     mut client: RaftClient<Channel>,
     vote: Vote,
     snapshot: Snapshot,

@@ -128,6 +128,12 @@ async fn run(
 }
 
 impl Driver {
+    #[tracing::instrument(
+        level = "debug",
+        name = "fetch_chunks",
+        skip_all,
+        fields(peer = %request.peer, chunks = request.hashes.len())
+    )]
     async fn request(self: Arc<Self>, request: ChunkRequest) {
         let (mut batch, mut bytes, mut stored) = (Vec::new(), 0, true);
         // A peer may have pushed some of the chunks in the meantime.

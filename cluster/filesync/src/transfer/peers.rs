@@ -217,6 +217,7 @@ impl Peers {
     }
 
     /// Fetches one chunk immediately from the first peer that has it.
+    #[tracing::instrument(level = "debug", name = "fetch_chunk", skip_all, fields(hash = %hash))]
     pub(crate) async fn fetch_one(&self, hash: ContentHash) -> Option<Chunk> {
         for node in self.others() {
             let fetched = async {

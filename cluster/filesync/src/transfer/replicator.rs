@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use tracing::Instrument;
 
 use super::{Peers, TransferError};
 use crate::FileSyncError;
@@ -97,7 +98,7 @@ impl ChunkReplicator {
             let (queue, batches) = mpsc::channel::<Batch>(BATCH_QUEUE_CAPACITY);
             let peers = peers.clone();
             let last_error = Arc::clone(&last_error);
-            let transfer = tasks.spawn("chunks to a peer", async move {
+            let sending = async move {
                 let transfer = ReceiverStream::new(batches)
                     .map(|batch| send_batch(&peers, node, batch))
                     .buffer_unordered(CONCURRENT_BATCHES)
@@ -109,7 +110,9 @@ impl ChunkReplicator {
                     *last_error = format!("node {node}: {reason}");
                 }
                 transfer.map(|()| node)
-            });
+            };
+            let span = tracing::debug_span!("send_chunks", peer = %node);
+            let transfer = tasks.spawn("chunks to a peer", sending.instrument(span));
             running.spawn(async move { transfer.join().await.unwrap_or(Err(TransferError::Interrupted)) });
             Target { node, queue }
         });
