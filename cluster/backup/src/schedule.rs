@@ -1,8 +1,6 @@
 //! The times of automatic backups and trial restores. This module does no I/O.
 
-use chrono::DateTime;
-use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
+use conclave_types::{CronSchedule, CronSeconds};
 use jiff::Timestamp;
 
 use crate::BackupError;
@@ -12,7 +10,7 @@ const CLOCK_TOLERANCE_SECONDS: i64 = 300;
 /// A cron schedule in UTC.
 #[derive(Debug, Clone)]
 pub struct Schedule {
-    cron: Cron,
+    cron: CronSchedule,
 }
 
 impl Schedule {
@@ -26,13 +24,8 @@ impl Schedule {
                 "{key}: {expression:?} is not a valid cron expression, such as \"0 3 * * *\": {reason}"
             ))
         };
-        let parser = CronParser::builder()
-            .seconds(Seconds::Disallowed)
-            .year(Year::Disallowed);
-        let cron = parser
-            .build()
-            .parse(expression)
-            .map_err(|error| invalid(error.to_string()))?;
+        let parsed = CronSchedule::parse(expression, CronSeconds::Disallowed);
+        let cron = parsed.map_err(|error| invalid(error.to_string()))?;
         let schedule = Self { cron };
         match schedule.next_after(Timestamp::UNIX_EPOCH) {
             Some(_) => Ok(schedule),
@@ -41,10 +34,7 @@ impl Schedule {
     }
 
     pub(crate) fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
-        let next = self
-            .cron
-            .find_next_occurrence(&DateTime::from_timestamp(time.as_second(), 0)?, false);
-        Timestamp::from_second(next.ok()?.timestamp()).ok()
+        self.cron.next_after(time)
     }
 
     /// Returns whether a run is due. The first run is due immediately, and so is one whose scheduled time was

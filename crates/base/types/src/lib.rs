@@ -1,9 +1,10 @@
-//! Domain types that several crates share: IDs, states and event records.
+//! Domain types that several crates share: IDs, states, event records and cron schedules.
 //!
 //! Values are parsed at the system boundary, so that internal code does not pass unvalidated strings. This crate
 //! depends on no other part of Conclave.
 
 mod credential;
+mod cron;
 mod event;
 mod execution;
 mod ids;
@@ -13,6 +14,7 @@ mod plugin;
 mod webhook_format;
 
 pub use credential::Credential;
+pub use cron::{CronSchedule, CronSeconds, InvalidCron};
 pub use event::{EventKind, EventRecord};
 pub use execution::{ExecutionStatus, UnknownExecutionStatus};
 pub use ids::{ExecutionId, GraphId, OperationId};

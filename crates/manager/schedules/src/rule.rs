@@ -1,8 +1,7 @@
 //! Parses the recurrence rules that users write.
 
 use chrono::Weekday;
-use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
+use conclave_types::{CronSchedule, CronSeconds};
 use rrule::{Frequency, NWeekday, RRule, Tz, Unvalidated};
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +77,7 @@ pub enum RuleError {
 pub(crate) enum ParsedRule {
     Once,
     Calendar(Box<RRule<Unvalidated>>),
-    Cron(Box<Cron>, Option<u32>),
+    Cron(Box<CronSchedule>, Option<u32>),
 }
 
 impl Rule {
@@ -103,10 +102,7 @@ impl Rule {
             } => {
                 let weekdays = weekdays.as_deref().unwrap_or_default();
                 let Some(interval) = Interval::parse(text) else {
-                    let parser = CronParser::builder()
-                        .seconds(Seconds::Disallowed)
-                        .year(Year::Disallowed);
-                    let cron = parser.build().parse(text);
+                    let cron = CronSchedule::parse(text, CronSeconds::Disallowed);
                     let cron = cron.map_err(|_| RuleError::Recurrence(text.clone()))?;
                     return match weekdays {
                         [] => Ok(ParsedRule::Cron(Box::new(cron), *count)),

@@ -79,8 +79,7 @@ impl Timetable {
                 } else {
                     self.since.max(time)
                 };
-                let found = cron.iter_from(to_chrono(begin), croner::Direction::Forward);
-                let times = found.map_while(|time| from_chrono(time.timestamp()));
+                let times = cron.occurrences_from(begin);
                 Box::new(times.take(count.map_or(usize::MAX, |count| count as usize)))
             }
         };

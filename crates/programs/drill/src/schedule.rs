@@ -1,11 +1,9 @@
 //! Scheduled switchover drills, which the leader runs.
 
 use anyhow::{Context, Result};
-use chrono::DateTime;
 use conclave_consensus::Consensus;
 use conclave_runtime::{clock, progress};
-use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
+use conclave_types::{CronSchedule, CronSeconds};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::Runner;
@@ -15,7 +13,7 @@ const MAX_SLEEP: SignedDuration = SignedDuration::from_secs(60);
 const MIN_SLEEP: SignedDuration = SignedDuration::from_millis(1);
 
 /// The times of the scheduled drills.
-pub struct DrillSchedule(Cron);
+pub struct DrillSchedule(CronSchedule);
 
 impl DrillSchedule {
     /// Parses a cron expression. An optional sixth field at the start gives the seconds.
@@ -25,11 +23,8 @@ impl DrillSchedule {
     pub fn parse(expression: &str) -> Result<Self> {
         let invalid =
             || format!("drills.schedule: {expression:?} is not a valid cron expression, such as \"0 10 * * 2\"");
-        let parser = CronParser::builder()
-            .seconds(Seconds::Optional)
-            .year(Year::Disallowed)
-            .build();
-        let schedule = Self(parser.parse(expression).with_context(invalid)?);
+        let cron = CronSchedule::parse(expression, CronSeconds::Optional).with_context(invalid)?;
+        let schedule = Self(cron);
         schedule
             .next_after(clock::now())
             .context("no date matches it")
@@ -38,10 +33,7 @@ impl DrillSchedule {
     }
 
     fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
-        let next = self
-            .0
-            .find_next_occurrence(&DateTime::from_timestamp(time.as_second(), 0)?, false);
-        Timestamp::from_second(next.ok()?.timestamp()).ok()
+        self.0.next_after(time)
     }
 
     /// Runs a drill at each scheduled time at which this node is the leader. A missed time is skipped, because a drill
