@@ -15,6 +15,7 @@ use conclave_net::{
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::{ReadIndexRequest, ReportRequest};
 use conclave_runtime::{StopReport, Tasks};
+use conclave_testkit::{free_port, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -101,25 +102,6 @@ impl Drop for Node {
             runtime.shutdown_timeout(TIMEOUT);
         }
     }
-}
-
-fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "{description} did not happen in time"
-        );
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
-fn free_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
 }
 
 fn ports(peer: u16) -> NodePorts {

@@ -17,10 +17,10 @@ use conclave_consensus::{
 };
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
 use conclave_runtime::Tasks;
+use conclave_testkit::wait_until;
 use nix::sched::{CloneFlags, unshare};
 use parking_lot::{Mutex, MutexGuard};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 8300;
 /// The maximum election timeout of [`Profile::Lan`].
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -345,14 +345,6 @@ fn join_member(switch: &Switch, root: &Path, first: &Member, number: u8) -> Memb
         runtime.unwrap().block_on(join(&options)).unwrap();
     });
     Member::start(number, namespace, dir)
-}
-
-fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{description} did not happen in time");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 #[test]
