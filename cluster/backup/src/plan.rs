@@ -58,8 +58,8 @@ pub struct RestorePlan {
 }
 
 impl Inventory {
-    /// Returns the backups in the order in which they were created. That follows from the WAL, so a clock that was wrong
-    /// does not affect it.
+    /// Returns the backups in the order in which they were created. That follows from the WAL, so a clock that was
+    /// wrong does not affect it.
     pub fn oldest_first(&self) -> Vec<&Manifest> {
         let mut backups: Vec<&Manifest> = self.backups.values().collect();
         backups.sort_by_key(|backup| (backup.timeline, backup.start_lsn));

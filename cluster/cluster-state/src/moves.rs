@@ -1,5 +1,5 @@
-//! Changes of node addresses. A move is stored as a setting, because a node of an earlier release must be able to decode
-//! every command.
+//! Changes of node addresses. A move is stored as a setting, because a node of an earlier release must be able to
+//! decode every command.
 
 use serde::{Deserialize, Serialize};
 

@@ -33,8 +33,8 @@ impl ClusterState {
         version > UNVERSIONED && self.nodes().keys().any(|node| self.node_version(*node) > version)
     }
 
-    /// Returns the version to which the cluster may be finalized now. An operator may be installing the previous release
-    /// on a node that is down, so all nodes must be alive.
+    /// Returns the version to which the cluster may be finalized now. An operator may be installing the previous
+    /// release on a node that is down, so all nodes must be alive.
     pub fn version_to_finalize(&self) -> Option<u32> {
         let oldest = self.nodes().keys().map(|node| self.node_version(*node)).min()?;
         let are_all_alive = self.nodes().values().all(|node| node.alive);

@@ -1,8 +1,8 @@
 //! Moves nodes to new addresses.
 //!
-//! The operator records a move in the address book of the stopped node. When the node starts, it connects with that address book
-//! and proposes the move. Every node copies committed moves into its own address book. Raft's membership keeps the address with
-//! which a node joined, and the address book overrides it.
+//! The operator records a move in the address book of the stopped node. When the node starts, it connects with that
+//! address book and proposes the move. Every node copies committed moves into its own address book. Raft's membership
+//! keeps the address with which a node joined, and the address book overrides it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -187,10 +187,12 @@ impl Consensus {
             // A leader change triggers an immediate retry, because the old leader may be frozen or may have stepped
             // down with the proposal in its log. A request is applied only once, regardless of how many nodes receive
             // it.
+            let attempt = tokio::time::timeout_at(deadline, self.try_propose(leader.map(NodeId), proposal));
             let outcome = tokio::select! {
                 biased;
-                outcome = tokio::time::timeout_at(deadline, self.try_propose(leader.map(NodeId), proposal)) => outcome
-                    .unwrap_or_else(|_| ProposeOutcome::Failed(format!("not committed within {} ms", timeout.as_millis()))),
+                outcome = attempt => outcome.unwrap_or_else(|_| {
+                    ProposeOutcome::Failed(format!("not committed within {} ms", timeout.as_millis()))
+                }),
                 () = wait_for_new_leader(&mut server_metrics, leader) => continue,
             };
             match outcome {

@@ -109,7 +109,8 @@ impl LeaderWatch {
     /// Returns `None` unless this node is a voter that follows a leader and no membership change is in progress. During
     /// a membership change, only the election timers handle a leader failure.
     fn view(&self) -> Option<FollowerView> {
-        // These are the metrics that wake `run`. Raft publishes its full metrics after them, so those may still be stale.
+        // These are the metrics that wake `run`. Raft publishes its full metrics after them, so those may still be
+        // stale.
         let metrics = self.raft.server_metrics().borrow_watched().clone();
         let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
         let membership = metrics.membership_config.membership();

@@ -25,7 +25,8 @@ const DEAD_AFTER: FailureTimeout = FailureTimeout::from_millis(700);
 const MAX_PROMOTION_LAG: u64 = 100;
 /// A removed node has learned of its removal once it acknowledges a heartbeat that was sent this long afterwards.
 const REMOVAL_NOTICE_DELAY: Duration = Duration::from_secs(1);
-/// How long a removed node that does not respond still receives the Raft log, so that it learns of its removal and stops.
+/// How long a removed node that does not respond still receives the Raft log, so that it learns of its removal and
+/// stops.
 const REMOVAL_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_millis(5000);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between reconciliation passes.

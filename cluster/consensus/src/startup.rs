@@ -128,7 +128,11 @@ async fn open_or_repair(options: &StartOptions) -> Result<Storage, ConsensusErro
     let quarantine_dir = repair::quarantine_raft_dir(&options.data_dir, &options.identity).await;
     let quarantine_dir = quarantine_dir
         .map_err(|reason| ConsensusError::Damaged(format!("{damage}; automatic repair failed ({reason})")))?;
-    tracing::warn!(damage, aside = %quarantine_dir.display(), "this node's Raft state is damaged; fetching a fresh copy from the other nodes");
+    tracing::warn!(
+        damage,
+        aside = %quarantine_dir.display(),
+        "this node's Raft state is damaged; fetching a fresh copy from the other nodes"
+    );
     open_storage(dir).await
 }
 

@@ -437,7 +437,8 @@ impl FileSync {
         self.consensus.state().borrow().files().clone()
     }
 
-    /// Makes `conclave files` serve a namespace that includes more than the manifest. Only the first call has an effect.
+    /// Makes `conclave files` serve a namespace that includes more than the manifest. Only the first call has an
+    /// effect.
     pub fn serve_namespace(&self, namespace: Weak<dyn Namespace>) {
         self.namespace.get_or_init(|| namespace);
     }

@@ -1,7 +1,7 @@
 //! Replicates the resource files to every node.
 //!
-//! The manifest in Raft ([`conclave_cluster_state::files`]) lists the paths that exist and identifies their contents by hash.
-//! Contents are split into chunks, which every node stores and which nodes exchange on port 22000. A write is
+//! The manifest in Raft ([`conclave_cluster_state::files`]) lists the paths that exist and identifies their contents by
+//! hash. Contents are split into chunks, which every node stores and which nodes exchange on port 22000. A write is
 //! acknowledged once its chunks are on a majority of the nodes and its manifest change is committed. Each node then
 //! fetches its missing chunks and reconciles its resource directory (the *tree*) with the manifest. It also replicates
 //! the changes that users make in the editable directories of the tree.

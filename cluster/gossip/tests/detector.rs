@@ -250,7 +250,10 @@ proptest! {
     }
 
     #[test]
-    fn all_peers_are_alive_after_any_faults_end(seed: u64, events in prop::collection::vec((0..6_u8, 1..4_u64, 1..4_u64), 0..30)) {
+    fn all_peers_are_alive_after_any_faults_end(
+        seed: u64,
+        events in prop::collection::vec((0..6_u8, 1..4_u64, 1..4_u64), 0..30),
+    ) {
         let mut world = World::new(seed, 3);
         for (event, a, b) in events {
             let way = (NodeId(a), NodeId(b));
@@ -267,7 +270,11 @@ proptest! {
         world.cut.clear();
         world.loss = 0;
         for id in 1..4 {
-            if world.nodes[&NodeId(id)].1 == State::Dead { world.start(NodeId(id), 3) } else { world.set(NodeId(id), State::Running) }
+            if world.nodes[&NodeId(id)].1 == State::Dead {
+                world.start(NodeId(id), 3);
+            } else {
+                world.set(NodeId(id), State::Running);
+            }
         }
         world.run(SETTLE_TIME);
         prop_assert!(world.all_alive());

@@ -157,7 +157,15 @@ fn openapi() -> Value {
         text: "node3 was declared dead".into(),
         details: json!({"id": 3}),
     };
-    let parameter = |name: &str, location: &str, kind: &str, description: &str| json!({"name": name, "in": location, "required": location == "path", "description": description, "schema": {"type": kind}});
+    let parameter = |name: &str, location: &str, kind: &str, description: &str| {
+        json!({
+            "name": name,
+            "in": location,
+            "required": location == "path",
+            "description": description,
+            "schema": {"type": kind},
+        })
+    };
     let after = parameter(
         "after",
         "query",
@@ -206,9 +214,11 @@ fn openapi() -> Value {
             json!({"200": response(generator, "The `nodes` field of the status.", &status.nodes)})),
         "/v1/cluster/history": get("listHistory", "List the last 1,000 recorded events", &[&after],
             json!({"200": response(generator, "The events.", &page), "400": invalid})),
-        "/v1/cluster/history/stream": get("streamHistory", "Follow the recorded events, resuming on any node", &[&after, &last_event],
+        "/v1/cluster/history/stream": get(
+            "streamHistory", "Follow the recorded events, resuming on any node", &[&after, &last_event],
             json!({"200": event_stream(generator, "id: 41", &recorded), "400": invalid})),
-        "/v1/cluster/events": get("streamEvents", "Follow the detailed events that the responding node observes", &[&last_event],
+        "/v1/cluster/events": get(
+            "streamEvents", "Follow the detailed events that the responding node observes", &[&last_event],
             json!({"200": event_stream(generator, "event: node_dead\nid: 5f3a9c01-7", &live)})),
         "/v1/cluster/availability": get(
             "getAvailability", "Get the availability and the outages of a period", &[&month, &from, &to],

@@ -1,8 +1,10 @@
 //! The layout of a segment and its frames. All integers are little-endian.
 //!
 //! ```text
-//! segment header, 32 bytes: magic "CLVWAL01" | segment number u64 | epoch before it u64 | crc u32 of the first 24 | zero u32
-//! frame, aligned to 8:      magic u32 | crc u32 | length u32 | kind u8 | flags u8 | zero u16 | epoch u64 | payload | pad
+//! segment header, 32 bytes:
+//!     magic "CLVWAL01" | segment number u64 | epoch before it u64 | crc u32 of the first 24 | zero u32
+//! frame, aligned to 8:
+//!     magic u32 | crc u32 | length u32 | kind u8 | flags u8 | zero u16 | epoch u64 | payload | pad
 //! ```
 //!
 //! The checksum (CRC-32) covers the segment number, the header fields after the checksum, and the payload, so data from

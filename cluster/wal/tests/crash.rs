@@ -121,7 +121,8 @@ proptest! {
                     wal = reopened;
                     // The recovered frames must be a prefix, and no acknowledged frame may be missing.
                     let appended: Vec<Vec<u8>> = expected.iter().map(|(_, payload)| payload.clone()).collect();
-                    prop_assert!(frames.len() >= acknowledged, "{} of {acknowledged} frames were recovered", frames.len());
+                    let recovered = frames.len();
+                    prop_assert!(recovered >= acknowledged, "{recovered} of {acknowledged} frames were recovered");
                     prop_assert!(frames.len() <= appended.len());
                     prop_assert_eq!(&payloads(&frames)[..], &appended[..frames.len()]);
                     expected = frames.into_iter().map(|frame| (frame.segment, frame.payload)).collect();
@@ -167,7 +168,8 @@ proptest! {
             Err(WalError::Corrupt { .. }) => {}
             Err(other) => prop_assert!(false, "{other}"),
             Ok((_, frames)) => {
-                prop_assert!((segment, offset) >= last_epoch_starts, "corruption at {segment}:{offset} was not detected");
+                let is_in_last_epoch = (segment, offset) >= last_epoch_starts;
+                prop_assert!(is_in_last_epoch, "corruption at {segment}:{offset} was not detected");
                 prop_assert!(frames.len() >= before_last);
                 prop_assert_eq!(&payloads(&frames)[..], &all[..frames.len()]);
             }

@@ -189,14 +189,18 @@ mod tests {
     proptest! {
         /// Change `n` happens between the positions `10n + 2` and `10n + 8`.
         #[test]
-        fn replay_yields_the_state_at_the_restore_point(commands in prop::collection::vec(any_command(), 1..20), lsn in 0..200_u64) {
+        fn replay_yields_the_state_at_the_restore_point(
+            commands in prop::collection::vec(any_command(), 1..20),
+            lsn in 0..200_u64,
+        ) {
             let (mut states, mut snapshot) = (vec![ClusterState::default()], Snapshot::default());
             for (number, command) in (0..).zip(commands) {
                 let mut next = states[number as usize].clone();
                 run(&mut next, number + 1, command);
                 let change = Change::between(&states[number as usize], &next, at(10 * number + 2), at(10 * number + 8));
                 let stored = rmp_serde::to_vec_named(&change).unwrap();
-                snapshot.apply(rmp_serde::from_slice(&stored).unwrap(), false, RestorePoint { lsn: Lsn(lsn), time: None });
+                let point = RestorePoint { lsn: Lsn(lsn), time: None };
+                snapshot.apply(rmp_serde::from_slice(&stored).unwrap(), false, point);
                 states.push(next);
             }
             let mut restored = states.last().unwrap().clone();
@@ -208,7 +212,10 @@ mod tests {
             prop_assert!(rest.files.iter().all(|(_, entry)| entry.is_none()), "nothing is missing: {rest:?}");
             if !(2..8).contains(&(lsn % 10)) {
                 prop_assert_eq!(rest.files, []);
-                let keys = |state: &ClusterState| state.consul().kv().entries().values().map(|entry| to_kv_write(entry)).collect::<Vec<_>>();
+                let keys = |state: &ClusterState| {
+                    let entries = state.consul().kv().entries();
+                    entries.values().map(|entry| to_kv_write(entry)).collect::<Vec<_>>()
+                };
                 prop_assert_eq!(keys(&restored), keys(newest));
             }
         }

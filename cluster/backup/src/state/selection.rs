@@ -88,7 +88,8 @@ pub(super) fn obsolete(all: &[RecordName], timeline: u32, end: RestorePoint) -> 
 mod tests {
     use super::*;
 
-    /// Parses records such as `1:10F`: the timeline, the position, and `F` for a full one. The time equals the position.
+    /// Parses records such as `1:10F`: the timeline, the position, and `F` for a full one. The time equals the
+    /// position.
     fn records(text: &str) -> Vec<RecordName> {
         let parse = |(number, word): (usize, &str)| {
             let (timeline, rest) = word.split_once(':')?;

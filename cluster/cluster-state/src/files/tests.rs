@@ -423,7 +423,9 @@ proptest! {
     }
 
     #[test]
-    fn manifest_matches_reference_model(changes in prop::collection::vec(prop::collection::vec(any_step(), 1..4), 0..20)) {
+    fn manifest_matches_reference_model(
+        changes in prop::collection::vec(prop::collection::vec(any_step(), 1..4), 0..20),
+    ) {
         let (mut manifest, mut model) = (Manifest::default(), Model::default());
         let mut history: BTreeMap<FilePath, Vec<Entry>> = BTreeMap::new();
         for (index, steps) in (1u64..).zip(changes) {

@@ -11,8 +11,8 @@ use super::request::ApiRequest;
 use super::response::ApiResponse;
 use super::{Api, DATACENTER};
 
-/// The Consul version that this API is compatible with (docs/operations/consul-api.md). Clients change their behaviour based on
-/// it.
+/// The Consul version that this API is compatible with (docs/operations/consul-api.md). Clients change their behaviour
+/// based on it.
 pub(super) const CONSUL_VERSION: &str = "1.8.7";
 /// The gossip port that is shown for every member.
 const SERF_PORT: u16 = 8301;
@@ -215,7 +215,9 @@ pub(super) fn metrics(api: &Api, request: &ApiRequest) -> Result<ApiResponse, Ap
 /// `conclave cluster`.
 pub(super) fn reject_membership(_call: &ApiRequest) -> Result<ApiResponse, ApiError> {
     Err(ApiError::Forbidden(
-        "Permission denied: members join and leave this cluster with `conclave cluster join` and `conclave cluster remove`".into(),
+        "Permission denied: members join and leave this cluster with `conclave cluster join` and \
+         `conclave cluster remove`"
+            .into(),
     ))
 }
 

@@ -26,7 +26,8 @@ pub(super) enum ApiError {
     #[error("{0}")]
     NotFound(String),
     #[error(
-        "Request body({0} bytes) too large, max size: {1} bytes. See https://www.consul.io/docs/agent/options.html#kv_max_value_size."
+        "Request body({0} bytes) too large, max size: {1} bytes. See \
+         https://www.consul.io/docs/agent/options.html#kv_max_value_size."
     )]
     BodyTooLarge(u64, usize),
     #[error("Transaction contains too many operations ({0} > {1})")]

@@ -205,7 +205,11 @@ async fn http_and_tcp_checks_are_run() {
     let port = start_status_server(std::sync::Arc::clone(&status)).await;
     let http = json!({
         "id": "scope/name", "name": "pg", "enabletagoverride": true,
-        "checks": [{"http": format!("http://127.0.0.1:{port}/primary"), "interval": "1s", "DeregisterCriticalServiceAfter": "150.0s"}],
+        "checks": [{
+            "http": format!("http://127.0.0.1:{port}/primary"),
+            "interval": "1s",
+            "DeregisterCriticalServiceAfter": "150.0s",
+        }],
     });
     assert_eq!(
         client.put("/v1/agent/service/register", http.to_string()).await.status,

@@ -38,7 +38,8 @@ fn node_with_full_disk_rejects_writes_serves_reads_and_catches_up() {
         return;
     }
     let cluster = Cluster::with_small_disks(3, &[("node3", "size=420m")]);
-    // A stream is stored in concurrent batches of 8 MiB. Neither batch of `large` fits into the 2 MiB that are left below.
+    // A stream is stored in concurrent batches of 8 MiB. Neither batch of `large` fits into the 2 MiB that are left
+    // below.
     let (first, large) = (random_bytes(20 << 20, 1), random_bytes(12 << 20, 2));
     cluster.nodes[0].put("plugins/first", &first);
     cluster.wait_until_converged();

@@ -35,7 +35,8 @@ impl DrillReport {
                 body { main {
                     h1 { (title) ": " (verdict(self.passed)) }
                     p.dim {
-                        "Cluster " (self.cluster_id) ". Started on " (self.started_at.strftime("%d %b %Y at %H:%M:%S UTC"))
+                        "Cluster " (self.cluster_id) ". Started on "
+                        (self.started_at.strftime("%d %b %Y at %H:%M:%S UTC"))
                         " by " (self.started_by) ". It took " (format!("{:.0} s.", self.duration_seconds))
                     }
                     @if let Some(error) = &self.error { p.failed { "The drill stopped early: " (error) } }
@@ -45,7 +46,10 @@ impl DrillReport {
                     h2 { "Steps" }
                     (steps(&self.steps))
                     h2 { "Write latency" }
-                    p.dim { "The line is the slowest acknowledged write of each interval, on a logarithmic scale. Red areas have no acknowledged write." }
+                    p.dim {
+                        "The line is the slowest acknowledged write of each interval, on a logarithmic scale. "
+                        "Red areas have no acknowledged write."
+                    }
                     (self.latency_chart())
                     h2 { "Timeline" }
                     p.dim { "Each bar shows a phase, in seconds since the step's fault." }
@@ -78,13 +82,15 @@ impl DrillReport {
         }
         let bottom = PLOT_TOP + PLOT_HEIGHT;
         html! {
-            svg viewBox={ "0 0 " (WIDTH) " " (bottom + ROW_HEIGHT) } role="img" aria-label="Write latency during the drill" {
+            svg viewBox={ "0 0 " (WIDTH) " " (bottom + ROW_HEIGHT) }
+                role="img" aria-label="Write latency during the drill" {
                 @for (ms, label) in [(1, "1 ms"), (10, "10 ms"), (100, "100 ms"), (1000, "1 s"), (10_000, "10 s")] {
                     line.grid x1=(MARGIN) x2=(WIDTH) y1=(y(ms)) y2=(y(ms)) {}
                     text x=(MARGIN - 8.0) y=(y(ms) + 4.0) text-anchor="end" { (label) }
                 }
                 @for gap in self.latency.iter().filter(|sample| sample.max_ms.is_none()) {
-                    rect.gap x=(x(gap.at_seconds)) y=(PLOT_TOP) width=(round(x(interval) - MARGIN)) height=(PLOT_HEIGHT) {}
+                    rect.gap x=(x(gap.at_seconds)) y=(PLOT_TOP)
+                        width=(round(x(interval) - MARGIN)) height=(PLOT_HEIGHT) {}
                 }
                 @for (number, step) in (1..).zip(&self.steps) {
                     line.step x1=(x(step.start_seconds)) x2=(x(step.start_seconds)) y1=(PLOT_TOP - 18.0) y2=(bottom) {}
@@ -124,7 +130,8 @@ fn objectives(objectives: &[Objective]) -> Markup {
     html! { div.scroll { table {
         thead { tr { th { "Objective" } th { "Result" } th.number { "Limit" } th.number { "Measured" } } }
         tbody { @for objective in objectives {
-            @let value = |value: f64| if objective.name.ends_with("_seconds") { seconds(value) } else { value.to_string() };
+            @let is_duration = objective.name.ends_with("_seconds");
+            @let value = |value: f64| if is_duration { seconds(value) } else { value.to_string() };
             tr {
                 td { @match objective.name.as_str() {
                     "pause_seconds" => "Maximum write pause",
@@ -165,7 +172,8 @@ fn timeline(step: &StepReport, longest: f64) -> Markup {
         @for (row, phase) in (0..).zip(&step.phases) {
             @let (top, start, end) = (ROW_HEIGHT * f64::from(row), x(phase.start_seconds), x(phase.end_seconds));
             text x=(MARGIN - 8.0) y=(top + 16.0) text-anchor="end" { (label(&phase.name)) }
-            rect.phase.recovery[phase.name == "recovery"] x=(start) y=(top + 5.0) width=(round(end - start).max(2.0)) height="14" rx="2" {}
+            rect.phase.recovery[phase.name == "recovery"] x=(start) y=(top + 5.0)
+                width=(round(end - start).max(2.0)) height="14" rx="2" {}
             text x=(end + 8.0) y=(top + 16.0) { (format!("{:.2} to {:.2} s", phase.start_seconds, phase.end_seconds)) }
         }
     } }

@@ -1,4 +1,5 @@
-//! The reports of failover drills. They are cluster settings, so every node serves them, also while the database is down.
+//! The reports of failover drills. They are cluster settings, so every node serves them, also while the database is
+//! down.
 
 mod html;
 

@@ -164,7 +164,8 @@ impl RollingRestart {
         })
     }
 
-    /// The console of an earlier release stores the message `starting`, and then runs the command that plans the restart.
+    /// The console of an earlier release stores the message `starting`, and then runs the command that plans the
+    /// restart.
     fn is_in_progress(&self) -> bool {
         self.status == RestartStatus::Running && (self.id.is_some() || self.message != "starting")
     }

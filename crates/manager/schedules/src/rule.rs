@@ -36,8 +36,8 @@ pub enum Rule {
 pub enum RuleError {
     /// The recurrence is neither an interval nor a cron expression.
     #[error(
-        "`{0}` is not a legal recurrence expression. Supported format is: <number> seconds|minutes|hours|days|weeks|months|years, or a \
-         cron expression of five fields"
+        "`{0}` is not a legal recurrence expression. Supported format is: <number> \
+         seconds|minutes|hours|days|weeks|months|years, or a cron expression of five fields"
     )]
     Recurrence(String),
     /// The rule has no recurrence, and its count is not 1.
@@ -48,8 +48,8 @@ pub enum RuleError {
     Count(u32),
     /// A weekday is invalid.
     #[error(
-        "weekdays list contains an invalid weekday `{0}`. Valid weekdays are: SU|MO|TU|WE|TH|FR|SA or their lowercase values, optionally \
-         prefixed by 1-4 or l-/L-"
+        "weekdays list contains an invalid weekday `{0}`. Valid weekdays are: SU|MO|TU|WE|TH|FR|SA or their \
+         lowercase values, optionally prefixed by 1-4 or l-/L-"
     )]
     Weekday(String),
     /// A weekday such as `1SU` is used with an interval that is not in months or years.
