@@ -202,7 +202,15 @@ fn openapi() -> Value {
         "text/plain",
         "there is no report of drill 7",
     );
-    let get = |id: &str, summary: &str, parameters: &[&Value], responses: Value| json!({"get": {"operationId": id, "summary": summary, "parameters": parameters, "responses": responses}});
+    let get = |id: &str, summary: &str, parameters: &[&Value], responses: Value| {
+        let operation = json!({
+            "operationId": id,
+            "summary": summary,
+            "parameters": parameters,
+            "responses": responses,
+        });
+        json!({"get": operation})
+    };
     let page = HistoryPage {
         items: vec![recorded.clone()],
         last_id: 41,
