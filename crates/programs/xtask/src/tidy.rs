@@ -1,4 +1,5 @@
-//! Checks the project's conventions: dependency layers, restricted libraries, file sizes and links.
+//! Checks the project's conventions: dependency layers, restricted libraries, package descriptions, file sizes,
+//! line widths and links.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,6 +11,13 @@ use crate::{links, shared_build};
 
 /// Maximum length of a source file. A longer file usually has more than one responsibility.
 const MAX_FILE_LINES: usize = 800;
+/// Maximum number of characters in a line. rustfmt has the same limit, but skips comments, strings and many macros.
+const MAX_LINE_WIDTH: usize = 120;
+/// The page whose code map must mention every package in `crates/manager`.
+const ARCHITECTURE_PAGE: &str = "docs/architecture.md";
+const CODE_MAP_HEADING: &str = "## Code map";
+/// Directories with Rust files that belong to no package of this workspace.
+const OTHER_SOURCE_DIRS: &[&str] = &["fuzz/src", "fuzz/fuzz_targets"];
 
 /// An architectural layer. A package's directory determines its layer, and so what it may depend on
 /// (docs/architecture.md).
@@ -77,6 +85,10 @@ const BANNED_LIBRARIES: &[&str] = &["aws-lc-sys", "openssl-sys", "native-tls"];
 
 pub(crate) fn run() -> Result<()> {
     let metadata = MetadataCommand::new().no_deps().exec().context("run cargo metadata")?;
+    let architecture_file = metadata.workspace_root.join(ARCHITECTURE_PAGE);
+    let architecture =
+        std::fs::read_to_string(&architecture_file).with_context(|| format!("read {architecture_file}"))?;
+    let code_map = code_map(&architecture)?;
     let mut layers = BTreeMap::new();
     let mut violations = Vec::new();
     for package in &metadata.packages {
@@ -85,6 +97,9 @@ pub(crate) fn run() -> Result<()> {
             .parent()
             .context("the manifest path has no parent directory")?;
         let relative_dir = dir.strip_prefix(&metadata.workspace_root).unwrap_or(dir);
+        let description = package.description.as_deref();
+        violations.extend(check_description(relative_dir.as_str(), description));
+        violations.extend(check_code_map(relative_dir.as_str(), code_map));
         match Layer::from_dir(relative_dir.as_str()) {
             Some(layer) => drop(layers.insert(package.name.as_str(), layer)),
             None => violations.push(format!(
@@ -103,6 +118,9 @@ pub(crate) fn run() -> Result<()> {
             .parent()
             .context("the manifest path has no parent directory")?;
         check_files(dir.as_std_path(), &mut violations)?;
+    }
+    for dir in OTHER_SOURCE_DIRS {
+        check_files(metadata.workspace_root.join(dir).as_std_path(), &mut violations)?;
     }
     violations.extend(links::check(metadata.workspace_root.as_std_path())?);
     violations.extend(shared_build::check()?);
@@ -151,6 +169,44 @@ fn check_dependency(package: &str, dependency: &str, layers: &BTreeMap<&str, Lay
     })
 }
 
+/// Checks that the package in `dir` has a description.
+fn check_description(dir: &str, description: Option<&str>) -> Option<String> {
+    let is_missing = description.is_none_or(|text| text.trim().is_empty());
+    is_missing.then(|| format!("{dir}/Cargo.toml: the package has no description; add one to [package]"))
+}
+
+/// Returns the section of the architecture page that contains the code map.
+fn code_map(architecture: &str) -> Result<&str> {
+    let (_, rest) = architecture
+        .split_once(CODE_MAP_HEADING)
+        .with_context(|| format!("{ARCHITECTURE_PAGE} has no heading \"{CODE_MAP_HEADING}\""))?;
+    let end = rest.find("\n## ").unwrap_or(rest.len());
+    Ok(&rest[..end])
+}
+
+/// Checks that the code map mentions the package in `dir`, if that is in `crates/manager`.
+fn check_code_map(dir: &str, code_map: &str) -> Option<String> {
+    let name = dir.strip_prefix("crates/manager/")?;
+    let is_mentioned = code_map.contains(&format!("`{name}`"));
+    (!is_mentioned).then(|| format!("{dir}: the code map in {ARCHITECTURE_PAGE} does not mention `{name}`; add a row"))
+}
+
+/// Returns a violation for each line of `text` that is too wide.
+fn check_line_widths(path: &Path, text: &str) -> Vec<String> {
+    let file = path.display();
+    let mut violations = Vec::new();
+    for (index, line) in text.lines().enumerate() {
+        let number = index + 1;
+        let width = line.chars().count();
+        if width > MAX_LINE_WIDTH {
+            violations.push(format!(
+                "{file}:{number}: the line has {width} characters, more than {MAX_LINE_WIDTH}"
+            ));
+        }
+    }
+    violations
+}
+
 fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
     for entry in std::fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))? {
         let path = entry?.path();
@@ -169,6 +225,7 @@ fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
                 path.display()
             ));
         }
+        violations.extend(check_line_widths(&path, &text));
         if path.components().any(|part| part.as_os_str() == "src") {
             for line in crate::renames::forbidden(&path, &text) {
                 let place = path.display();
@@ -191,4 +248,49 @@ fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wide_line_is_reported_with_its_file_and_number() {
+        let text = format!("{}\n{}\n", "a".repeat(120), "a".repeat(121));
+        assert_eq!(
+            check_line_widths(Path::new("src/lib.rs"), &text),
+            ["src/lib.rs:2: the line has 121 characters, more than 120"]
+        );
+    }
+
+    #[test]
+    fn line_width_counts_characters_and_ignores_the_line_ending() {
+        let text = format!("{}\r\n", "é".repeat(120));
+        assert!(check_line_widths(Path::new("src/lib.rs"), &text).is_empty());
+    }
+
+    #[test]
+    fn missing_or_blank_description_is_rejected() {
+        assert_eq!(check_description("proto", Some("Protocol definitions")), None);
+        for description in [None, Some(""), Some(" ")] {
+            let violation = check_description("proto", description).unwrap();
+            assert!(violation.starts_with("proto/Cargo.toml: "), "{violation}");
+        }
+    }
+
+    #[test]
+    fn manager_package_needs_its_exact_name_in_the_code_map() {
+        let map = "| `agent-manager` | Installs each agent |";
+        assert_eq!(check_code_map("crates/manager/agent-manager", map), None);
+        let violation = check_code_map("crates/manager/agent", map).unwrap();
+        assert!(violation.contains("does not mention `agent`"), "{violation}");
+        assert_eq!(check_code_map("crates/base/net", map), None);
+    }
+
+    #[test]
+    fn code_map_excludes_the_other_sections() {
+        let page = "`rest`\n## Code map\n`store`\n## Invariants\n`auth`\n";
+        assert_eq!(code_map(page).unwrap(), "\n`store`");
+        assert!(code_map("## Invariants\n").is_err());
+    }
 }
