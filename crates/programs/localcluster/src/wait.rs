@@ -10,6 +10,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::cluster::{LocalCluster, PEER_PORT, Progress, UpError};
+use crate::rest::RestError;
 use crate::stall::StallDetector;
 
 /// Time without any progress after which `conclave local up` gives up.
@@ -22,6 +23,26 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const INSPECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of log lines that an error quotes.
 const TAIL_LINES: usize = 12;
+
+/// The reason why a probe found that a node is not ready yet.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error("{address}: {source}")]
+    Connect {
+        address: SocketAddr,
+        source: std::io::Error,
+    },
+    #[error(transparent)]
+    Request(RestError),
+    #[error("HTTP {0}")]
+    Status(u16),
+    #[error("{nodes} of {expected} nodes; {causes}")]
+    Unhealthy {
+        nodes: usize,
+        expected: usize,
+        causes: String,
+    },
+}
 
 struct Silent;
 
@@ -84,8 +105,8 @@ impl LocalCluster {
         let probe = || async {
             match client.get("/api/v3.1/status").await {
                 Ok(response) if response.status == 200 => Ok(()),
-                Ok(response) => Err(format!("HTTP {}", response.status)),
-                Err(error) => Err(error.to_string()),
+                Ok(response) => Err(ProbeError::Status(response.status)),
+                Err(error) => Err(ProbeError::Request(error)),
             }
         };
         self.poll_until_ready(number, "the REST API", stall_timeout, progress, probe)
@@ -97,7 +118,7 @@ impl LocalCluster {
         let expected = usize::from(self.size());
         let probe = || async {
             let status = client.get_status("/v1/cluster/status").await;
-            let status = status.map_err(|error| error.to_string())?;
+            let status = status.map_err(ProbeError::Request)?;
             let nodes = status["nodes"].as_array().map_or(0, Vec::len);
             // A warning, such as a missing backup, does not end by waiting.
             let causes = status["causes"].as_array();
@@ -106,7 +127,11 @@ impl LocalCluster {
             {
                 return Ok(());
             }
-            Err(format!("{nodes} of {expected} nodes; {}", format_causes(&status)))
+            Err(ProbeError::Unhealthy {
+                nodes,
+                expected,
+                causes: format_causes(&status),
+            })
         };
         self.poll_until_ready(number, "all nodes to be healthy", stall_timeout, progress, probe)
             .await
@@ -117,7 +142,9 @@ impl LocalCluster {
         let address = SocketAddr::new(self.layout().node(number).address, PEER_PORT);
         let probe = || async move {
             let connected = tokio::net::TcpStream::connect(address).await;
-            connected.map(drop).map_err(|error| format!("{address}: {error}"))
+            connected
+                .map(drop)
+                .map_err(|source| ProbeError::Connect { address, source })
         };
         let step = format!("node{number} to listen for its peers");
         self.poll_until_ready(number, &step, STALL_TIMEOUT, &Silent, probe)
@@ -134,13 +161,17 @@ impl LocalCluster {
     ) -> Result<(), UpError>
     where
         F: Fn() -> Fut,
-        Fut: Future<Output = Result<(), String>>,
+        Fut: Future<Output = Result<(), ProbeError>>,
     {
-        let (started, log) = (Instant::now(), self.layout().node(number).log_file());
+        let started = Instant::now();
+        let log = self.layout().node(number).log_file();
         let mut detector = StallDetector::default();
         let mut next_inspection = INSPECT_INTERVAL;
         loop {
-            let Err(state) = probe().await else { return Ok(()) };
+            let state = match probe().await {
+                Ok(()) => return Ok(()),
+                Err(error) => error.to_string(),
+            };
             if self.manager(number).is_none() {
                 let output = format!(
                     "the manager of node{number} exited; {} ends with\n{}",

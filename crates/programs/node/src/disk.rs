@@ -6,6 +6,7 @@
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, progress};
@@ -68,7 +69,7 @@ pub(crate) fn comfortable_bytes(dir: &Path) -> io::Result<u64> {
 struct Measurement {
     space: Option<DiskSpace>,
     /// The duration of the last sync, or its error.
-    sync: Option<Result<Duration, String>>,
+    sync: Option<Result<Duration, Arc<io::Error>>>,
 }
 
 /// The running probe. Cheap to clone.
@@ -143,7 +144,7 @@ fn measure(dir: &Path, was_low: bool, timer: &WaitTimer) -> Measurement {
     );
     Measurement {
         space,
-        sync: Some(sync.map(|()| started.elapsed()).map_err(|error| error.to_string())),
+        sync: Some(sync.map(|()| started.elapsed()).map_err(Arc::new)),
     }
 }
 

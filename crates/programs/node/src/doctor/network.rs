@@ -73,11 +73,12 @@ pub(super) async fn peer(config: &NodeConfig, host: &str, is_member: bool) -> Ve
         let start = Instant::now();
         match connect(&host_port(host, port)).await {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused && !is_member => Ok(start.elapsed()),
-            connected => connected.map_err(|error| format!("port {port}: {error}")),
+            connected => connected.map_err(|error| (port, error)),
         }
     });
     let attempts = futures::future::join_all(attempts).await;
-    let problems: Vec<String> = attempts.iter().filter_map(|attempt| attempt.clone().err()).collect();
+    let failures = attempts.iter().filter_map(|attempt| attempt.as_ref().err());
+    let problems: Vec<String> = failures.map(|(port, error)| format!("port {port}: {error}")).collect();
     let mut checks = vec![match problems.as_slice() {
         [] => Check::new(format!("ports of {host}"), Verdict::Ok, "reachable over TCP"),
         _ => Check::new(
