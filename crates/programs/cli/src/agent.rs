@@ -7,8 +7,8 @@ fn main() -> std::process::ExitCode {
     conclave_agent::main()
 }
 
-/// Restricts glibc to its built-in sources of accounts and host names. A static program crashes when it loads one of the
-/// host's NSS modules, such as sssd's. Accounts from those sources are looked up with `getent` instead.
+/// Restricts glibc to its built-in sources of accounts and host names. A static program crashes when it loads one of
+/// the host's NSS modules, such as sssd's. Accounts from those sources are looked up with `getent` instead.
 #[cfg(target_env = "gnu")]
 #[expect(unsafe_code, reason = "glibc offers this only as a C function")]
 fn disable_name_service_modules() {

@@ -94,8 +94,13 @@ fn plan(file: &Path, input_args: &[String], resolve: &[PathBuf], deployment: boo
         Err(diagnostics) => {
             let diagnostic = diagnostics.first();
             let error = json!({
-                "error_code": diagnostic.code, "error_class": diagnostic.class.name(), "message": diagnostic.message,
-                "file": display_path(file, diagnostic), "line": diagnostic.line, "column": diagnostic.column, "path": diagnostic.path,
+                "error_code": diagnostic.code,
+                "error_class": diagnostic.class.name(),
+                "message": diagnostic.message,
+                "file": display_path(file, diagnostic),
+                "line": diagnostic.line,
+                "column": diagnostic.column,
+                "path": diagnostic.path,
             });
             eprintln!("{error}");
             return ExitCode::FAILURE;
@@ -109,8 +114,13 @@ fn plan(file: &Path, input_args: &[String], resolve: &[PathBuf], deployment: boo
         Ok(inputs) => inputs,
         Err(input_error) => {
             let line = json!({
-                "error_code": null, "error_class": "InputsError", "message": input_error.message, "file": input_args.join(" "),
-                "line": input_error.line, "column": input_error.column, "path": "",
+                "error_code": null,
+                "error_class": "InputsError",
+                "message": input_error.message,
+                "file": input_args.join(" "),
+                "line": input_error.line,
+                "column": input_error.column,
+                "path": "",
             });
             eprintln!("{line}");
             return ExitCode::FAILURE;

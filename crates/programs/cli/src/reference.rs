@@ -8,7 +8,8 @@ const INTRODUCTION: &str = "# Command line reference
 
 <!-- Generated from the help texts by `CONCLAVE_WRITE=1 deploy/test --only reference`. -->
 
-Commands that take `--config` act on the node on this machine, and must run as root or as the manager's account. The exit code
+Commands that take `--config` act on the node on this machine, and must run as root or as the manager's account. \
+The exit code
 is 0 on success, 1 on failure, and 2 for incorrect usage. Errors go to standard error.
 ";
 

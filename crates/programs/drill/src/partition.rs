@@ -65,11 +65,13 @@ impl Partition {
                 .collect();
             if !elements.is_empty() {
                 sets += &format!(
-                    "set cut_{ip} {{ type {kind} . {kind} . inet_service; timeout {milliseconds}ms; elements = {{ {} }}; }}\n",
+                    "set cut_{ip} {{ type {kind} . {kind} . inet_service; timeout {milliseconds}ms; \
+                     elements = {{ {} }}; }}\n",
                     elements.join(", ")
                 );
                 rules += &format!(
-                    "{ip} saddr . {ip} daddr . th dport @cut_{ip} drop; {ip} daddr . {ip} saddr . th sport @cut_{ip} drop; "
+                    "{ip} saddr . {ip} daddr . th dport @cut_{ip} drop; \
+                     {ip} daddr . {ip} saddr . th sport @cut_{ip} drop; "
                 );
             }
         }

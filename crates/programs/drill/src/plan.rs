@@ -46,8 +46,8 @@ impl FromStr for Step {
         };
         parse().ok_or_else(|| {
             format!(
-                "{text:?} is not a valid step: write switchover, kill, kill-database, freeze or cut, then a colon, then \
-                 primary, standby, leader or a node's name"
+                "{text:?} is not a valid step: write switchover, kill, kill-database, freeze or cut, then a colon, \
+                 then primary, standby, leader or a node's name"
             )
         })
     }

@@ -85,7 +85,11 @@ pub trait Progress: Send + Sync {
 #[derive(Debug, thiserror::Error)]
 pub enum UpError {
     /// Another process is listening on a required port.
-    #[error("port {port} on {address} is in use by {holder}: stop that process, or choose another port", port = address.port(), address = address.ip())]
+    #[error(
+        "port {port} on {address} is in use by {holder}: stop that process, or choose another port",
+        port = address.port(),
+        address = address.ip()
+    )]
     PortInUse {
         address: SocketAddr,
         /// A description of the process that is using the port.

@@ -30,7 +30,8 @@ impl StallDetector {
         }
     }
 
-    /// Records the number of files that the nodes have. `initdb` and a base backup log nothing while they create theirs.
+    /// Records the number of files that the nodes have. `initdb` and a base backup log nothing while they create
+    /// theirs.
     pub(crate) fn record_file_count(&mut self, count: usize, now: Duration) {
         if count > self.max_files {
             (self.max_files, self.last_progress) = (count, now);

@@ -54,7 +54,8 @@ impl LocalCluster {
     /// Waits until the REST API serves and all nodes are healthy, and reports the state of slow steps.
     ///
     /// # Errors
-    /// [`UpError::Stalled`] after two minutes without progress, or [`UpError::Program`] if the manager of `node1` exits.
+    /// [`UpError::Stalled`] after two minutes without progress, or [`UpError::Program`] if the manager of `node1`
+    /// exits.
     pub async fn wait_ready(&self, progress: &dyn Progress) -> Result<(), UpError> {
         self.wait_for_api(progress).await?;
         self.wait_for_all_nodes(progress).await

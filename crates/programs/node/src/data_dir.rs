@@ -191,8 +191,8 @@ fn compare_address(config: &NodeConfig, identity: &NodeIdentity, known: Option<S
     if let Some(known) = known.filter(|known| *known != *config.node.address) {
         let (name, address) = (&identity.name, &config.node.address);
         bail!(
-            "the cluster knows {name} at {known}, but node.address is {address}: correct node.address, or run `conclave \
-             cluster set-addresses {name}={address}`"
+            "the cluster knows {name} at {known}, but node.address is {address}: correct node.address, \
+             or run `conclave cluster set-addresses {name}={address}`"
         );
     }
     Ok(())
@@ -249,7 +249,11 @@ pub(crate) fn remove_leftovers(dir: &Path, tasks: &Tasks) -> Result<()> {
                 std::fs::remove_file(&path)
             };
             if let Err(error) = removed {
-                tracing::warn!(path = %path.display(), %error, "failed to remove temporary files of an earlier manager process");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "failed to remove temporary files of an earlier manager process"
+                );
             }
         }
     };

@@ -131,7 +131,8 @@ impl DiskProbe {
     }
 }
 
-/// A disk that returns errors is as unusable as one that hangs, so its wait continues. A full disk has its own handling.
+/// A disk that returns errors is as unusable as one that hangs, so its wait continues. A full disk has its own
+/// handling.
 fn measure(dir: &Path, was_low: bool, timer: &WaitTimer) -> Measurement {
     timer.set_waiting(true);
     let space = check(dir, was_low);

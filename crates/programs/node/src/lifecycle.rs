@@ -63,7 +63,8 @@ pub fn run(config: NodeConfig, config_file: &Path, program: &Path) -> Result<Exi
     })
 }
 
-/// Runs a node inside the calling process until `stop` is requested, and blocks the calling thread. The API tests use this.
+/// Runs a node inside the calling process until `stop` is requested, and blocks the calling thread. The API tests use
+/// this.
 ///
 /// # Errors
 /// The same as [`run`].
@@ -229,7 +230,11 @@ async fn wait_for_stop_cause(
         request = signalled => StopCause::Signal(request),
         Ok(_) = restart.wait_for(|restart| *restart) => StopCause::RestartRequest,
         (task, ..) = failure => {
-            tracing::error!(task, raft_error = node.consensus.fatal_error(), "a critical task has failed; restarting the manager");
+            tracing::error!(
+                task,
+                raft_error = node.consensus.fatal_error(),
+                "a critical task has failed; restarting the manager"
+            );
             StopCause::CriticalFailure
         }
     }
@@ -278,8 +283,8 @@ async fn shut_down(node: &RunningNode, groups: &TaskGroups) {
         groups.stores.stop(STOP_TIMEOUT),
         groups.control_plane.stop(STOP_TIMEOUT)
     );
-    // After a fatal error such as a full disk, openraft panics in every call once a task that was waiting for its exit has
-    // been cancelled. The separate task contains that panic, so that the manager still restarts.
+    // After a fatal error such as a full disk, openraft panics in every call once a task that was waiting for its exit
+    // has been cancelled. The separate task contains that panic, so that the manager still restarts.
     let consensus = node.consensus.clone();
     let stopping = Tasks::new("shutdown").spawn("raft shutdown", async move { consensus.stop().await });
     if stopping.join().await.is_err() {

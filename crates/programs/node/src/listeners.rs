@@ -53,12 +53,16 @@ async fn bind_port(key: &'static str, address: IpAddr, port: u16) -> Result<TcpL
 /// Names the configuration key that a failure to bind is due to, and the fix.
 pub(crate) fn bind_advice(key: &str, kind: ErrorKind) -> String {
     match kind {
-        ErrorKind::AddrInUse => format!("{key}: the port is in use: stop the process that is using it, or choose another port"),
-        ErrorKind::AddrNotAvailable => {
-            "node.address: this machine does not have that address: correct it, or set node.listen to an address that it has".to_owned()
+        ErrorKind::AddrInUse => {
+            format!("{key}: the port is in use: stop the process that is using it, or choose another port")
         }
+        ErrorKind::AddrNotAvailable => "node.address: this machine does not have that address: correct it, \
+             or set node.listen to an address that it has"
+            .to_owned(),
         ErrorKind::PermissionDenied => {
-            format!("{key}: this account is not permitted to use the port: choose a port from 1024 up, or start as root")
+            format!(
+                "{key}: this account is not permitted to use the port: choose a port from 1024 up, or start as root"
+            )
         }
         _ => key.to_owned(),
     }

@@ -13,11 +13,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn listen(key: &str, address: SocketAddr) -> Option<TcpListener> {
     let bound = TcpListener::bind(address).await;
-    bound
-        .inspect_err(
-            |error| tracing::warn!(%error, "{key}: cannot listen on {address}: stop the process that is using the port, or choose another port"),
-        )
-        .ok()
+    if let Err(error) = &bound {
+        tracing::warn!(
+            %error,
+            "{key}: cannot listen on {address}: stop the process that is using the port, or choose another port"
+        );
+    }
+    bound.ok()
 }
 
 /// Serves InfluxDB's routes, without TLS.

@@ -12,7 +12,8 @@ use crate::open_store;
 /// Sets the password of a local user, ends the user's console sessions, and unlocks and activates the user.
 ///
 /// # Errors
-/// Fails if the user does not exist or logs in through LDAP or single sign-on, or if this node cannot write to the database.
+/// Fails if the user does not exist or logs in through LDAP or single sign-on, or if this node cannot write to the
+/// database.
 pub async fn reset_password(
     config: &NodeConfig,
     identity: &NodeIdentity,

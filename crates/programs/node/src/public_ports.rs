@@ -1,5 +1,5 @@
-//! What the user-facing ports need besides the API: the redirect from HTTP, the CA download, and reloading the operator's
-//! certificate.
+//! What the user-facing ports need besides the API: the redirect from HTTP, the CA download, and reloading the
+//! operator's certificate.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -54,7 +54,11 @@ pub(crate) async fn redirect(address: SocketAddr, https_port: u16, own_host: Str
 fn redirect_response(request: &Request, https_port: u16, own_host: &str) -> Response {
     // `cfy` switches its profile to HTTPS when it gets this error, as it does with Cloudify.
     if request.uri().path().starts_with("/api/") {
-        let error = json!({"message": "SSL must be enabled to access the REST API", "error_code": "SSL_REQUIRED", "server_traceback": null});
+        let error = json!({
+            "message": "SSL must be enabled to access the REST API",
+            "error_code": "SSL_REQUIRED",
+            "server_traceback": null,
+        });
         return (StatusCode::BAD_REQUEST, Json(error)).into_response();
     }
     let requested = request

@@ -1,5 +1,5 @@
-//! Decides which executions are stuck. It uses a monotonic clock, so a wrong wall clock cannot make them look stuck. This
-//! module does no I/O.
+//! Decides which executions are stuck. It uses a monotonic clock, so a wrong wall clock cannot make them look stuck.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Real servers for tests. Each one listens on a free port, keeps its files in a temporary directory, and is stopped when
-//! its guard is dropped.
+//! Real servers for tests. Each one listens on a free port, keeps its files in a temporary directory, and is stopped
+//! when its guard is dropped.
 //!
 //! A failure here fails the test, so these functions panic instead of returning errors.
 

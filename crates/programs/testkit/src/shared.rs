@@ -1,7 +1,7 @@
 //! Fixtures that several test processes share, such as a PostgreSQL server or a cluster.
 //!
-//! `deploy/isolate` sets `CONCLAVE_FIXTURE_DIR` and kills all remaining processes when the test run exits. The first test that
-//! needs a fixture can therefore start it and leave it running.
+//! `deploy/isolate` sets `CONCLAVE_FIXTURE_DIR` and kills all remaining processes when the test run exits. The first
+//! test that needs a fixture can therefore start it and leave it running.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;

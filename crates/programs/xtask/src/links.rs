@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn citations_exclude_trailing_punctuation() {
-        let source = "// See docs/development/testing.md#seeds.\n// (`docs/development/glossary.md`), https://example.org/docs/a.md";
+        let source = "// See docs/development/testing.md#seeds.\n\
+            // (`docs/development/glossary.md`), https://example.org/docs/a.md";
         let expected = [
             (1, "docs/development/testing.md#seeds"),
             (2, "docs/development/glossary.md"),

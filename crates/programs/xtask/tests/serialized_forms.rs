@@ -173,8 +173,8 @@ fn serialized_forms_match_the_golden_file() -> Result<()> {
     let difference: String = removed.chain(added).collect();
     assert!(
         difference.is_empty(),
-        "serialized forms have changed:\n{difference}Keep a released name with #[serde(rename = \"old\")]. If the change \
-         is compatible, rerun this test with CONCLAVE_WRITE=1."
+        "serialized forms have changed:\n{difference}Keep a released name with #[serde(rename = \"old\")]. \
+         If the change is compatible, rerun this test with CONCLAVE_WRITE=1."
     );
     Ok(())
 }

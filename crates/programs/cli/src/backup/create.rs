@@ -66,10 +66,12 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
     let contents = match (has_files, has_keys) {
         (true, true) => "it includes the database, the files, the cluster state and the keys",
         (true, false) => {
-            "it includes the database and the files, but not the cluster's keys: set `backup.passphrase_file`, or also run `conclave cluster backup`"
+            "it includes the database and the files, but not the cluster's keys: set `backup.passphrase_file`, \
+             or also run `conclave cluster backup`"
         }
         (false, _) => {
-            "it includes only the database, because the primary's node does not archive files: configure `backup.target` on all nodes, and run `conclave cluster restart --rolling`"
+            "it includes only the database, because the primary's node does not archive files: \
+             configure `backup.target` on all nodes, and run `conclave cluster restart --rolling`"
         }
     };
     let removed = pruned

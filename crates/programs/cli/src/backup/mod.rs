@@ -143,10 +143,18 @@ fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
 
 fn manifest_json(manifest: &Manifest) -> Value {
     json!({
-        "id": manifest.id, "system_id": manifest.system_id, "cluster_id": manifest.cluster_id, "made_by": manifest.made_by,
-        "postgres_version": manifest.postgres_version, "began_at": manifest.began_at, "ended_at": manifest.ended_at,
-        "timeline": manifest.timeline, "start_lsn": manifest.start_lsn.to_string(), "end_lsn": manifest.end_lsn.to_string(),
-        "bytes": manifest.bytes, "stored_bytes": manifest.stored_bytes(),
+        "id": manifest.id,
+        "system_id": manifest.system_id,
+        "cluster_id": manifest.cluster_id,
+        "made_by": manifest.made_by,
+        "postgres_version": manifest.postgres_version,
+        "began_at": manifest.began_at,
+        "ended_at": manifest.ended_at,
+        "timeline": manifest.timeline,
+        "start_lsn": manifest.start_lsn.to_string(),
+        "end_lsn": manifest.end_lsn.to_string(),
+        "bytes": manifest.bytes,
+        "stored_bytes": manifest.stored_bytes(),
     })
 }
 

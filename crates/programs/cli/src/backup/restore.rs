@@ -108,7 +108,8 @@ impl RestoreCommand {
         if !others.is_empty() && !self.give_up_other_nodes {
             bail!(
                 "{} are in this cluster and may have newer data. A restore turns this node into a single-node cluster: \
-                 the other nodes must be stopped, and wiped before they join again. To confirm, add --give-up-other-nodes",
+                 the other nodes must be stopped, and wiped before they join again. To confirm, \
+                 add --give-up-other-nodes",
                 others.join(", ")
             );
         }

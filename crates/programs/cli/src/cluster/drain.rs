@@ -67,7 +67,8 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
         };
         if timeout.is_some_and(|seconds| started.elapsed().as_secs() >= seconds) {
             bail!(
-                "timed out waiting for {remaining}. The node stays drained: run this command again, or `conclave cluster undrain {name}`"
+                "timed out waiting for {remaining}. The node stays drained: run this command again, \
+                 or `conclave cluster undrain {name}`"
             );
         }
         if remaining != last {

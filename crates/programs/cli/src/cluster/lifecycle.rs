@@ -19,7 +19,8 @@ use super::NodeArgs;
 const CA_SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Checks the configuration, and creates the data directory with mode 0755, because PostgreSQL's account must traverse it to reach its own directory.
+/// Checks the configuration, and creates the data directory with mode 0755, because PostgreSQL's account must traverse
+/// it to reach its own directory.
 pub(super) fn prepare_data_dir(config: &NodeConfig) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
     conclave_node::check_settings(config)?;
@@ -187,8 +188,8 @@ pub(super) async fn replace_ca(node: &NodeArgs) -> Result<()> {
         }
         tokio::time::sleep(CA_SWITCH_POLL_INTERVAL).await;
     }
-    let text = "client-facing certificates are now signed by the new CA; the nodes stop trusting the previous CA in five \
-         minutes";
+    let text = "client-facing certificates are now signed by the new CA; \
+        the nodes stop trusting the previous CA in five minutes";
     node.print_result(&json!({"authority": next}), text);
     Ok(())
 }

@@ -47,8 +47,15 @@ pub(super) async fn nodes(node: &NodeArgs) -> Result<()> {
             record.joined_at.strftime("%Y-%m-%d %H:%M:%S UTC")
         ));
         items.push(json!({
-            "id": record.id, "name": record.name, "address": record.address, "ports": record.ports, "alive": record.alive,
-            "down_since": record.down_since, "joined_at": record.joined_at, "raft": raft, "database": database,
+            "id": record.id,
+            "name": record.name,
+            "address": record.address,
+            "ports": record.ports,
+            "alive": record.alive,
+            "down_since": record.down_since,
+            "joined_at": record.joined_at,
+            "raft": raft,
+            "database": database,
         }));
     }
     node.print_result(&json!({"nodes": items}), &lines.join("\n"));

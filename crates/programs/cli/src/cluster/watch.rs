@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn events_are_parsed_across_chunk_boundaries() {
-        let stream = b": hello\n\nevent: leader\nid: 4\ndata: {\"text\":\"a\"}\n\n:\n\nid: 5\r\ndata:{\"text\":\"b\"}\r\n\r\nid: 6\ndata: {";
+        let stream = b": hello\n\nevent: leader\nid: 4\ndata: {\"text\":\"a\"}\n\n:\n\nid: 5\r\n\
+            data:{\"text\":\"b\"}\r\n\r\nid: 6\ndata: {";
         for cut in 0..stream.len() {
             let mut parser = EventParser::default();
             let mut events = parser.feed(&stream[..cut]).unwrap();

@@ -56,8 +56,8 @@ async fn connect(address: &str) -> std::io::Result<Duration> {
     Ok(start.elapsed())
 }
 
-/// Checks the connections to another node, which is assumed to use the same ports. A machine that is not a member yet may
-/// refuse them, which still shows that no firewall drops them.
+/// Checks the connections to another node, which is assumed to use the same ports. A machine that is not a member yet
+/// may refuse them, which still shows that no firewall drops them.
 pub(super) async fn peer(config: &NodeConfig, host: &str, is_member: bool) -> Vec<Check> {
     let ports = &config.ports;
     let attempts = [
