@@ -126,9 +126,16 @@ async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
         failovers.raft_leader_kills
     );
     Ok(json!({
-        "start_until_write_s": writes.json(), "start_until_healthy_s": healthy.json(), "idle_manager_mib": memory,
-        "idle_manager_cpu_percent": cpu, "install_s": installs.json(), "write_gap_s": failovers.gap.json(), "back_until_healthy_s": failovers.recovery.json(),
-        "lost_node_led": failovers.raft_leader_kills, "acknowledged": failovers.acknowledged, "lost": failovers.lost,
+        "start_until_write_s": writes.json(),
+        "start_until_healthy_s": healthy.json(),
+        "idle_manager_mib": memory,
+        "idle_manager_cpu_percent": cpu,
+        "install_s": installs.json(),
+        "write_gap_s": failovers.gap.json(),
+        "back_until_healthy_s": failovers.recovery.json(),
+        "lost_node_led": failovers.raft_leader_kills,
+        "acknowledged": failovers.acknowledged,
+        "lost": failovers.lost,
     }))
 }
 

@@ -1,7 +1,7 @@
 //! Compares lists, new executions and failovers in two clusters, of which one has ten times the history of the other.
 //!
-//! The measurements alternate between the clusters, so that a change in the machine's speed affects both. Prints one JSON
-//! object on standard output.
+//! The measurements alternate between the clusters, so that a change in the machine's speed affects both. Prints one
+//! JSON object on standard output.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -111,8 +111,8 @@ async fn compare(specs: &[ClusterSpec; 2], arguments: &Arguments) -> Result<Valu
     Ok(json!({"sizes": sizes, "times": times}))
 }
 
-/// Returns SQL that inserts ended executions, 30 seconds apart. One in a hundred has failed. Each has a task graph with one
-/// operation, and one event.
+/// Returns SQL that inserts ended executions, 30 seconds apart. One in a hundred has failed. Each has a task graph with
+/// one operation, and one event.
 fn insert_history(first: u32, last: u32, total: u32) -> String {
     format!(
         "WITH new AS (

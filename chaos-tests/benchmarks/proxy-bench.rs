@@ -149,7 +149,10 @@ async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
                 workload.name, route.name
             );
             results.push(json!({
-                "work": workload.name, "way": route.name, "latency_ms": measurements.latency_ms.json(), "per_second": measurements.rate.json(),
+                "work": workload.name,
+                "way": route.name,
+                "latency_ms": measurements.latency_ms.json(),
+                "per_second": measurements.rate.json(),
             }));
         }
     }

@@ -145,7 +145,8 @@ async fn measure_idle(cluster: &LocalCluster, source: &Path, counts: &[usize]) -
         let memory_each = (memory - first_memory) / added;
         let disk_each = (disk - first_disk) / added;
         eprintln!(
-            "{count:11}  {memory:12.1}  {memory_each:4.2}  {disk:10.1}  {disk_each:4.2}  {restart:11.2}  {failover:12.2}"
+            "{count:11}  {memory:12.1}  {memory_each:4.2}  {disk:10.1}  {disk_each:4.2}  {restart:11.2}  \
+             {failover:12.2}"
         );
         rows.push(json!({
             "deployments": count, "memory_mib_each": memory_each, "disk_mib_each": disk_each,

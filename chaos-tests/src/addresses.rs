@@ -9,8 +9,8 @@ use conclave_testkit::lock_file;
 
 /// The exclusive use of a range of loopback addresses in the current network namespace.
 ///
-/// nextest runs each cluster test in its own namespace (see `deploy/isolate`), so this lock only makes tests wait when they
-/// run without root or under `cargo test`.
+/// nextest runs each cluster test in its own namespace (see `deploy/isolate`), so this lock only makes tests wait when
+/// they run without root or under `cargo test`.
 #[derive(Clone)]
 pub struct AddressLock {
     _file: Arc<File>,
@@ -26,7 +26,8 @@ impl AddressLock {
 
 /// Reserves a free range in 127.0.100.0 to 127.0.255.255, and returns the address for its first node.
 ///
-/// The reservation lasts until the process exits, because a manager that ran in this process may keep a socket until then.
+/// The reservation lasts until the process exits, because a manager that ran in this process may keep a socket until
+/// then.
 pub(crate) fn reserve_range() -> Ipv4Addr {
     let reserve = |range| {
         let file = File::create(lock_path(range)).expect("failed to create an address lock");

@@ -13,7 +13,8 @@ use crate::{TestCluster, package_dir, python_program};
 
 const ENVIRONMENT: &str = "cloudify-7.0.5";
 
-/// A process that has imported the dependencies of `cfy` and forks for each command, which saves most of its start time.
+/// A process that has imported the dependencies of `cfy` and forks for each command, which saves most of its start
+/// time.
 pub(crate) struct Launcher {
     child: Child,
     responses: BufReader<ChildStdout>,

@@ -289,7 +289,8 @@ impl TestCluster {
         panic!("{reason}");
     }
 
-    /// Prints the end of each node's logs. If `CONCLAVE_TEST_LOGS` names a directory, the complete logs are copied there.
+    /// Prints the end of each node's logs. If `CONCLAVE_TEST_LOGS` names a directory, the complete logs are copied
+    /// there.
     fn print_logs(&self) {
         for number in (1..).take(self.cluster.nodes().len()) {
             let node = self.cluster.layout().node(number);

@@ -149,8 +149,8 @@ impl Hosts {
         }
     }
 
-    /// Drops a host's packets that match an nftables expression, such as `tcp dport 8300`. `hook` is `input` or `output`.
-    /// Packets between the host and the test, or within the host, are not affected.
+    /// Drops a host's packets that match an nftables expression, such as `tcp dport 8300`. `hook` is `input` or
+    /// `output`. Packets between the host and the test, or within the host, are not affected.
     pub fn block(&self, number: u8, hook: &str, packets: &str) {
         let peers = "ip saddr 10.77.0.0/24 ip daddr 10.77.0.0/24";
         let loopback = if hook == "input" { "iif lo" } else { "oif lo" };

@@ -139,8 +139,8 @@ impl TestCluster {
         Self::start_threads(NodeKind::Standalone, 1, config).await
     }
 
-    /// Starts this many managers in the test process. They have Raft, file replication, HTTPS and real operations, but no
-    /// RabbitMQ, InfluxDB or PostgreSQL replication. Their logs are part of the test's output.
+    /// Starts this many managers in the test process. They have Raft, file replication, HTTPS and real operations, but
+    /// no RabbitMQ, InfluxDB or PostgreSQL replication. Their logs are part of the test's output.
     pub async fn in_process(nodes: u8) -> Self {
         Self::in_process_with(nodes, Map::new()).await
     }

@@ -121,8 +121,8 @@ where
     found.unwrap_or_else(|| panic!("{description} did not happen within {} s", timeout.as_secs()))
 }
 
-/// Like [`poll_until`], for work whose duration depends on the machine. The timeout restarts whenever `progress` returns
-/// another value than at the previous timeout.
+/// Like [`poll_until`], for work whose duration depends on the machine. The timeout restarts whenever `progress`
+/// returns another value than at the previous timeout.
 pub async fn poll_while_progressing<T, P, Poll, Progress>(
     timeout: Duration,
     progress: impl Fn() -> Progress,

@@ -127,8 +127,8 @@ impl Drill {
         self.wait_for_recovery(fault_end).await?;
         let next = self.primary().await?;
         eprintln!(
-            "{fault:?} of node{primary}: {} ms without an acknowledged write, fault ended after {:.1} s, healed after {:.1} s, \
-             node{next} is primary",
+            "{fault:?} of node{primary}: {} ms without an acknowledged write, fault ended after {:.1} s, \
+             healed after {:.1} s, node{next} is primary",
             gap.as_millis(),
             fault_end.duration_since(fault_start).as_secs_f64(),
             fault_end.elapsed().as_secs_f64(),
@@ -517,8 +517,8 @@ impl Drill {
     /// Fills a node's disk with a file, and then makes the primary start up to `segments` new WAL segments. Many are
     /// needed, because recycled segments take no additional space. Returns the file's path.
     async fn fill_disk_and_write(&self, number: u8, segments: u32) -> Result<std::path::PathBuf, String> {
-        // A primary hands over while its disk fills up, which closes this connection. A connection that was opened later
-        // would fill the successor's disk as well.
+        // A primary hands over while its disk fills up, which closes this connection. A connection that was opened
+        // later would fill the successor's disk as well.
         let connected = self.ledger.access().connect_via_proxy(number).await;
         let client = connected.map_err(|error| format!("failed to connect to the primary: {error}"))?;
 

@@ -436,7 +436,9 @@ async fn a_rollback_or_a_reinstall_keeps_deployments_that_existed_before() {
         format!(
             "inputs: {{child: {{default: database}}}}
 node_templates:
-  {shared_node}: {{type: cloudify.nodes.SharedResource, properties: {{resource_config: {{deployment: {{id: shared}}}}}}}}
+  {shared_node}:
+    type: cloudify.nodes.SharedResource
+    properties: {{resource_config: {{deployment: {{id: shared}}}}}}
 {adopted}"
         )
     };

@@ -1,4 +1,5 @@
-//! Components, shared resources and the other built-in types that compose deployments (docs/applications/composition.md).
+//! Components, shared resources and the other built-in types that compose deployments
+//! (docs/applications/composition.md).
 
 use std::time::Duration;
 
@@ -359,7 +360,9 @@ assert polling.verify_execution_state(client, started.id, 'leaf', True, 'termina
 assert polling.is_all_executions_finished(client, 'leaf')
 ";
     let waiter = "node_templates:
-  a: {type: cloudify.nodes.Root, interfaces: {cloudify.interfaces.lifecycle: {start: {implementation: wait.py, max_retries: 0}}}}
+  a:
+    type: cloudify.nodes.Root
+    interfaces: {cloudify.interfaces.lifecycle: {start: {implementation: wait.py, max_retries: 0}}}
 ";
     api.deploy("leaf", "node_templates: {b: {type: cloudify.nodes.Root}}", &[])
         .await;

@@ -100,7 +100,11 @@ async fn no_workflow_or_request_removes_anything_from_a_protected_deployment() {
         .await;
 
     // Groups, schedules and policies create their executions without the early check of a request.
-    let group = json!({"deployment_group_id": "all", "workflow_id": "uninstall", "default_parameters": {"ignore_failure": true}});
+    let group = json!({
+        "deployment_group_id": "all",
+        "workflow_id": "uninstall",
+        "default_parameters": {"ignore_failure": true},
+    });
     api.send("POST /execution-groups", group).await;
     let schedule = json!({"workflow_id": "uninstall", "since": "2020-01-01T00:00:00.000Z", "recurrence": "1 seconds"});
     api.send("PUT /execution-schedules/purge?deployment_id=shop", schedule)

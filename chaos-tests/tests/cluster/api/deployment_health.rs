@@ -1,4 +1,5 @@
-//! A deployment is healthy only while its instances and its components run (docs/applications/console.md#deployment-health).
+//! A deployment is healthy only while its instances and its components run
+//! (docs/applications/console.md#deployment-health).
 
 use conclave_chaos_tests::{Api, TestCluster};
 use serde_json::json;

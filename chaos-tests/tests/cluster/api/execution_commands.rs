@@ -56,9 +56,13 @@ impl Fixture<'_> {
     }
 
     async fn deploy(&self, id: &str, blueprint: &str, parent: &str) {
-        let labels = json!([{"csys-obj-parent": parent}]);
+        let labels = if parent.is_empty() {
+            json!([])
+        } else {
+            json!([{"csys-obj-parent": parent}])
+        };
         let body = json!({
-            "blueprint_id": blueprint, "inputs": {"folder": self.dir}, "labels": if parent.is_empty() { json!([]) } else { labels },
+            "blueprint_id": blueprint, "inputs": {"folder": self.dir}, "labels": labels,
         });
         call(&self.client, "PUT", &format!("/api/v3.1/deployments/{id}"), body)
             .await

@@ -19,7 +19,11 @@ node_templates:
     type: cloudify.nodes.Root
     interfaces:
       cloudify.interfaces.lifecycle:
-        create: {implementation: dig.sh, executor: central_deployment_agent, max_retries: 0, inputs: {fails: {get_input: fails}}}
+        create:
+          implementation: dig.sh
+          executor: central_deployment_agent
+          max_retries: 0
+          inputs: {fails: {get_input: fails}}
 ";
 
 async fn get_group(client: &RestClient, id: &str) -> Value {

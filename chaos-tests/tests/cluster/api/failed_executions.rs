@@ -12,7 +12,11 @@ node_templates:
     type: cloudify.nodes.Root
     interfaces:
       cloudify.interfaces.lifecycle:
-        create: {implementation: create.sh, executor: central_deployment_agent, max_retries: 0, inputs: {port: {get_input: port}}}
+        create:
+          implementation: create.sh
+          executor: central_deployment_agent
+          max_retries: 0
+          inputs: {port: {get_input: port}}
         delete: {implementation: delete.sh, executor: central_deployment_agent}
 ";
 

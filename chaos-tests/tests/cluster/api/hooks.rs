@@ -43,7 +43,8 @@ async fn a_plugin_function_runs_when_an_execution_starts_and_ends() {
         assert_eq!(recorded.await["value"], execution["id"]);
     }
 
-    // The cleanup removes a deleted tenant's directory for hooks. It keeps the other one, in which a hook may be running.
+    // The cleanup removes a deleted tenant's directory for hooks. It keeps the other one, in which a hook may be
+    // running.
     let tenants = test.cluster.layout().node(1).data_dir().join("operations/deployments");
     let orphan = tenants.join("deleted_tenant/__system__");
     std::fs::create_dir_all(&orphan).unwrap();

@@ -19,7 +19,14 @@ async fn a_missing_plugin_comes_from_the_catalog_and_suits_dsl_1_3() {
         .unwrap()
         .replace("type: string", "type: textarea");
     std::fs::write(site.path().join("plugin.yaml"), uses_dsl_1_4).unwrap();
-    let entry = |version, wagon| json!({"name": "conclave-test-plugin", "version": version, "wagon": wagon, "yaml": ["plugin.yaml"]});
+    let entry = |version, wagon| {
+        json!({
+            "name": "conclave-test-plugin",
+            "version": version,
+            "wagon": wagon,
+            "yaml": ["plugin.yaml"],
+        })
+    };
     let wagon = wagon.strip_prefix(site.path()).unwrap().to_str().unwrap();
     let catalog = json!([entry("1.0.0", wagon), entry("2.0.0", "gone.wgn")]);
     std::fs::write(site.path().join("catalog.json"), catalog.to_string()).unwrap();

@@ -109,7 +109,8 @@ async fn secrets_stay_out_of_logs_runtime_properties_and_evaluations() {
     assert_eq!(outputs["public"], "public-value");
 
     let shell = json!({
-        "script_source": "#!/bin/sh\nctx instance runtime-properties shell 1; echo got $1; ctx node properties password >&2; exit 1",
+        "script_source": "#!/bin/sh\nctx instance runtime-properties shell 1; echo got $1; \
+            ctx node properties password >&2; exit 1",
         "process": {"args": [{"get_secret": "private"}]},
     });
     let code = "ctx.instance.runtime_properties['python'] = 1; ctx.instance.update()

@@ -15,8 +15,17 @@ tosca_definitions_version: cloudify_dsl_1_3
 imports: [cloudify/types/types.yaml]
 inputs: {journal: {}}
 dsl_definitions:
-  say: &say {implementation: say.sh, executor: central_deployment_agent, max_retries: 0, inputs: {journal: {get_input: journal}}}
-  again: &again {implementation: say.sh, executor: central_deployment_agent, max_retries: 9, retry_interval: 2, inputs: {journal: {get_input: journal}}}
+  say: &say
+    implementation: say.sh
+    executor: central_deployment_agent
+    max_retries: 0
+    inputs: {journal: {get_input: journal}}
+  again: &again
+    implementation: say.sh
+    executor: central_deployment_agent
+    max_retries: 9
+    retry_interval: 2
+    inputs: {journal: {get_input: journal}}
 node_templates:
   bed:
     type: cloudify.nodes.Root

@@ -190,7 +190,8 @@ async fn a_killed_operation_stores_its_runtime_properties_before_the_next_execut
     let python = "import pathlib, signal, sys, time\nfrom cloudify import ctx\n\
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))\n\
         try:\n    pathlib.Path('STARTED').touch()\n    time.sleep(600)\n\
-        finally:\n    time.sleep(1)\n    ctx.instance.runtime_properties['python'] = 'saved'\n    ctx.instance.update()";
+        finally:\n    time.sleep(1)\n    ctx.instance.runtime_properties['python'] = 'saved'\n    \
+        ctx.instance.update()";
     for (language, script) in [("shell", shell), ("python", python)] {
         start_and_kill(&test, &stack, script).await;
         api.run("stack", "uninstall", json!({})).await;
@@ -263,7 +264,8 @@ node_templates:
           max_retries: 0
           implementation: |
             #!/bin/sh -e
-            [ -L first ] || ln -s "$(dirname "$(ctx local_deployment_workdir)" | sed 's,/deployments/,/blueprints/,')/app" first
+            [ -L first ] ||
+              ln -s "$(dirname "$(ctx local_deployment_workdir)" | sed 's,/deployments/,/blueprints/,')/app" first
             cat first/blueprint.yaml > /dev/null
             eval "mkdir -p $ANSIBLE_REMOTE_TMP"
             test -d "$HOME/.ansible/tmp"

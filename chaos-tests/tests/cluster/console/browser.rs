@@ -146,8 +146,10 @@ impl Browser {
                 &[&axe.expect("axe-core is installed by deploy/test")],
             );
         }
-        let script = "const { violations } = await axe.run(document, { ...JSON.parse(given), resultTypes: ['violations'] });
-            return violations.map(({ id, nodes }) => `${id}: ${nodes.slice(0, 3).map(({ html }) => html.slice(0, 160)).join(' | ')}`);";
+        let script = "const { violations } =
+                await axe.run(document, { ...JSON.parse(given), resultTypes: ['violations'] });
+            return violations.map(({ id, nodes }) =>
+                `${id}: ${nodes.slice(0, 3).map(({ html }) => html.slice(0, 160)).join(' | ')}`);";
         let tags = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"];
         let options = match rules {
             AxeRules::All => json!({"runOnly": tags}),

@@ -10,8 +10,17 @@ inputs:
   release: {type: string, default: 2.4.1}
   fault: {type: string, default: none}
 dsl_definitions:
-  run: &run {implementation: run.sh, executor: central_deployment_agent, max_retries: 0, inputs: {fault: {get_input: fault}}}
-  retried: &retried {implementation: run.sh, executor: central_deployment_agent, max_retries: 9, retry_interval: 300, inputs: {fault: {get_input: fault}}}
+  run: &run
+    implementation: run.sh
+    executor: central_deployment_agent
+    max_retries: 0
+    inputs: {fault: {get_input: fault}}
+  retried: &retried
+    implementation: run.sh
+    executor: central_deployment_agent
+    max_retries: 9
+    retry_interval: 300
+    inputs: {fault: {get_input: fault}}
   hosted: &hosted cloudify.relationships.contained_in
   uses: &uses cloudify.relationships.connected_to
 node_types:
@@ -19,7 +28,9 @@ node_types:
   shop.WebServer: {derived_from: cloudify.nodes.Root, properties: {release: {}}}
 node_templates:
   edge_host: {type: shop.Host}
-  haproxy: {type: cloudify.nodes.LoadBalancer, relationships: [{type: *hosted, target: edge_host}, {type: *uses, target: app_server}]}
+  haproxy:
+    type: cloudify.nodes.LoadBalancer
+    relationships: [{type: *hosted, target: edge_host}, {type: *uses, target: app_server}]
   app_host: {type: shop.Host, capabilities: {scalable: {properties: {default_instances: 3}}}}
   app_server:
     type: shop.WebServer

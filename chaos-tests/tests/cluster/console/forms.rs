@@ -17,7 +17,9 @@ imports: [cloudify/types/types.yaml]
 node_templates:
   gate:
     type: cloudify.nodes.Root
-    interfaces: {cloudify.interfaces.lifecycle: {start: {implementation: open.sh, executor: central_deployment_agent, max_retries: 0}}}
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        start: {implementation: open.sh, executor: central_deployment_agent, max_retries: 0}
 ";
 
 /// Packs a copy of the example blueprint after applying `change` to its main file. Returns the archive's path.

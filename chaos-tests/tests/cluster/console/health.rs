@@ -1,5 +1,5 @@
-//! The API and the console report the true health of deployments, whatever their last execution was. The test also takes
-//! the screenshots of the manual.
+//! The API and the console report the true health of deployments, whatever their last execution was. The test also
+//! takes the screenshots of the manual.
 
 use conclave_chaos_tests::TestCluster;
 use serde_json::json;
@@ -11,7 +11,14 @@ async fn populate(estate: &Estate) {
     for site in ["frankfurt", "virginia"] {
         api.send(&format!("PUT /sites/{site}"), json!({})).await;
     }
-    let settings = |name: &str, fault: &str, site: &str, env: &str| json!({"display_name": name, "inputs": {"fault": fault}, "site_name": site, "labels": [{"env": env}]});
+    let settings = |name: &str, fault: &str, site: &str, env: &str| {
+        json!({
+            "display_name": name,
+            "inputs": {"fault": fault},
+            "site_name": site,
+            "labels": [{"env": env}],
+        })
+    };
     for (id, name, fault, site, env) in [
         ("shop-eu", "Shop EU", "none", "frankfurt", "prod"),
         ("shop-us", "Shop US", "none", "virginia", "prod"),

@@ -13,8 +13,8 @@ const ROLES: [&str; 4] = ["viewer", "operations", "user", "manager"];
 const PASSWORD: &str = "secret-enough";
 const TENANT: &str = "/console/tenants/default_tenant";
 
-/// Fetches a page and returns its status and its links within the tenant, without the parameters that only filter or paginate.
-/// The server renders all links, so parsing the HTML finds them much faster than loading the page.
+/// Fetches a page and returns its status and its links within the tenant, without the parameters that only filter or
+/// paginate. The server renders all links, so parsing the HTML finds them much faster than loading the page.
 const FETCH_LINKS: &str = "
     const [page, tenant] = JSON.parse(given);
     const request = Object.assign(new XMLHttpRequest(), { responseType: 'document' });
@@ -24,8 +24,8 @@ const FETCH_LINKS: &str = "
         .map((link) => new URL(link.getAttribute('href'), request.responseURL))
         .filter((url) => url.pathname.startsWith(tenant));
     for (const url of links) {
-        for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span', 'sort', 'key', 'username', 'deployment_id',
-            'hide', 'path', 'tenant_name', 'role']) url.searchParams.delete(name);
+        for (const name of ['search', 'from', 'level', 'status', 'node', 'instance', 'span', 'sort', 'key',
+            'username', 'deployment_id', 'hide', 'path', 'tenant_name', 'role']) url.searchParams.delete(name);
     }
     return [request.status, links.map((url) => url.pathname + url.search)];";
 

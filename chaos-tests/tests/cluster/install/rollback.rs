@@ -1,4 +1,5 @@
-//! An upgrade from this release can be undone until it is finalized. `testing.successor` stands in for the next release.
+//! An upgrade from this release can be undone until it is finalized. `testing.successor` stands in for the next
+//! release.
 
 use std::time::Duration;
 

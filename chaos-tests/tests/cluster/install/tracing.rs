@@ -42,7 +42,9 @@ async fn json_logs_name_the_request_tenant_and_execution() {
         json!(["/api/v3.1/sites/{name}", "admin", "default_tenant"])
     );
 
-    api.deploy("shop", "node_templates: {vm: {type: cloudify.nodes.Compute, properties: {ip: 127.0.0.1, agent_config: {install_method: none}}}}", &[]).await;
+    let blueprint = "node_templates: {vm: {type: cloudify.nodes.Compute, \
+        properties: {ip: 127.0.0.1, agent_config: {install_method: none}}}}";
+    api.deploy("shop", blueprint, &[]).await;
     let execution = api.run("shop", "install", json!({})).await;
     let span = span_with(&test, "execution", execution["id"].as_str().unwrap()).await;
     assert_eq!(
@@ -52,8 +54,13 @@ async fn json_logs_name_the_request_tenant_and_execution() {
 
     // This test has a broker, which the registration of an agent needs.
     let agent = json!({
-        "node_instance_id": api.instances("shop", "vm").await[0]["id"], "state": "creating", "install_method": "provided",
-        "create_rabbitmq_user": true, "rabbitmq_username": "u", "rabbitmq_password": "p", "rabbitmq_exchange": "e",
+        "node_instance_id": api.instances("shop", "vm").await[0]["id"],
+        "state": "creating",
+        "install_method": "provided",
+        "create_rabbitmq_user": true,
+        "rabbitmq_username": "u",
+        "rabbitmq_password": "p",
+        "rabbitmq_exchange": "e",
     });
     let agent = api.send("PUT /agents/vm", agent).await;
     assert!(

@@ -53,7 +53,12 @@ async fn vault_with_its_own_ca_keeps_its_token_alive() {
     let [token, unused] =
         [(); 2].map(|()| vault("vault token create -policy=reader -period=45s -field=token").unwrap());
 
-    let mut provider = json!({"name": "vault", "type": "vault", "test": true, "connection_parameters": {"url": url, "token": token, "path": "apps"}});
+    let mut provider = json!({
+        "name": "vault",
+        "type": "vault",
+        "test": true,
+        "connection_parameters": {"url": url, "token": token, "path": "apps"},
+    });
     api.assert_rejected("PUT /secrets-providers", provider.clone(), &["certificate"])
         .await;
     provider["connection_parameters"]["cert"] = std::fs::read_to_string(dir.join("vault-ca.pem")).unwrap().into();

@@ -54,7 +54,8 @@ async fn a_dependency_whose_target_is_a_function_protects_that_target() {
     let shared = "node_templates: {}\ncapabilities: {port: {value: 80}}";
     assert_eq!(api.deploy("db", shared, &[]).await["installation_status"], "active");
     api.send("PUT /secrets/which", json!({"value": "db"})).await;
-    let user = "node_templates: {a: {type: cloudify.nodes.Root}}\noutputs: {port: {value: {get_capability: [{get_secret: which}, port]}}}";
+    let user = "node_templates: {a: {type: cloudify.nodes.Root}}\n\
+        outputs: {port: {value: {get_capability: [{get_secret: which}, port]}}}";
     api.deploy("shop", user, &[]).await;
     api.run("shop", "install", json!({})).await;
     assert_eq!(
@@ -80,7 +81,8 @@ async fn an_execution_that_closes_a_dependency_cycle_fails() {
     for (id, other) in [("hen", "egg"), ("egg", "hen")] {
         api.send(&format!("PUT /secrets/{id}"), json!({"value": other})).await;
         let body = format!(
-            "node_templates: {{}}\ncapabilities: {{port: {{value: 80}}}}\noutputs: {{port: {{value: {{get_capability: [{{get_secret: {id}}}, port]}}}}}}"
+            "node_templates: {{}}\ncapabilities: {{port: {{value: 80}}}}\n\
+             outputs: {{port: {{value: {{get_capability: [{{get_secret: {id}}}, port]}}}}}}"
         );
         api.deploy(id, &body, &[]).await;
     }

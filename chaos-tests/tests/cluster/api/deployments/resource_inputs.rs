@@ -62,8 +62,13 @@ async fn resource_inputs_are_looked_up_and_check_results_are_counted() {
     .await
     .unwrap();
     let inputs = json!({
-        "blueprint": "plot", "deployment": "plot-1", "secret": "gate_code", "node": "plot", "kind": "cloudify.nodes.Root",
-        "step": "cloudify.interfaces.lifecycle.start", "soil": {"kinds": ["clay", "sand"]},
+        "blueprint": "plot",
+        "deployment": "plot-1",
+        "secret": "gate_code",
+        "node": "plot",
+        "kind": "cloudify.nodes.Root",
+        "step": "cloudify.interfaces.lifecycle.start",
+        "soil": {"kinds": ["clay", "sand"]},
     });
     let create = |inputs| {
         call(

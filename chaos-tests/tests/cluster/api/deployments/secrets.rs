@@ -42,7 +42,11 @@ async fn a_used_secret_is_not_stored_in_plain_text() {
         &["executions", "start", "grow", "-d", "plant-1", "-p", "height=3"],
         "workflow execution failed",
     );
-    let operation_parameters = r#"{"operation": "cloudify.interfaces.lifecycle.create", "allow_kwargs_override": true, "operation_kwargs": {"under": {"get_capability": ["plot-1", "soil", "kinds", 0]}, "gate": {"get_secret": "gate_code"}}}"#;
+    let operation_parameters = concat!(
+        r#"{"operation": "cloudify.interfaces.lifecycle.create", "allow_kwargs_override": true, "#,
+        r#""operation_kwargs": {"under": {"get_capability": ["plot-1", "soil", "kinds", 0]}, "#,
+        r#""gate": {"get_secret": "gate_code"}}}"#,
+    );
     let start = [
         "executions",
         "start",
@@ -69,7 +73,8 @@ async fn a_used_secret_is_not_stored_in_plain_text() {
     );
     let database = test.database(1);
     let tables = async |text: &str| {
-        let tables = "SELECT table_name FROM information_schema.tables WHERE table_schema = 'public' AND table_type = 'BASE TABLE'";
+        let tables = "SELECT table_name FROM information_schema.tables \
+            WHERE table_schema = 'public' AND table_type = 'BASE TABLE'";
         let rows = "query_to_xml(format('SELECT t::text FROM %I t', table_name), true, false, '')::text";
         database
             .run(&format!("{tables} AND {rows} LIKE '%{text}%'"))

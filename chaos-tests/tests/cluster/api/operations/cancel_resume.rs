@@ -39,7 +39,10 @@ async fn cancelled_and_failed_executions_resume() {
     wait_for_lines(&journal, "begun", EXECUTIONS).await;
     // No cancellation is missed, even while other executions are announced concurrently.
     let noise = json!({
-        "deployment_id": "steered", "workflow_id": "execute_operation", "parameters": {"operation": "none"}, "force": true,
+        "deployment_id": "steered",
+        "workflow_id": "execute_operation",
+        "parameters": {"operation": "none"},
+        "force": true,
     });
     let steps = executions.iter().map(async |id| {
         let path = format!("/api/v3.1/executions/{id}");

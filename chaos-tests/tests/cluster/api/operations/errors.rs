@@ -77,7 +77,8 @@ const EXPECTED_OUTCOMES: [(&str, &str, Option<u32>, &[&str]); 16] = [
         "creating",
         Some(1),
         &[
-            "failed -> NonRecoverableError: Unhandled exception occurred in operation dispatch (rc=1): see operations.log in the deployment's working directory",
+            "failed -> NonRecoverableError: Unhandled exception occurred in operation dispatch (rc=1): \
+             see operations.log in the deployment's working directory",
         ],
     ),
     (
@@ -91,7 +92,8 @@ const EXPECTED_OUTCOMES: [(&str, &str, Option<u32>, &[&str]); 16] = [
         "creating",
         None,
         &[
-            "failed -> NonRecoverableError: No module named conclave_test_plugin.nothing (No module named 'conclave_test_plugin.nothing')",
+            "failed -> NonRecoverableError: No module named conclave_test_plugin.nothing (No module named \
+             'conclave_test_plugin.nothing')",
         ],
     ),
     (
@@ -128,9 +130,8 @@ const EXPECTED_OUTCOMES: [(&str, &str, Option<u32>, &[&str]); 16] = [
         "has_no_script",
         "creating",
         None,
-        &[
-            "failed -> NonRecoverableError: the script nowhere.sh was not found: neither the blueprint nor the deployment has such a file",
-        ],
+        &["failed -> NonRecoverableError: the script nowhere.sh was not found: \
+             neither the blueprint nor the deployment has such a file"],
     ),
     ("waits_for_final", "uninitialized", None, &[]),
 ];

@@ -27,9 +27,15 @@ async fn scripts_from_other_systems_run_or_fail_with_a_reason() {
     ];
     for (number, (path, script, error)) in cases.into_iter().enumerate() {
         let input = "x".repeat(if path == "large.sh" { 200_000 } else { 1 });
-        let create = json!({"implementation": path, "executor": "central_deployment_agent", "max_retries": 0, "inputs": {"data": input}});
+        let create = json!({
+            "implementation": path,
+            "executor": "central_deployment_agent",
+            "max_retries": 0,
+            "inputs": {"data": input},
+        });
         let body = format!(
-            "node_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{cloudify.interfaces.lifecycle: {{create: {create}}}}}}}}}"
+            "node_templates: {{a: {{type: cloudify.nodes.Root, \
+             interfaces: {{cloudify.interfaces.lifecycle: {{create: {create}}}}}}}}}"
         );
         // Archives from macOS have decomposed names.
         let (id, file) = (

@@ -25,7 +25,8 @@ pub(crate) fn start_slapd(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) ->
     let base = "dc=example,dc=org";
     let user = |name| {
         format!(
-            "dn: uid={name},{base}\nobjectClass: account\nobjectClass: simpleSecurityObject\nuid: {name}\nuserPassword: of-{name}\n"
+            "dn: uid={name},{base}\nobjectClass: account\nobjectClass: simpleSecurityObject\nuid: {name}\n\
+             userPassword: of-{name}\n"
         )
     };
     let group = |name, member| {
@@ -141,8 +142,8 @@ async fn directory_users_log_in_on_every_node() {
         [401; 2]
     );
 
-    // These settings use a service account for searches, nested groups, and two servers with TLS. The first one requires
-    // StartTLS, and fails after the settings are stored.
+    // These settings use a service account for searches, nested groups, and two servers with TLS. The first one
+    // requires StartTLS, and fails after the settings are stored.
     let (first_dir, first_ports) = (dir.join("first"), [free_port(), free_port()]);
     run(
         dir,

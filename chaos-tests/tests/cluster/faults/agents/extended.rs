@@ -133,10 +133,13 @@ fn a_host_needs_only_busybox() {
         let ca = testbed.test.cluster.ca_file();
         testbed.machines[&address].run(&format!(
             r#"mkdir /run/bare; cd /run/bare; mkdir -p var/spool/cron/crontabs bin etc proc dev root tmp helper
-            cp /bin/busybox bin; chroot . /bin/busybox --install -s /bin; echo root:x:0:0::/root:/bin/sh > etc/passwd; echo 127.0.0.1 localhost > etc/hosts
-            mount -t proc none proc; for one in null random urandom; do touch dev/$one; mount --bind /dev/$one dev/$one; done
+            cp /bin/busybox bin; chroot . /bin/busybox --install -s /bin
+            echo root:x:0:0::/root:/bin/sh > etc/passwd; echo 127.0.0.1 localhost > etc/hosts
+            mount -t proc none proc
+            for one in null random urandom; do touch dev/$one; mount --bind /dev/$one dev/$one; done
             cp /usr/bin/openssl $(ldd /usr/bin/openssl | grep -o '/[^ ]*') helper
-            printf '#!/bin/sh\nexec /helper/ld-* --library-path /helper /helper/openssl "$@"' > bin/openssl; chmod +x bin/openssl
+            printf '#!/bin/sh\nexec /helper/ld-* --library-path /helper /helper/openssl "$@"' > bin/openssl
+            chmod +x bin/openssl
             curl -sS --cacert {} -o tmp/install '{link}'; chroot . sh /tmp/install"#,
             ca.display()
         ));
@@ -222,7 +225,11 @@ fn an_agent_tracks_membership_and_moves_to_another_cluster() {
             .await;
         testbed.cfy.assert_output(&transfer, &["has moved to the cluster at"]);
         (1..=2).for_each(|number| testbed.test.cluster.kill(number));
-        let run = json!({"deployment_id": "moved", "workflow_id": "execute_operation", "parameters": rerun_start_parameters()});
+        let run = json!({
+            "deployment_id": "moved",
+            "workflow_id": "execute_operation",
+            "parameters": rerun_start_parameters(),
+        });
         let ended = format!(
             "executions?status=terminated&id={}",
             expect_string(&call(&client, "POST", "/api/v3.1/executions", run).await.unwrap()["id"])
@@ -253,9 +260,11 @@ fn the_python_agent_works_unchanged() {
         let (manager, ca) = (testbed.test.cluster.node(1).address, testbed.test.cluster.ca_file());
         testbed.machines[&address].run(&format!(
             "export HOME=/home/root; cd; ca=$HOME/agent/cloudify/ssl/cloudify_internal_cert.pem; install -D {} $ca
-            {program} setup --name {name} --rest-hosts {manager} --rest-port 53333 --rest-ca-path $ca --tenant-name default_tenant \
-                --rest-token {token} --agent-dir $HOME/agent --process-management detach
-            {program} daemons create --name {name}; {program} daemons start --name {name} > start.log 2>&1 || cat start.log nothing",
+            {program} setup --name {name} --rest-hosts {manager} --rest-port 53333 --rest-ca-path $ca \
+                --tenant-name default_tenant --rest-token {token} \
+                --agent-dir $HOME/agent --process-management detach
+            {program} daemons create --name {name}
+            {program} daemons start --name {name} > start.log 2>&1 || cat start.log nothing",
             ca.display()
         ));
         testbed.assert_ends_with(&install, "terminated").await;
@@ -264,7 +273,8 @@ fn the_python_agent_works_unchanged() {
 
         let pool = testbed.pool.display();
         let source = format!(
-            "#!/bin/sh -e\necho wait $(ctx execution-id) >> {pool}/ledger\nuntil [ -e {pool}/go ]; do sleep 1; done\nctx logger info done"
+            "#!/bin/sh -e\necho wait $(ctx execution-id) >> {pool}/ledger\nuntil [ -e {pool}/go ]; do sleep 1; done\n\
+             ctx logger info done"
         );
         let mut parameters = rerun_start_parameters();
         parameters["operation_kwargs"] = json!({"script_path": null, "script_source": source});

@@ -64,7 +64,12 @@ pub(super) async fn start_provided_install(
     address: &str,
     management: &str,
 ) -> (String, String) {
-    let agent = json!({"install_method": "provided", "user": "root", "heartbeat": 2, "process_management": {"name": management}});
+    let agent = json!({
+        "install_method": "provided",
+        "user": "root",
+        "heartbeat": 2,
+        "process_management": {"name": management},
+    });
     let install = testbed
         .install("one", deployment, json!({"ip": address, "agent": agent}))
         .await;
@@ -111,11 +116,14 @@ pub(super) async fn check_systemd_agent(testbed: &Testbed, address: &str) {
     let systemctl = r#"#!/bin/sh -e
         case $1 in
             enable | disable) exec /usr/bin/systemctl --root=/ "$@" ;;
-            start) systemd-analyze verify "$2.service"; setsid -f sh -c "$(sed -n s/^ExecStart=//p "/etc/systemd/system/$2.service")" >/dev/null 2>&1 ;;
+            start)
+                systemd-analyze verify "$2.service"
+                setsid -f sh -c "$(sed -n s/^ExecStart=//p "/etc/systemd/system/$2.service")" >/dev/null 2>&1 ;;
         esac"#;
     let (machine, ca) = (&testbed.machines[address], testbed.test.cluster.ca_file());
     machine.run(&format!(
-        "echo '{systemctl}' | install -D /dev/stdin /run/init/systemctl; curl -sS --cacert {} '{link}' | PATH=/run/init:$PATH sh",
+        "echo '{systemctl}' | install -D /dev/stdin /run/init/systemctl; \
+         curl -sS --cacert {} '{link}' | PATH=/run/init:$PATH sh",
         ca.display()
     ));
     testbed.assert_ends_with(&install, "terminated").await;

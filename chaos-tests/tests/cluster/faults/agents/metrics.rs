@@ -341,8 +341,11 @@ pub(super) fn check_unsupported_clojure_policy_is_rejected(testbed: &Testbed) {
     let dir = testbed.test.dir().join("policy");
     std::fs::create_dir(&dir).unwrap();
     let blueprint = json!({
-        "tosca_definitions_version": "cloudify_dsl_1_3", "node_types": {"t": {}}, "node_templates": {"n": {"type": "t"}},
-        "policy_types": {"own": {"source": "own.clj"}}, "groups": {"g": {"members": ["n"], "policies": {"p": {"type": "own"}}}},
+        "tosca_definitions_version": "cloudify_dsl_1_3",
+        "node_types": {"t": {}},
+        "node_templates": {"n": {"type": "t"}},
+        "policy_types": {"own": {"source": "own.clj"}},
+        "groups": {"g": {"members": ["n"], "policies": {"p": {"type": "own"}}}},
     });
     std::fs::write(dir.join("blueprint.yaml"), blueprint.to_string()).unwrap();
     std::fs::write(dir.join("own.clj"), "\n(throttle 1 60 process-policy-triggers)").unwrap();

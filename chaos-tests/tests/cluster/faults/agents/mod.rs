@@ -239,7 +239,8 @@ impl Testbed {
     }
 
     async fn wait_until_clean(&self, address: &str) {
-        let traces = "find /home -mindepth 2; find /etc -name '*cloudify*'; find /var/spool -type f; grep -l 'conclave-agen[t]' /proc/*/comm || true";
+        let traces = "find /home -mindepth 2; find /etc -name '*cloudify*'; find /var/spool -type f; \
+            grep -l 'conclave-agen[t]' /proc/*/comm || true";
         self.wait_for(&format!("the agent to be fully removed from {address}"), async || {
             self.machines[address]
                 .run(&format!("set +e; {traces}"))

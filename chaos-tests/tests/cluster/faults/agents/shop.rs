@@ -135,7 +135,8 @@ pub(super) async fn check_heal(testbed: &mut Testbed) -> String {
 
 pub(super) async fn check_agent_reinstall(testbed: &Testbed) {
     let machine = &testbed.machines[&testbed.address("balancer_host").await];
-    let program = "cd /home/deploy/*/; stat -L -c %i /proc/$(./cfy-agent daemons status --user deploy --name ${PWD##*/} | sed 's/.* //')/exe";
+    let program = "cd /home/deploy/*/; \
+        stat -L -c %i /proc/$(./cfy-agent daemons status --user deploy --name ${PWD##*/} | sed 's/.* //')/exe";
     let before = machine.run(program);
     testbed
         .cfy

@@ -72,7 +72,8 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
     };
     browser.log_in(&page(1), &admin.username, admin.password.expose());
     browser.wait_for_text(".head", "Healthy");
-    let watch = "window.steps = []; new MutationObserver(() => steps.push(root.dataset.step)).observe(root, {attributeFilter: ['data-step']});";
+    let watch = "window.steps = []; new MutationObserver(() => steps.push(root.dataset.step)).observe(root, \
+        {attributeFilter: ['data-step']});";
     browser.evaluate(watch, "");
     let next = if test.leader(1).await == Some(2) { 3 } else { 2 };
     browser.press(&format!("[popovertarget=active-node{next}]"));

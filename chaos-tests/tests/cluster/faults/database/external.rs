@@ -110,7 +110,8 @@ async fn manager_with_external_database_survives_database_outage() {
     wait_healthy(&client).await;
     let blueprint = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\n\
         node_templates:\n  one:\n    type: cloudify.nodes.Root\n    interfaces:\n      \
-        cloudify.interfaces.lifecycle:\n        create: {implementation: step.sh, executor: central_deployment_agent}\n";
+        cloudify.interfaces.lifecycle:\n        \
+        create: {implementation: step.sh, executor: central_deployment_agent}\n";
     let files = BTreeMap::from([
         ("blueprint.yaml", blueprint.to_owned()),
         (

@@ -21,7 +21,10 @@ fn chain_blueprint(journal: &Path) -> BTreeMap<&'static str, String> {
     );
     for step in 0..STEPS {
         text += &format!(
-            "  step{step}:\n    type: cloudify.nodes.Root\n    interfaces:\n      cloudify.interfaces.lifecycle:\n        create:\n          implementation: step.sh\n          executor: central_deployment_agent\n          max_retries: 0\n          inputs: {{name: step{step}, journal: {}}}\n",
+            "  step{step}:\n    type: cloudify.nodes.Root\n    interfaces:\n      \
+             cloudify.interfaces.lifecycle:\n        create:\n          implementation: step.sh\n          \
+             executor: central_deployment_agent\n          max_retries: 0\n          \
+             inputs: {{name: step{step}, journal: {}}}\n",
             journal.display()
         );
         if step > 0 {
@@ -31,7 +34,8 @@ fn chain_blueprint(journal: &Path) -> BTreeMap<&'static str, String> {
             );
         }
     }
-    let script = "#!/bin/bash\nset -e\necho \"begin $name\" >> \"$journal\"\nsleep 0.6\nctx instance runtime-properties done \"$name\"\necho \"end $name\" >> \"$journal\"\n";
+    let script = "#!/bin/bash\nset -e\necho \"begin $name\" >> \"$journal\"\nsleep 0.6\n\
+        ctx instance runtime-properties done \"$name\"\necho \"end $name\" >> \"$journal\"\n";
     BTreeMap::from([("blueprint.yaml", text), ("step.sh", script.to_owned())])
 }
 

@@ -205,7 +205,8 @@ async fn check_failover_only_pauses_clients(test: &TestCluster, hosts: &Hosts, a
     let writable_at = Instant::now();
     let (via_survivor, via_deposed) = (wait_for_close(&via_survivor).await, wait_for_close(&via_deposed).await);
     eprintln!(
-        "primary isolated: writes through a survivor after {} ms, its old connection closed after {} ms, at the old primary after {} ms",
+        "primary isolated: writes through a survivor after {} ms, its old connection closed after {} ms, \
+         at the old primary after {} ms",
         writable_at.duration_since(isolated_at).as_millis(),
         via_survivor.duration_since(isolated_at).as_millis(),
         via_deposed.duration_since(isolated_at).as_millis(),

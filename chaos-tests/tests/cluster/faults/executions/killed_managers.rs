@@ -53,7 +53,8 @@ def write(word):
 
 write('begin')
 beats = 'while sleep $3; do echo "alive $0 $1" >> "$2"; done'
-helper = subprocess.Popen(['sh', '-c', beats, name, attempt, journal, str(ctx_parameters['beat'])], start_new_session=True)
+command = ['sh', '-c', beats, name, attempt, journal, str(ctx_parameters['beat'])]
+helper = subprocess.Popen(command, start_new_session=True)
 time.sleep(ctx_parameters['seconds'])
 ctx.instance.runtime_properties['attempt'] = attempt
 ctx.instance.update()
@@ -65,7 +66,8 @@ write('end')
 /// attempt.
 fn blueprint(scenario: &Scenario, random: &mut StdRng) -> String {
     let mut text = String::from(
-        "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\ninputs: {journal: {}}\nnode_templates:\n",
+        "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\ninputs: {journal: {}}\n\
+         node_templates:\n",
     );
     // The more deployments there are, the less often each operation writes a heartbeat.
     let heartbeat_interval = 0.02 * scenario.deployments as f64;
@@ -76,8 +78,15 @@ fn blueprint(scenario: &Scenario, random: &mut StdRng) -> String {
         );
         let seconds = f64::from(random.random_range(10..80)) / 100.0;
         let operation = json!({
-            "implementation": script, "executor": "central_deployment_agent", "max_retries": 0,
-            "inputs": {"name": name, "journal": {"get_input": "journal"}, "seconds": seconds, "beat": heartbeat_interval},
+            "implementation": script,
+            "executor": "central_deployment_agent",
+            "max_retries": 0,
+            "inputs": {
+                "name": name,
+                "journal": {"get_input": "journal"},
+                "seconds": seconds,
+                "beat": heartbeat_interval,
+            },
         });
         let mut node = json!({
             "type": "cloudify.nodes.Root",
@@ -199,7 +208,8 @@ async fn run_round(
     while kills < scenario.kills_per_round {
         tokio::time::sleep(Duration::from_millis(random.random_range(0..2500))).await;
         // This query finds the manager that owns the most executions.
-        let owner = "SELECT owner FROM executions WHERE status = 'started' AND owner IS NOT NULL GROUP BY owner ORDER BY count(*) DESC, owner";
+        let owner = "SELECT owner FROM executions WHERE status = 'started' AND owner IS NOT NULL \
+            GROUP BY owner ORDER BY count(*) DESC, owner";
         let owners = test.database(alive).run(owner).await.unwrap();
         let Some(owner) = owners.first() else { break };
         let mut owner: u8 = owner.strip_prefix("node").unwrap().parse().unwrap();

@@ -32,7 +32,10 @@ async fn schedule(client: &RestClient, id: &str) -> Value {
 /// Creates a schedule that runs an operation every two seconds, starting immediately.
 async fn create_recurring_schedule(client: &RestClient, id: &str, operation: &str, extra_fields: Value) {
     let mut body = json!({
-        "workflow_id": "execute_operation", "parameters": {"operation": operation}, "since": "2026-01-01", "recurrence": "2 seconds",
+        "workflow_id": "execute_operation",
+        "parameters": {"operation": operation},
+        "since": "2026-01-01",
+        "recurrence": "2 seconds",
     });
     body.as_object_mut()
         .unwrap()
@@ -210,14 +213,19 @@ fn check_schedule_commands(cfy: &Cfy) {
 async fn check_missed_occurrences_respect_slip(test: &TestCluster, client: &RestClient) {
     for (id, slip) in [("strict", 0), ("patient", 30)] {
         let daily = json!({
-            "workflow_id": "execute_operation", "parameters": {"operation": "garden.none"}, "since": "2026-01-01", "slip": slip,
+            "workflow_id": "execute_operation",
+            "parameters": {"operation": "garden.none"},
+            "since": "2026-01-01",
+            "slip": slip,
             "recurrence": "1 day",
         });
         let path = format!("/api/v3.1/execution-schedules/{id}?deployment_id=garden");
         call(client, "PUT", &path, daily).await.unwrap();
     }
-    let simulate_downtime = "UPDATE execution_schedules SET since = date_trunc('second', now()) - interval '10 minutes', version = version + 1,
-            next_occurrence = date_trunc('second', now()) - interval '10 minutes' WHERE id IN ('strict', 'patient')";
+    let simulate_downtime = "UPDATE execution_schedules
+        SET since = date_trunc('second', now()) - interval '10 minutes', version = version + 1,
+            next_occurrence = date_trunc('second', now()) - interval '10 minutes'
+        WHERE id IN ('strict', 'patient')";
     test.database(1).run(simulate_downtime).await.unwrap();
     let strict = wait_for("the strict schedule to report a missed occurrence", TIMEOUT, || async {
         Some(schedule(client, "strict").await).filter(|current| !current["latest_error"].is_null())

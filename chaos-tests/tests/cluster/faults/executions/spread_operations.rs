@@ -14,7 +14,8 @@ node_templates:
     type: cloudify.nodes.Root
     capabilities: {scalable: {properties: {default_instances: 24}}}
     interfaces:
-      cloudify.interfaces.lifecycle: {create: {implementation: wait.sh, executor: central_deployment_agent, max_retries: 0}}
+      cloudify.interfaces.lifecycle:
+        create: {implementation: wait.sh, executor: central_deployment_agent, max_retries: 0}
 ";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -52,8 +52,8 @@ fn required_arguments(help: &str, file: &str, token: &str) -> Vec<String> {
         .collect()
 }
 
-/// Checks the commands against the table in docs/security/permissions.md. A command that reads a node's configuration must fail
-/// for every account except the manager's.
+/// Checks the commands against the table in docs/security/permissions.md. A command that reads a node's configuration
+/// must fail for every account except the manager's.
 pub async fn check_only_operators_can_run(test: &TestCluster) {
     if !require(Capability::Root) {
         return;
