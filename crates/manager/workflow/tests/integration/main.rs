@@ -4,6 +4,7 @@
 
 mod composition;
 mod golden;
+mod lifecycle;
 mod retry;
 mod simulation;
 mod support;

@@ -18,6 +18,8 @@ struct FakeDatabase {
     /// Operations in the order in which they ran.
     attempts: Vec<String>,
     events: Vec<String>,
+    /// Whether the deployment has deletion protection. The executor then gives the engine no topology.
+    is_protected: bool,
 }
 
 impl FakeDatabase {
@@ -41,6 +43,7 @@ impl FakeDatabase {
             ids,
             attempts: Vec::new(),
             events: Vec::new(),
+            is_protected: false,
         }
     }
 
@@ -55,7 +58,7 @@ impl FakeDatabase {
             },
             settings,
         );
-        if engine.needs_topology() {
+        if engine.needs_topology() && !self.is_protected {
             engine.set_topology(decode_topology(&self.nodes, &self.instances), &mut self.ids);
         }
         engine
@@ -250,6 +253,23 @@ fn resumed_install_cleans_up_the_incomplete_operation_first() {
         database.attempts, ["bed_1:create"; 2],
         "the node has no cleanup operation"
     );
+}
+
+#[test]
+fn resumed_install_without_a_topology_runs_no_delete_or_stop() {
+    for failing in ["bed_1:create", "bed_1:start"] {
+        let mut database = FakeDatabase::new("install", "uninitialized", rows(&[("bed", &ALL)], &[]));
+        database.is_protected = true;
+        let fails_once = |name: &str, before: usize| name == failing && before == 0;
+        // The lifecycle retry would delete the instance, so the engine must not use it.
+        let lifecycle_retries = 1;
+        let outcome = database.run(lifecycle_retries, fails_once, &[]);
+        assert!(matches!(outcome, GraphOutcome::Failed(_)), "{outcome:?}");
+        database.resume();
+        let outcome = database.run(lifecycle_retries, fails_once, &[]);
+        assert_eq!(outcome, GraphOutcome::Succeeded);
+        assert_eq!(database.attempts, ["bed_1:create", failing, "bed_1:start"]);
+    }
 }
 
 proptest! {

@@ -248,6 +248,26 @@ fn update_uninstalls_first_and_installs_last() {
 }
 
 #[test]
+fn changed_instance_runs_all_update_operations_in_order() {
+    let operations = [
+        "preupdate",
+        "update",
+        "postupdate",
+        "update_config",
+        "update_apply",
+        "update_postapply",
+    ];
+    let mut blueprint = blueprint(&["app"], &[]);
+    blueprint
+        .nodes
+        .insert("app", [SCRIPTS.as_slice(), &operations].concat());
+    let mut deployment = Deployment::new(blueprint.clone(), blueprint, &["app"]);
+    let outcome = deployment.run(&json!({}), &|_| false, ALL_PHASES);
+    assert_eq!(outcome, Some(GraphOutcome::Succeeded));
+    assert_eq!(deployment.attempts, operations.map(|name| format!("app_1:{name}")));
+}
+
+#[test]
 fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
     let old = blueprint(&["app", "host"], &[("app", "host")]);
     let run = |own: &[&'static str], parameters: Value, fail: &dyn Fn(&str) -> bool| {
