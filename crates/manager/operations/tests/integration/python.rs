@@ -1,5 +1,7 @@
 //! Tests that run real Python functions through Cloudify's library in a fork server.
 
+mod workflows;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -56,6 +58,10 @@ def reads(path, **_):
         file.write('own')
     with open(path) as file:
         return file.read()
+
+def no_new_privs(**_):
+    with open('/proc/self/status') as status:
+        return next(line.split()[1] for line in status if line.startswith('NoNewPrivs:'))
 
 def who(**_):
     return os.getppid()
@@ -186,8 +192,14 @@ impl Fixture {
 
     async fn run_with(&self, function: &str, inputs: Value, extra_context: Value, shutdown: Shutdown) -> Outcome {
         let mut context = json!({
-            "task_name": function, "task_id": "t1", "execution_id": "e1", "workflow_id": "install", "deployment_id": "d1",
-            "blueprint_id": "b1", "tenant": {"name": "default_tenant"}, "operation": {"name": "i.create", "retry_number": 2},
+            "task_name": function,
+            "task_id": "t1",
+            "execution_id": "e1",
+            "workflow_id": "install",
+            "deployment_id": "d1",
+            "blueprint_id": "b1",
+            "tenant": {"name": "default_tenant"},
+            "operation": {"name": "i.create", "retry_number": 2},
         });
         context
             .as_object_mut()
@@ -289,6 +301,19 @@ async fn deployments_are_isolated_from_each_other() {
             "{rejected:?}"
         );
         assert_eq!(read("d1", "d1", extra_context).await, own);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_code_cannot_gain_privileges() {
+    if !require(Capability::Root) {
+        return;
+    }
+    let fixture = Fixture::new();
+    // This covers both a forked process and a new interpreter.
+    for extra_context in [json!({}), json!({"execution_env": {"GREETING": "own"}})] {
+        let run = fixture.run_with("plugin.no_new_privs", json!({}), extra_context, Shutdown::never());
+        assert_eq!(run.await, Outcome::Succeeded(json!("1")));
     }
 }
 

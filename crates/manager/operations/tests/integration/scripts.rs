@@ -1,6 +1,8 @@
 //! Tests that run real scripts as processes, with the real `ctx` command.
 
 mod directories;
+mod options;
+mod privileges;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -683,15 +685,15 @@ async fn process_options_are_applied() {
     assert_eq!(error.message, "these tests run scripts only");
 }
 
-/// The environment variable that names the directory for [`a_manager`].
-const MANAGER_DIR_VARIABLE: &str = "CONCLAVE_TEST_MANAGER";
+/// The environment variable that names the directory for [`a_worker`].
+const WORKER_DIR_VARIABLE: &str = "CONCLAVE_TEST_WORKER";
 
-/// The manager process that the next test kills; it is not a test itself. It keeps starting scripts whose children
+/// The worker process that the next test kills; it is not a test itself. It keeps starting scripts whose children
 /// leave their process group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "another test runs this as its child process"]
-async fn a_manager() {
-    let dir = std::env::var(MANAGER_DIR_VARIABLE).unwrap();
+async fn a_worker() {
+    let dir = std::env::var(WORKER_DIR_VARIABLE).unwrap();
     let runner = Dispatcher::new(
         execution_environment_options(dir.as_ref(), |_| {}),
         python(dir.as_ref()),
@@ -711,7 +713,7 @@ async fn a_manager() {
 }
 
 #[tokio::test]
-async fn killing_the_manager_kills_unfinished_operations() {
+async fn killing_the_worker_kills_unfinished_operations() {
     let count = |file: &str, mark: &str| {
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
         let texts = processes.filter_map(|process| std::fs::read(process.path().join(file)).ok());
@@ -724,17 +726,17 @@ async fn killing_the_manager_kills_unfinished_operations() {
         let scripts = || count("environ", &format!("MARK={path}"));
         // A live supervisor may still start a script that was already requested, and then kills it.
         let supervisors = || count("cmdline", path);
-        let mut manager = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--ignored", "--exact", "scripts::a_manager"])
-            .env(MANAGER_DIR_VARIABLE, path)
+        let mut worker = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["--ignored", "--exact", "scripts::a_worker"])
+            .env(WORKER_DIR_VARIABLE, path)
             .stdout(std::process::Stdio::null())
             .spawn()
             .unwrap();
         wait_until("the first script to start", || scripts() > 0 && supervisors() > 0).await;
-        // Each round kills the manager at a different moment, because the test looks for races.
+        // Each round kills the worker at a different moment, because the test looks for races.
         tokio::time::sleep(Duration::from_millis(round * 7)).await;
-        manager.kill().unwrap();
-        manager.wait().unwrap();
+        worker.kill().unwrap();
+        worker.wait().unwrap();
         // During `exec`, a process briefly matches neither count. An orphaned script would still outlast the wait.
         wait_until("all supervisors and scripts to exit", || supervisors() + scripts() == 0).await;
     }
