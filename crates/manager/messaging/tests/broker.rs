@@ -51,9 +51,14 @@ async fn next(deliveries: &mut mpsc::Receiver<Delivery>) -> Delivery {
 /// Publishes messages until the broker has confirmed all of them. A confirmation can time out on a busy machine, so a
 /// message may be delivered twice.
 async fn publish_confirmed(sender: &Publisher, numbers: Range<usize>) {
-    let (batch, deadline) = (Vec::from_iter(numbers.map(message)), Instant::now() + TIMEOUT);
+    let batch = Vec::from_iter(numbers.map(message));
+    publish_batch_confirmed(sender, &batch).await;
+}
+
+async fn publish_batch_confirmed(sender: &Publisher, batch: &[Message]) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let accepted_by = sender.publish(&batch).await;
+        let accepted_by = sender.publish(batch).await;
         if accepted_by.iter().all(|name| name.as_deref() == Some("node1")) {
             return;
         }
@@ -122,6 +127,28 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
     // The publisher reconnects automatically after the crash, and a batch may exceed the consumer's prefetch limit.
     publish_confirmed(&sender, 1000..1500).await;
     receive_all(&mut deliveries, 1000..1500, |_| true).await;
+
+    tasks.stop(TIMEOUT).await;
+    broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_on_the_exchange_of_old_libraries_are_consumed() {
+    let broker = TestBroker::start().await;
+    let tasks = Tasks::new("test");
+    let sender = publisher(vec![broker.address()], broker.access(), &tasks).await;
+    // Cloudify's libraries up to 4.5 use this exchange, without a routing key.
+    let event = Message {
+        exchange: "cloudify-events".into(),
+        ..message(0)
+    };
+    publish_batch_confirmed(&sender, std::slice::from_ref(&event)).await;
+
+    let mut deliveries = consume(&broker, &tasks);
+    let delivery = next(&mut deliveries).await;
+    assert_eq!(delivery.exchange, event.exchange);
+    assert_eq!(delivery.body, event.body);
+    delivery.ack().await;
 
     tasks.stop(TIMEOUT).await;
     broker.stop().await;

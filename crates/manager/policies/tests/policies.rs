@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use conclave_policies::{Engine, Instance, Point, Policy, PolicyError, parse_policies};
 use proptest::prelude::*;
@@ -160,6 +161,34 @@ fn host_failure_fires_for_started_agent_that_never_reports() {
                 json!([firing.instance])
             );
         }
+    }
+}
+
+#[test]
+fn moving_average_takes_its_interval_from_cooldown_time() {
+    let mut properties = json!({
+        "service_selector": "cpu",
+        "scale_threshold": 10,
+        "scale_limit": 3,
+        "interval_between_workflows": 7,
+    });
+    let interval = |properties: &Value| policy("conclave:moving_average", properties).unwrap().interval;
+    assert_eq!(Duration::from_secs_f64(interval(&properties)), Duration::from_secs(60));
+    properties["cooldown_time"] = json!(90);
+    assert_eq!(Duration::from_secs_f64(interval(&properties)), Duration::from_secs(90));
+}
+
+#[test]
+fn policy_fires_for_an_unstarted_instance_only_if_it_does_not_require_a_started_node() {
+    for (setting, needs_started) in [(Value::Null, true), (json!(true), true), (json!(false), false)] {
+        let properties = json!({"service": ".*cpu", "threshold": 10, "is_node_started_before_workflow": setting});
+        let policy = policy("conclave:threshold", &properties).unwrap();
+        assert_eq!(policy.needs_started, needs_started, "{properties}");
+        let mut engine = Engine::new(vec![policy]);
+        let is_started = false;
+        engine.set_instances(0.0, instances(is_started, true));
+        let firings = engine.process_point(1.0, &point("a", 99.0), false);
+        assert_eq!(firings.len(), usize::from(!needs_started), "{properties}");
     }
 }
 

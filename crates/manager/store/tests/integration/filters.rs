@@ -59,6 +59,7 @@ async fn rules_filter_by_labels_and_fields() {
         (by_label(LabelOperator::IsNotNull, &[]), vec!["a_b", "axb"]),
         (by_label(LabelOperator::AnyOf, &["' OR true --"]), vec![]),
         (by_field(Operator::Contains, "_"), vec!["a_b"]),
+        (by_field(Operator::NotContains, "_"), vec!["axb", "c"]),
         (by_field(Operator::StartsWith, "A"), vec!["a_b", "axb"]),
         (by_field(Operator::NotAnyOf, "c"), vec!["a_b", "axb"]),
         (FilterRule::any_of("id", vec!["c' OR 'a' = 'a".into()]), vec![]),
