@@ -246,3 +246,18 @@ async fn bootstrap_if_pending(member: &Member, options: &StartOptions, tasks: &T
     });
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cautious_profile_doubles_the_election_and_response_timeouts() {
+        let lan = config(Profile::Lan, "test").unwrap();
+        let cautious = config(Profile::Cautious, "test").unwrap();
+        assert_eq!(cautious.election_timeout_min, 2 * lan.election_timeout_min);
+        assert_eq!(cautious.election_timeout_max, 2 * lan.election_timeout_max);
+        // openraft uses this field as the response timeout.
+        assert_eq!(cautious.heartbeat_interval, 2 * lan.heartbeat_interval);
+    }
+}

@@ -182,6 +182,7 @@ async fn file_server_serves_files_to_authorized_users() {
     check_authorization(&test, &as_admin(3), &login).await;
     check_tokens(&test).await;
     check_dirs_and_uploads(&test, &as_admin(1)).await;
+    check_requests_during_snapshot_restore(&test, &as_admin(1)).await;
 }
 
 /// Checks authorization for each kind of path.
@@ -361,4 +362,32 @@ async fn check_dirs_and_uploads(test: &TestCluster, curl: &Curl<'_>) {
         wait_until("the blueprint's file", || read().status == 200);
         assert_eq!(read().header("content-type"), "text/x-yaml");
     }
+}
+
+/// Checks that the REST API rejects requests during a snapshot restore, and that the file server is read-only.
+async fn check_requests_during_snapshot_restore(test: &TestCluster, curl: &Curl<'_>) {
+    let path = "deployments/default_tenant/d/guarded.txt";
+    let put = |content: &str| curl.get(path, &["--request", "PUT", "--data-binary", content]);
+    assert_eq!(put("before").status, 200);
+
+    // No execution has this ID, so the restore lasts until the test deletes the row.
+    let database = test.database(1);
+    let begin_restore = "INSERT INTO restoration (snapshot_id, execution_id) VALUES ('monday', gen_random_uuid())";
+    database.run(begin_restore).await.unwrap();
+    let api = test.api(2);
+    let expected = ["503 in_snapshot_restore_error"];
+    api.assert_rejected("GET /blueprints", Value::Null, &expected).await;
+    api.assert_rejected("PUT /secrets/key", json!({"value": "v"}), &expected)
+        .await;
+    assert_eq!(api.get("/snapshot-status").await["status"], "running");
+    for response in [put("during"), curl.get(path, &["--request", "DELETE"])] {
+        let error: Value = serde_json::from_slice(&response.body).unwrap();
+        assert_eq!(response.status, 503, "{error}");
+        assert_eq!(error["error_code"], "in_snapshot_restore_error");
+    }
+    assert_eq!(curl.get(path, &[]).body, b"before");
+
+    database.run("DELETE FROM restoration").await.unwrap();
+    assert_eq!(put("after").status, 200);
+    api.get("/blueprints").await;
 }

@@ -367,7 +367,11 @@ async fn the_database_of_a_single_node_is_upgraded_offline() {
             .contains("in a single-node cluster")
     );
     test.stop(1).await;
+    let postgres = test.cluster.node(1).data_dir.join("postgres");
+    let version_in = |directory: &str| std::fs::read_to_string(postgres.join(directory).join("PG_VERSION")).unwrap();
+    let old_version = version_in("data");
     upgrade_database(&test).await.unwrap();
+    assert_eq!(version_in("data.old"), old_version);
     assert!(
         upgrade_database(&test)
             .await

@@ -330,6 +330,27 @@ async fn incomplete_or_damaged_backup_is_rejected() {
     assert_eq!(contents.incomplete, std::slice::from_ref(&manifest.id));
     let error = contents.inventory.plan(Target::Latest, None, None).unwrap_err();
     assert!(error.to_string().contains("there is no complete backup"), "{error}");
+
+    assert_backup_fails_with_external_tablespace(&postgres, &repository, dir.path()).await;
+}
+
+/// `pg_basebackup` copies a tablespace to its original path, which is already in use on the primary's machine.
+async fn assert_backup_fails_with_external_tablespace(
+    postgres: &TestPostgres,
+    repository: &BackupRepository,
+    dir: &Path,
+) {
+    let location = dir.join("tablespace");
+    std::fs::create_dir(&location).unwrap();
+    programs().account.chown(&location).unwrap();
+    let client = client(postgres.port).await;
+    let create_tablespace = format!("CREATE TABLESPACE elsewhere LOCATION '{}'", location.display());
+    client.batch_execute(&create_tablespace).await.unwrap();
+
+    let error = create(repository, &create_options(postgres, dir)).await.unwrap_err();
+    let message = error.to_string();
+    assert!(message.starts_with("pg_basebackup failed"), "{message}");
+    assert!(message.contains("/tablespace\" exists but is not empty"), "{message}");
 }
 
 /// A second cluster has read-only access until it takes over the repository. A newer version's backup is listed as

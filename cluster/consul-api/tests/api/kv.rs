@@ -63,7 +63,8 @@ async fn keys_are_written_read_listed_and_deleted() {
 async fn errors_match_consul_statuses_and_messages() {
     let cluster = Cluster::single_node().await;
     let client = cluster.client();
-    let cases: [(&str, &str, u16, &str); 12] = [
+    let membership_error = "Permission denied: members join and leave this cluster with";
+    let cases: [(&str, &str, u16, &str); 15] = [
         ("PUT", "/v1/kv/", 400, "Missing key name"),
         ("PUT", "/v1/kv/a?cas=1&acquire=x", 400, "Conflicting flags"),
         ("DELETE", "/v1/kv/a?recurse&cas=1", 400, "Conflicting flags"),
@@ -86,6 +87,9 @@ async fn errors_match_consul_statuses_and_messages() {
         ("POST", "/v1/kv/a", 405, "method POST not allowed"),
         ("GET", "/v1/nothing", 404, ""),
         ("PUT", "/v1/txn", 400, "Failed to parse body"),
+        ("PUT", "/v1/agent/join/node2", 403, membership_error),
+        ("PUT", "/v1/agent/leave", 403, membership_error),
+        ("PUT", "/v1/agent/force-leave/node1", 403, membership_error),
     ];
     for (method, path, status, text) in cases {
         let response = client.send(method, path, "").await;

@@ -161,6 +161,32 @@ fn risks_degrade_a_working_cluster() {
     assert_eq!(summary(&status), (Health::Degraded, 1, expected));
 }
 
+fn summary_with_archive(archive: Value) -> (Health, usize, Vec<&'static str>) {
+    summary(&assessed(3, |status, _| set_details(status, 1, "archive", archive)))
+}
+
+#[test]
+fn recovery_point_is_late_when_its_lag_exceeds_the_maximum() {
+    let with_lag = |seconds: i64| {
+        summary_with_archive(json!({
+            "recovery_point": Timestamp::UNIX_EPOCH,
+            "lag_seconds": seconds,
+            "max_lag_seconds": 90,
+            "backup": {"age_seconds": 1000},
+        }))
+    };
+    assert_eq!(with_lag(90), (Health::Healthy, 1, vec![]));
+    assert_eq!(with_lag(91), (Health::Degraded, 1, vec!["recovery_point_late"]));
+}
+
+#[test]
+fn missing_recovery_point_is_late_when_the_backup_is_older_than_the_maximum_lag() {
+    let with_age =
+        |seconds: i64| summary_with_archive(json!({"max_lag_seconds": 90, "backup": {"age_seconds": seconds}}));
+    assert_eq!(with_age(90), (Health::Healthy, 1, vec![]));
+    assert_eq!(with_age(91), (Health::Degraded, 1, vec!["recovery_point_late"]));
+}
+
 #[test]
 fn problems_in_the_database_are_reported_once() {
     let store = json!({

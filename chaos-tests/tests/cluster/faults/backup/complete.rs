@@ -252,11 +252,21 @@ async fn point_in_time_restore_includes_files_and_keys_and_retention_prunes_them
     wait_archived(&test, 1).await;
 
     test.stop(1).await;
+    // A restore that is interrupted while it replaces the database leaves the file `restoring`.
+    let postgres = test.cluster.node(1).data_dir.join("postgres");
+    std::fs::write(postgres.join("restoring"), "").unwrap();
+    test.cluster.start(1).await.unwrap();
+    wait_for_condition("the manager to exit", || test.cluster.manager(1).is_none()).await;
+    assert!(test.log(1).contains("a restore of the database was interrupted"));
     wait_for_condition("the exit of the worker", || test.cluster.workers(1).is_empty()).await;
-    run(
-        &test,
-        1,
-        &["backup", "restore", "--replace-database", "--to-time", &point],
+
+    // The second restore needs no `--replace-database`, and keeps the database that it replaces.
+    let control_file = std::fs::read(postgres.join("data/global/pg_control")).unwrap();
+    run(&test, 1, &["backup", "restore", "--to-time", &point]);
+    let kept_control_file = std::fs::read(postgres.join("data.old/global/pg_control")).unwrap();
+    assert!(
+        kept_control_file == control_file,
+        "data.old must be the replaced database"
     );
     start(&test, 1).await;
     assert_eq!(consul.get("/v1/kv/colour?raw").await, Some((200, "green".into())));

@@ -81,6 +81,7 @@ async fn api_4x_reads_and_changes_the_cluster() {
     let open_tokens = test.conclave(2, &["cluster", "join-token", "list"]).unwrap();
     assert_eq!(open_tokens["tokens"][0]["id"], token, "{open_tokens}");
 
+    enable_active_only_status(&test).await;
     // Any node accepts a request to change the active node. The database primary moves with the active node.
     for (via_node, name) in [(3, "node2"), (1, "node2"), (2, "node1")] {
         let state = send_ok(&test.client(via_node), "PATCH", CLUSTER, json!({"master": name})).await;
@@ -99,6 +100,7 @@ async fn api_4x_reads_and_changes_the_cluster() {
         if let Err(error) = test.cluster.wait_healthy(1, TIMEOUT).await {
             test.fail(&error);
         }
+        check_only_active_node_reports_status(&test, name).await;
     }
     let path = |name: &str| format!("{NODES}/{name}");
     assert_rejected(
@@ -137,6 +139,43 @@ async fn api_4x_reads_and_changes_the_cluster() {
     assert_eq!(removed["name"], "node2");
     let remaining = send_ok(&client, "GET", NODES, Value::Null).await;
     assert_eq!(remaining["items"].as_array().unwrap().len(), 1, "{remaining}");
+}
+
+/// Restarts the nodes with `status_contract: active-only`. A test cluster cannot start with that setting, because its
+/// start waits until every node responds to `GET /status` with 200.
+async fn enable_active_only_status(test: &TestCluster) {
+    for number in 1..=3 {
+        test.configure(number, "status_contract: active-only\n");
+    }
+    let restarted = test.conclave(1, &["cluster", "restart", "--rolling"]);
+    restarted.unwrap_or_else(|error| test.fail(&error));
+    test.wait_for_recovery(1).await;
+}
+
+/// Checks the responses to `GET /status` with `status_contract: active-only`.
+async fn check_only_active_node_reports_status(test: &TestCluster, active_node: &str) {
+    let path = "/api/v3.1/status";
+    for number in 1..=3 {
+        let client = test.client(number);
+        if format!("node{number}") == active_node {
+            wait_for("the active node to respond with 200", TIMEOUT, || async {
+                let (status, _) = send(&client, "GET", path, Value::Null).await;
+                (status == 200).then_some(())
+            })
+            .await;
+        } else {
+            assert_rejected(
+                &client,
+                "GET",
+                path,
+                Value::Null,
+                400,
+                "not_cluster_master",
+                "not the active",
+            )
+            .await;
+        }
+    }
 }
 
 async fn check_cluster_reads(test: &TestCluster) {

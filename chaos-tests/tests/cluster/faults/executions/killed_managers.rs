@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, call, poll_while_progressing, upload, wait_for};
+use conclave_chaos_tests::{Scripted, TestCluster, call, poll_while_progressing, upload, wait_for};
 use conclave_localcluster::Signal;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -153,6 +153,45 @@ async fn twenty_executions_survive_fifty_manager_kills() {
         kills_per_round: 5,
     };
     run(scenario).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn execution_fails_at_the_fifth_loss_of_its_manager_and_can_be_resumed() {
+    let test = TestCluster::minimal(1).await;
+    let client = test.client(1);
+    let started = test.dir().join("started");
+    let gate = test.dir().join("gate");
+    let script = format!(
+        "touch {}; until [ -e {} ]; do sleep 0.1; done",
+        started.display(),
+        gate.display()
+    );
+    let deployment = Scripted::create(&client, "crashing").await;
+    let execution = deployment.start(&client, &script).await;
+    wait_for("the operation", TIMEOUT, || async { started.exists().then_some(()) }).await;
+
+    // The last loss is dated in the future, so that it is still recent after a slow restart.
+    let record_four_losses = format!(
+        "INSERT INTO execution_takeovers (execution_id, count, progress, at)
+        SELECT '{execution}'::uuid, 4, count(*), now() + interval '1 hour'
+        FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id
+        WHERE g.execution_id = '{execution}' AND o.state = 'succeeded'"
+    );
+    test.database(1).run(&record_four_losses).await.unwrap();
+    test.cluster.manager(1).unwrap().kill().await.unwrap();
+    test.cluster.start(1).await.unwrap();
+    test.cluster.wait_serving(1, TIMEOUT).await.unwrap();
+
+    let api = test.api(1);
+    let failed = api.finish(&json!(execution)).await;
+    assert_eq!(failed["status"], "failed", "{failed}");
+    let error = failed["error"].as_str().unwrap();
+    assert!(error.contains("manager failed 5 times in a row"), "{error}");
+
+    std::fs::write(&gate, "").unwrap();
+    api.send(&format!("POST /executions/{execution}"), json!({"action": "resume"}))
+        .await;
+    api.succeed(&failed["id"]).await;
 }
 
 async fn run(scenario: Scenario) {

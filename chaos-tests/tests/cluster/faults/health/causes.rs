@@ -33,6 +33,15 @@ async fn every_component_and_periodic_task_reports_a_success() {
             silent(&test.status(1).await.unwrap())
         ));
     }
+
+    // The recovery point is late after three times `segment_seconds` plus a minute.
+    let max_lag = |status: &Value| {
+        let archive = &status["nodes"][0]["report"]["parts"]["archive"];
+        archive["details"]["max_lag_seconds"].as_i64()
+    };
+    let has_max_lag = |status: &Value| max_lag(status).is_some();
+    let status = test.wait_for_status(1, "the archive's progress", has_max_lag).await;
+    assert_eq!(max_lag(&status), Some(63));
 }
 
 #[tokio::test(flavor = "multi_thread")]

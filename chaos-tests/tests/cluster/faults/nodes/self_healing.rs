@@ -52,6 +52,8 @@ fn blocked_database_port_is_healed_or_reported() {
             test.wait_for_cause(2, "standby_not_streaming").await["what"],
             "node1/postgres"
         );
+        let cause = test.wait_for_cause(2, "database_unreachable").await;
+        assert_eq!(cause["what"], "node1/store");
         let (client, mut nodes) = (test.client(2), std::collections::BTreeSet::new());
         let deployment = conclave_chaos_tests::Scripted::create(&client, "work").await;
         for _ in 0..12 {
@@ -72,6 +74,11 @@ fn blocked_cluster_ports_are_healed_or_reported() {
             hosts.block(1, hook, "tcp dport 8300");
             test.assert_status_matches_writes(&[2, 3], &[1]).await;
             assert_ne!(test.leader(2).await, Some(1), "{hook}");
+            if hook == "output" {
+                // Node 1 receives the new leader's heartbeats, but cannot send requests to it.
+                let cause = test.wait_for_cause(2, "leader_unreachable").await;
+                assert_eq!(cause["what"], "node1/raft");
+            }
             hosts.unblock(1);
         }
         let primary = test.wait_for_recovery(2).await;

@@ -104,3 +104,28 @@ async fn name_is_not_reused_before_its_files_are_removed() {
     store.file_cleanup_delete(cleanup.id).await.unwrap();
     store.tenant_create(&proofs::cluster(), &"first".into()).await.unwrap();
 }
+
+#[tokio::test]
+async fn lock_timeout_is_60_seconds_in_a_request_and_30_seconds_outside() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let address = database.connection_string();
+    let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
+    conclave_runtime::Tasks::new("test").spawn("connection", connection);
+    // The default value records the setting of the session that inserts a tenant.
+    let record_setting = "ALTER TABLE tenants ADD COLUMN lock_timeout text DEFAULT current_setting('lock_timeout')";
+    client.batch_execute(record_setting).await.unwrap();
+
+    let request = async { store.tenant_create(&proofs::cluster(), &"inside".into()).await };
+    request_transaction::run(Box::pin(request)).await.unwrap();
+    store
+        .tenant_create(&proofs::cluster(), &"outside".into())
+        .await
+        .unwrap();
+
+    for (tenant, expected) in [("inside", "1min"), ("outside", "30s")] {
+        let query = "SELECT lock_timeout FROM tenants WHERE name = $1";
+        let row = client.query_one(query, &[&tenant]).await.unwrap();
+        assert_eq!(row.get::<_, &str>(0), expected, "{tenant}");
+    }
+}
