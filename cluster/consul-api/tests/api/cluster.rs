@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, DEADLINE, wait_for_response, wait_until};
 
@@ -258,4 +258,58 @@ async fn raft_step_timings_are_recorded_on_leader_and_follower() {
         dispatched < after[0],
         "only the leader dispatches entries: {dispatched}"
     );
+}
+
+/// Returns the entry of a node in the Raft configuration. `position` is its index in [`Cluster::nodes`].
+async fn raft_server(client: &Client, position: usize) -> Option<Value> {
+    let configuration = client.get("/v1/operator/raft/configuration").await.json();
+    let name = format!("node{}", position + 1);
+    let servers = configuration["Servers"].as_array().unwrap();
+    servers.iter().find(|server| server["Node"] == name).cloned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_transfers_leadership_and_removes_a_peer_only_if_a_quorum_remains() {
+    let mut cluster = Cluster::with_nodes(3).await;
+    let old_leader = cluster.leader();
+    let new_leader = (old_leader + 1) % 3;
+    let follower = (old_leader + 2) % 3;
+    let client = cluster.nodes[new_leader].client();
+
+    let target = raft_server(&client, new_leader).await.unwrap();
+    let transfer = format!(
+        "/v1/operator/raft/transfer-leader?id={}",
+        target["ID"].as_str().unwrap()
+    );
+    let rejected = client.send("POST", &transfer, "").await;
+    assert_eq!(rejected.status, 500, "{rejected:?}");
+    assert!(rejected.text().contains("request to the leader"), "{rejected:?}");
+    let transferred = cluster.nodes[old_leader].client().send("POST", &transfer, "").await;
+    assert_eq!(transferred.json(), json!({"Success": true}));
+    wait_until("the leadership transfer", || cluster.nodes[new_leader].is_leader()).await;
+
+    let live_server = raft_server(&client, follower).await.unwrap();
+    let dead_server = raft_server(&client, old_leader).await.unwrap();
+    cluster.nodes[old_leader].kill();
+    let health = format!("/v1/health/node/node{}", old_leader + 1);
+    wait_for_response(&client, &health, "the node's critical status", |response| {
+        response.status == 200 && response.json()[0]["Status"] == "critical"
+    })
+    .await;
+
+    // Without the live follower, only one of the two remaining voters would be alive.
+    let remove_live = format!("/v1/operator/raft/peer?id={}", live_server["ID"].as_str().unwrap());
+    let rejected = client.send("DELETE", &remove_live, "").await;
+    assert_eq!(rejected.status, 500, "{rejected:?}");
+    assert!(rejected.text().contains("would have no quorum"), "{rejected:?}");
+
+    let remove_dead = format!(
+        "/v1/operator/raft/peer?address={}",
+        dead_server["Address"].as_str().unwrap()
+    );
+    let removed = client.send("DELETE", &remove_dead, "").await;
+    assert_eq!(removed.status, 200, "{removed:?}");
+    assert_eq!(raft_server(&client, old_leader).await, None);
+    assert!(raft_server(&client, follower).await.is_some());
+    write_with_retry(&client, "after").await;
 }
