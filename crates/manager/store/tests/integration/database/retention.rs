@@ -228,3 +228,50 @@ async fn a_group_that_is_kept_stays_failed() {
     expire_executions(&store, 30).await;
     assert_eq!(count(&client, "executions WHERE error LIKE 'member%'").await, 0);
 }
+
+#[tokio::test]
+async fn webhook_deliveries_expire_and_are_omitted_from_dumps() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    let client = connect(&server).await;
+    // The webhook `failing` has just had a failed attempt, `untried` has had none, and `busy` has a long log.
+    let rows = "UPDATE health.clock SET horizon = now();
+        INSERT INTO webhooks (tenant_name, name, host, receiver, format, events, workflows, labels, created_by)
+            SELECT 'default_tenant', name, '', '', 'json', '{}', '{}', '{}', 0
+            FROM unnest(ARRAY['failing', 'untried', 'busy']) name;
+        INSERT INTO health.webhook_deliveries (webhook_row_id, event, created_at, last_attempt_at, last_error)
+            SELECT row_id, '{}', now() - hours * interval '1 hour', attempted_at, error
+            FROM (VALUES ('failing', 74, now(), 'status 503'), ('failing', 73, NULL, NULL), ('failing', 71, NULL, NULL),
+                ('untried', 74, NULL, NULL), ('busy', 1, NULL, NULL)) d (name, hours, attempted_at, error)
+            JOIN webhooks USING (name) ORDER BY name, hours DESC;
+        INSERT INTO health.webhook_deliveries (webhook_row_id, event, state)
+            SELECT row_id, jsonb_build_object('number', n), 'delivered' FROM webhooks, generate_series(1, 1005) n
+            WHERE name = 'busy' ORDER BY n";
+    client.batch_execute(rows).await.unwrap();
+
+    store.deliveries_expire().await.unwrap();
+
+    let sql = "SELECT concat_ws(', ', name, state, last_error)
+        FROM health.webhook_deliveries JOIN webhooks ON row_id = webhook_row_id
+        WHERE state <> 'delivered' ORDER BY position";
+    let undelivered = client.query(sql, &[]).await.unwrap();
+    let undelivered: Vec<&str> = undelivered.iter().map(|row| row.get(0)).collect();
+    let expected = [
+        "busy, pending",
+        "failing, failed, not delivered within three days: status 503",
+        "failing, failed, not delivered within three days",
+        "failing, pending",
+        "untried, pending",
+    ];
+    assert_eq!(undelivered, expected);
+    let delivered = "health.webhook_deliveries WHERE state = 'delivered'";
+    assert_eq!(count(&client, delivered).await, 1000);
+    let oldest = format!("{delivered} AND (event ->> 'number')::integer <= 5");
+    assert_eq!(count(&client, &oldest).await, 0);
+
+    let dump = store.database_dump().await.unwrap();
+    let tables = dump.tables().await.unwrap();
+    let names = tables.iter().map(|table| table.name.as_str());
+    let webhook_tables: Vec<&str> = names.filter(|name| name.contains("webhook")).collect();
+    assert_eq!(webhook_tables, ["webhooks"]);
+}
