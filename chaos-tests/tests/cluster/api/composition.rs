@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use conclave_chaos_tests::{Api, TestCluster, blueprint, wait_for};
+use conclave_chaos_tests::{Api, TestCluster, blueprint, pack_plugin, wait_for};
 use serde_json::{Value, json};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
@@ -274,7 +274,8 @@ outputs:
   computed: {value: {get_capability: [{get_attribute: [db, deployment, id]}, port]}}
 ";
     api.deploy("a", consumer, &[]).await;
-    api.deploy("b", consumer, &[]).await;
+    let connected_consumer = consumer.replace("depends_on_shared_resource", "connected_to_shared_resource");
+    api.deploy("b", &connected_consumer, &[]).await;
     api.run_failing("a", "install", json!({}), "db is not installed").await;
 
     api.send(
@@ -307,6 +308,72 @@ outputs:
             .to_string()
             .contains("csys-consumer-id")
     );
+    let unlink_executions = api.list("/executions?deployment_id=db&workflow_id=check_drift").await;
+    assert_eq!(unlink_executions.len(), 2);
+
+    // Each of these labels keeps the resource installed after its last consumer is uninstalled.
+    let uninstall_off = json!({"csys-obj-type": "on-demand-uninstall-off"});
+    let protection = json!({"csys-deletion-protection": "true"});
+    for (label, is_protected) in [(uninstall_off, false), (protection, true)] {
+        let labels = json!([{"csys-obj-type": "on-demand-resource"}, label]);
+        api.send("PATCH /deployments/db", json!({"labels": labels})).await;
+        api.run("a", "install", json!({})).await;
+        let uninstall = api.run("a", "uninstall", json!({})).await;
+        assert_eq!(
+            api.get("/deployments/db").await["installation_status"],
+            "active",
+            "{label}"
+        );
+        let log = api.log(&uninstall).await;
+        assert_eq!(
+            log.contains("deployment db has deletion protection"),
+            is_protected,
+            "{log}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_component_with_a_client_manages_its_child_and_plugins_in_another_tenant() {
+    let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    api.send("POST /tenants/other", json!({})).await;
+    let other = Api(test.client(1).in_tenant("other"));
+    let leaf = "node_templates: {app: {type: cloudify.nodes.Root}}\ncapabilities: {port: {value: 80}}";
+    other.upload("leaf", leaf, &[]).await;
+    let (wagon, yaml) = pack_plugin(&test.dir().join("plugin"), "1.0.0");
+    // Operations can read the test's directory.
+    let ca_file = test.dir().join("client-ca.pem");
+    std::fs::write(&ca_file, std::fs::read(test.cluster.ca_file()).unwrap()).unwrap();
+    let admin = test.cluster.admin();
+    let properties = json!({
+        "client": {
+            "host": test.cluster.node(1).address,
+            "port": test.cluster.rest_port(),
+            "protocol": "https",
+            "cert": ca_file,
+            "username": admin.username,
+            "password": admin.password.expose(),
+            "tenant": "other",
+        },
+        "plugins": {"test": {"wagon_path": wagon, "plugin_yaml_path": yaml}},
+        "resource_config": {"blueprint": {"id": "leaf", "external_resource": true}, "deployment": {"id": "child"}},
+    });
+    let component = json!({"type": "cloudify.nodes.Component", "properties": properties});
+    api.deploy("parent", &format!("node_templates: {{component: {component}}}"), &[])
+        .await;
+
+    api.run("parent", "install", json!({})).await;
+    assert_eq!(other.get("/deployments/child").await["installation_status"], "active");
+    assert_eq!(other.column("/plugins", "package_name").await, ["conclave-test-plugin"]);
+    assert_eq!(deployments(&api).await, ["parent"]);
+    assert!(api.list("/plugins").await.is_empty());
+    let instances = api.instances("parent", "component").await;
+    assert_eq!(instances[0]["runtime_properties"]["capabilities"], json!({"port": 80}));
+
+    api.run("parent", "uninstall", json!({})).await;
+    assert!(deployments(&other).await.is_empty());
+    assert!(other.list("/plugins").await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]

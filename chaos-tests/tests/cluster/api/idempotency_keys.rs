@@ -1,6 +1,7 @@
 //! The scope, reuse and expiry of idempotency keys. `atomic_requests` retries each route that accepts one.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use conclave_chaos_tests::{Api, Scripted, TestCluster};
 use futures::future::join_all;
@@ -9,6 +10,7 @@ use serde_json::{Value, json};
 use super::atomic_requests::BLUEPRINT;
 
 const START: &str = "POST /executions";
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 fn queued(workflow: &str) -> Value {
     json!({"deployment_id": "app", "workflow_id": workflow, "queue": true})
@@ -46,6 +48,19 @@ async fn key_belongs_to_one_request_user_and_tenant_until_it_expires() {
     api.assert_rejected(START, queued("uninstall"), &reused).await;
     api.assert_rejected("POST /execution-groups", queued("install"), &reused)
         .await;
+
+    // Only a replayed response has the header.
+    let client = with_key("header");
+    for expected in [None, Some("true")] {
+        let body = queued("install").to_string();
+        let response = client
+            .call_raw("POST", "/api/v3.1/executions", body.into(), TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(response.status, 201);
+        let header = response.headers.get("idempotent-replayed");
+        assert_eq!(header.map(|value| value.to_str().unwrap()), expected);
+    }
 
     let user = json!({"username": "other", "password": "password", "role": "sys_admin"});
     admin.send("PUT /users", user).await;

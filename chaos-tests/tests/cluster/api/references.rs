@@ -1,6 +1,6 @@
 //! Inputs, parameters and functions that name other resources.
 
-use conclave_chaos_tests::TestCluster;
+use conclave_chaos_tests::{Api, TestCluster};
 use serde_json::{Value, json};
 
 const OTHER: &str = "
@@ -10,15 +10,23 @@ capabilities: {network: {value: {cidr: 10.0.0.0/8}}}
 ";
 
 /// A type with its constraints, a value that meets them, and one that does not.
-fn cases() -> [(&'static str, Value, &'static str, &'static str); 6] {
+fn cases() -> [(&'static str, Value, &'static str, &'static str); 9] {
     [
         ("blueprint_id", json!([]), "other", "nowhere"),
         (
             "deployment_id",
             json!([{"name_pattern": {"starts_with": "ot"}}]),
             "other",
-            "nowhere",
+            "plain",
         ),
+        (
+            "deployment_id",
+            json!([{"labels": [{"env": "prod"}]}]),
+            "other",
+            "plain",
+        ),
+        ("deployment_id", json!([{"filter_id": "production"}]), "other", "plain"),
+        ("blueprint_id", json!([{"tenants": ["second"]}]), "foreign", "other"),
         ("secret_key", json!([]), "token", "nowhere"),
         (
             "node_id",
@@ -41,28 +49,58 @@ fn cases() -> [(&'static str, Value, &'static str, &'static str); 6] {
     ]
 }
 
+/// Creates the resources that [`cases`] name.
+async fn create_referenced_resources(test: &TestCluster) {
+    let api = test.api(1);
+    api.deploy("other", OTHER, &[]).await;
+    api.send("PATCH /deployments/other", json!({"labels": [{"env": "prod"}]}))
+        .await;
+    api.send("PUT /deployments/plain", json!({"blueprint_id": "other"}))
+        .await;
+    api.send("PUT /secrets/token", json!({"value": "x"})).await;
+    let rule = json!({"key": "env", "values": ["prod"], "operator": "any_of", "type": "label"});
+    api.send("PUT /filters/deployments/production", json!({"filter_rules": [rule]}))
+        .await;
+
+    api.send("POST /tenants/second", json!({})).await;
+    let second = Api(test.client(1).in_tenant("second"));
+    second.upload("foreign", OTHER, &[]).await;
+    second
+        .send(
+            "PATCH /blueprints/foreign/set-visibility",
+            json!({"visibility": "global"}),
+        )
+        .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn inputs_and_parameters_of_object_types_are_looked_up() {
     let test = TestCluster::standalone().await;
     let api = test.api(1);
-    api.deploy("other", OTHER, &[]).await;
-    api.send("PUT /secrets/token", json!({"value": "x"})).await;
+    create_referenced_resources(&test).await;
     for (kind, constraints, valid, invalid) in cases() {
+        let first_operator = constraints[0]
+            .as_object()
+            .and_then(|constraint| constraint.keys().next());
+        let id = match first_operator {
+            Some(operator) => format!("{kind}-{operator}"),
+            None => kind.to_owned(),
+        };
         let schema = json!({"x": {"type": kind, "constraints": constraints}});
         let workflow = json!({"mapping": "default_workflows.cloudify.plugins.workflows.install", "parameters": schema});
         let body = format!(
             "inputs: {schema}\nworkflows: {{w: {workflow}}}\nnode_templates: {{a: {{type: cloudify.nodes.Root}}}}"
         );
-        api.upload(kind, &body, &[]).await;
-        let create = format!("PUT /deployments/{kind}");
-        let inputs = |value| json!({"blueprint_id": kind, "inputs": {"x": value}});
+        api.upload(&id, &body, &[]).await;
+        let create = format!("PUT /deployments/{id}");
+        let inputs = |value| json!({"blueprint_id": id, "inputs": {"x": value}});
         api.assert_rejected(&create, inputs(invalid), &["400", invalid, "'x'"])
             .await;
         api.send(&create, inputs(valid)).await;
-        let start = json!({"deployment_id": kind, "workflow_id": "w", "parameters": {"x": invalid}});
+        let start = json!({"deployment_id": id, "workflow_id": "w", "parameters": {"x": invalid}});
         api.assert_rejected("POST /executions", start, &["400", invalid, "'x'"])
             .await;
-        api.run(kind, "w", json!({"x": valid})).await;
+        api.run(&id, "w", json!({"x": valid})).await;
     }
 
     // The store reports a missing view as an outage, so only the lookup finds the database unavailable.

@@ -163,6 +163,11 @@ pub(crate) async fn check_updates(test: TestCluster) {
         "dep has no node instance nobody",
     );
     cfy.assert_fails(&update_args(&["new", "-i", "colour=red"]), "colour");
+    let reset = json!({"blueprint_id": "new", "reset_inputs": ["port", "colour"]});
+    let expected = ["400", "reset_inputs: there is no input colour"];
+    test.api(1)
+        .assert_rejected("PUT /deployment-updates/dep/update/initiate", reset, &expected)
+        .await;
     assert_eq!(deployment_state(&client).await, before);
 
     cfy.assert_output(&update_args(&["new"]), &["Successfully updated deployment dep"]);

@@ -4,8 +4,10 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use axum::response::Redirect;
 use conclave_chaos_tests::webhook_receiver::Receiver;
 use conclave_chaos_tests::{Api, TestCluster, wait_for};
+use conclave_runtime::Tasks;
 use serde_json::{Map, Value, json};
 
 use super::every_route::member;
@@ -146,6 +148,22 @@ async fn a_webhook_gets_the_events_that_it_subscribes_to_while_others_fail() {
         manager.column("/webhooks?_sort=name", "name").await,
         ["blocked", "chat", "rejecting", "signed"]
     );
+    check_redirect_is_not_followed(&manager).await;
+}
+
+/// A client that followed the status 307 would send the event to the destination.
+async fn check_redirect_is_not_followed(api: &Api) {
+    let destination = Receiver::start();
+    let redirect = Redirect::temporary(&destination.url(""));
+    let router = axum::Router::new().fallback(move |_event: String| std::future::ready(redirect.clone()));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    Tasks::new("test").spawn("redirect", async move { axum::serve(listener, router).await });
+
+    api.send("PUT /webhooks/moved", json!({"url": url})).await;
+    let tested = api.send("POST /webhooks/moved/test", json!({})).await;
+    assert_eq!(tested["last_error"], "the receiver responded with 307");
+    assert!(destination.accepted().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 //! Child deployments, and deployment groups that create their deployments.
 
-use conclave_chaos_tests::{Cfy, TestCluster};
+use conclave_chaos_tests::{Api, Cfy, TestCluster};
+use serde_json::json;
 
 const BLUEPRINT: &str = "
 tosca_definitions_version: cloudify_dsl_1_3
@@ -27,4 +28,25 @@ async fn groups_create_and_delete_their_deployments() {
     cfy.assert_output(&["deployments", "list", "-g", "beds"], &["Showing 3 of 3 deployments"]);
     cfy.assert_output(&groups(&["delete", "beds", "--delete-deployments"]), &["deleted"]);
     cfy.assert_output(&["deployments", "list"], &["Showing 0 of 0 deployments"]);
+    check_id_template(&test.api(1)).await;
+}
+
+/// Expects a tenant without deployments.
+async fn check_id_template(api: &Api) {
+    let with_template = |template: &str| format!("{BLUEPRINT}deployment_settings: {{id_template: '{template}'}}");
+    api.upload("constant", &with_template("{group_id}-bed"), &[]).await;
+    let group = json!({"blueprint_id": "constant", "new_deployments": [{}]});
+    let expected = ["409", "must contain {uuid} or {count}"];
+    api.assert_rejected("PUT /deployment-groups/north", group, &expected)
+        .await;
+
+    api.upload("roses", &with_template("{group_id}-{blueprint_id}-{count}"), &[])
+        .await;
+    let group = json!({"blueprint_id": "roses", "new_deployments": [{}, {}]});
+    api.send("PUT /deployment-groups/south", group).await;
+    // The count continues in a later request, and an explicit ID overrides the template.
+    let extension = json!({"add": {"new_deployments": [{}, {"id": "corner"}]}});
+    api.send("PATCH /deployment-groups/south", extension).await;
+    let expected = ["corner", "south-roses-0", "south-roses-1", "south-roses-2"];
+    assert_eq!(api.column("/deployments?_sort=id", "id").await, expected);
 }

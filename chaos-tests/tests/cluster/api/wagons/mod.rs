@@ -41,6 +41,31 @@ node_templates:
     }
 }
 
+/// Expects that the blueprint `tested` uses version 1.0.0 of the plugin, and that version 1.1.0 has been uploaded.
+async fn check_deployment_update_can_keep_plugin_versions(test: &TestCluster, cfy: &Cfy) {
+    let api = test.api(1);
+    api.upload("newer", BLUEPRINT, &[]).await;
+    api.send("PUT /deployments/kept", json!({"blueprint_id": "tested"}))
+        .await;
+    api.run("kept", "install", json!({})).await;
+    let plugin_version = async || {
+        let nodes = api.list("/nodes?deployment_id=kept").await;
+        nodes[0]["plugins"][0]["package_version"].clone()
+    };
+
+    let update = ["deployments", "update", "kept", "-b", "newer", "--dont-update-plugins"];
+    cfy.assert_output(&update, &["Successfully updated deployment kept"]);
+    assert_eq!(plugin_version().await, "1.0.0");
+
+    let request = json!({"blueprint_id": "newer", "skip_reinstall": true});
+    let update = api.send("PUT /deployment-updates/kept/update/initiate", request).await;
+    api.succeed(&update["execution_id"]).await;
+    assert_eq!(plugin_version().await, "1.1.0");
+
+    api.send("DELETE /deployments/kept?force=true", Value::Null).await;
+    api.send("DELETE /blueprints/newer", Value::Null).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn plugin_is_uploaded_installed_updated_and_deleted() {
     let test = TestCluster::standalone().await;
@@ -125,6 +150,7 @@ async fn plugin_is_uploaded_installed_updated_and_deleted() {
         yaml.to_str().unwrap(),
     ];
     cfy.assert_output(&upload, &["Plugin uploaded"]);
+    check_deployment_update_can_keep_plugin_versions(&test, &cfy).await;
     let update = [
         "plugins",
         "update",

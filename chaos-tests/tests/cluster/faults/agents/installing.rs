@@ -151,3 +151,33 @@ pub(super) async fn check_plugin_installed_agent_with_two_workers(testbed: &Test
     testbed.run("crowd", "uninstall").await;
     testbed.wait_until_clean(address).await;
 }
+
+/// Replaces the host's SSH key after an install. The agent stays installed, so this check must be the host's last one.
+pub(super) async fn check_first_host_key_is_pinned(testbed: &mut Testbed, address: &str) {
+    let key_file = testbed.pool.join(address).join("host_key");
+    let key_file = key_file.display();
+    let print_fingerprint = format!("ssh-keygen -l -f {key_file}.pub | cut -d ' ' -f 2");
+    let first_key = testbed.machines[address].run(&print_fingerprint);
+    let agent = json!({"install_method": "remote", "user": "deploy", "key": {"get_secret": "key"}});
+    let install = testbed
+        .install("one", "pinned", json!({"ip": address, "agent": agent}))
+        .await;
+    testbed.assert_ends_with(&install, "terminated").await;
+    let message = format!("Recorded the SSH host key of {address}: {first_key}");
+    let is_logged = async || testbed.has_logged(&install, &message).await.then_some(());
+    testbed.wait_for("the host key in the log", is_logged).await;
+
+    let machine = testbed.machines.get_mut(address).unwrap();
+    machine.run(&format!(
+        "rm {key_file} {key_file}.pub; ssh-keygen -q -t ed25519 -N '' -f {key_file}"
+    ));
+    let second_key = machine.run(&print_fingerprint);
+    machine.kill();
+    machine.boot().await;
+
+    let parameters = json!({"operation": "cloudify.interfaces.cloudify_agent.restart", "node_ids": ["host"]});
+    let restart = testbed.start("pinned", "execute_operation", parameters).await;
+    let error = testbed.assert_ends_with(&restart, "failed").await;
+    let expected = format!("the host key is {second_key}, but {first_key} was expected");
+    assert!(error.contains(&expected), "{error}");
+}

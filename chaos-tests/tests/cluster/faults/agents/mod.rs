@@ -289,10 +289,11 @@ fn check_shop(kills_owners: bool) {
 #[test]
 fn agents_are_installed_by_every_method() {
     with_testbed(1, 1, async |testbed| {
-        let spare = testbed.machines.keys().next().unwrap();
+        let spare = &testbed.machines.keys().next().unwrap().clone();
         installing::check_install_failures(testbed, spare).await;
         installing::check_provided_agent(testbed, spare).await;
         installing::check_systemd_agent(testbed, spare).await;
         installing::check_plugin_installed_agent_with_two_workers(testbed, spare).await;
+        installing::check_first_host_key_is_pinned(testbed, spare).await;
     });
 }
