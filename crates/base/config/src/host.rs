@@ -22,8 +22,8 @@ impl TryFrom<String> for Host {
     fn try_from(text: String) -> Result<Self, String> {
         match text.parse::<IpAddr>() {
             Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Err(format!(
-                "other nodes cannot connect to {text}: use this machine's own address, and set node.listen to listen on all \
-                 addresses"
+                "other nodes cannot connect to {text}: use this machine's own address, and set node.listen to listen \
+                 on all addresses"
             )),
             Ok(ip) => Ok(Self(ip.to_canonical().to_string())),
             Err(_) if is_dns_name(&text) => Ok(Self(text.to_ascii_lowercase())),

@@ -63,7 +63,8 @@ impl StatusApiSection {
             .find(|origin| *origin != "*" && !is_origin(origin))
         {
             Some(origin) => Err(format!(
-                "status_api.allowed_origins: {origin:?} must be * or a lower-case origin without a path, such as https://dashboard.example.org"
+                "status_api.allowed_origins: {origin:?} must be * or a lower-case origin without a path, such as \
+                 https://dashboard.example.org"
             )),
             None => Ok(()),
         }

@@ -1,4 +1,5 @@
-//! Generates the table of docs/reference/configuration.md from the configuration types. `CONCLAVE_WRITE=1` updates the page.
+//! Generates the table of docs/reference/configuration.md from the configuration types. `CONCLAVE_WRITE=1` updates the
+//! page.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! The current addresses of the nodes that have moved since they joined.
 //!
-//! Connections to peers consult this address book. It is stored outside Raft's data, because nodes that have all moved must
-//! find each other before they can commit anything.
+//! Connections to peers consult this address book. It is stored outside Raft's data, because nodes that have all moved
+//! must find each other before they can commit anything.
 
 use std::collections::BTreeMap;
 use std::path::Path;

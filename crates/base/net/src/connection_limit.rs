@@ -64,7 +64,13 @@ impl ConnectionLimiter {
             {
                 usage.last_warning = Some(Instant::now());
                 let (listener, all) = (self.listener, usage.total);
-                tracing::warn!(listener, %from, of_this_address = client_count, all, "rejecting connections: the connection limit has been reached");
+                tracing::warn!(
+                    listener,
+                    %from,
+                    of_this_address = client_count,
+                    all,
+                    "rejecting connections: the connection limit has been reached"
+                );
             }
             return None;
         }

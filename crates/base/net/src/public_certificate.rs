@@ -62,8 +62,8 @@ impl PublicCertificate {
         self.loaded.load().validity
     }
 
-    /// Returns the certificates that clients must trust: the last one of the chain, and its root. OpenSSL does not accept
-    /// an intermediate certificate without its root.
+    /// Returns the certificates that clients must trust: the last one of the chain, and its root. OpenSSL does not
+    /// accept an intermediate certificate without its root.
     pub fn authority_pem(&self) -> String {
         let loaded = self.loaded.load();
         let other_root = loaded.root_pem().filter(|root| *root != loaded.last_pem);

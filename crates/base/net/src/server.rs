@@ -71,7 +71,11 @@ where
                 connections.spawn("peer connection", handler(established.stream, peer));
             }
             None => {
-                tracing::warn!(listener = name, from = %established.from, "connection rejected: the certificate does not identify a node");
+                tracing::warn!(
+                    listener = name,
+                    from = %established.from,
+                    "connection rejected: the certificate does not identify a node"
+                );
             }
         })
         .await;

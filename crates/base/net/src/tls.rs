@@ -33,8 +33,8 @@ pub(crate) enum ClientAuth {
     No,
     /// A certificate is verified if the client presents one. Handlers decide which requests are allowed without one.
     Optional,
-    /// Like `Optional`, but a certificate that claims no node's identity is ignored. A user's browser or proxy may present
-    /// the one that it has for other servers.
+    /// Like `Optional`, but a certificate that claims no node's identity is ignored. A user's browser or proxy may
+    /// present the one that it has for other servers.
     OptionalForUsers,
     Required,
 }

@@ -145,8 +145,8 @@ impl Account {
     }
 }
 
-/// Looks up an account by name, or else the account of this process. It falls back to `getent`, because the static agent
-/// cannot load the NSS modules that provide accounts from a directory service.
+/// Looks up an account by name, or else the account of this process. It falls back to `getent`, because the static
+/// agent cannot load the NSS modules that provide accounts from a directory service.
 ///
 /// # Errors
 /// Fails if the account database cannot be read.

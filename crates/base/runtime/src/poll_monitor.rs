@@ -114,10 +114,20 @@ impl ThreadMonitor {
         let blocked = elapsed.saturating_sub(starved);
         if blocked > SLOW_POLL_THRESHOLD {
             slow_polls.blocked.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(task = %name, threads = runtime_kind, held_ms = blocked.as_millis(), "a task blocked a worker thread");
+            tracing::warn!(
+                task = %name,
+                threads = runtime_kind,
+                held_ms = blocked.as_millis(),
+                "a task blocked a worker thread"
+            );
         } else {
             slow_polls.starved.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(task = %name, threads = runtime_kind, waited_ms = starved.as_millis(), "a worker thread waited for a CPU");
+            tracing::debug!(
+                task = %name,
+                threads = runtime_kind,
+                waited_ms = starved.as_millis(),
+                "a worker thread waited for a CPU"
+            );
         }
     }
 }

@@ -45,7 +45,10 @@ impl RuntimeKind {
                 if self == Self::Services
                     && let Err(error) = rustix::process::setpriority_process(None, SERVICES_NICE)
                 {
-                    tracing::warn!(%error, "failed to lower the priority of the service threads below the control plane's");
+                    tracing::warn!(
+                        %error,
+                        "failed to lower the priority of the service threads below the control plane's"
+                    );
                 }
             })
             .build()

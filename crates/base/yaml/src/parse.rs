@@ -72,7 +72,12 @@ fn check_characters(text: &str, source: u16) -> Result<(), YamlError> {
     if text.as_bytes().iter().all(is_plain) {
         return Ok(());
     }
-    let is_printable = |c: char| matches!(c, '\t' | '\n' | '\r' | ' '..='~' | '\u{85}' | '\u{a0}'..='\u{fffd}' | '\u{10000}'..='\u{10ffff}');
+    let is_printable = |c: char| {
+        matches!(
+            c,
+            '\t' | '\n' | '\r' | ' '..='~' | '\u{85}' | '\u{a0}'..='\u{fffd}' | '\u{10000}'..='\u{10ffff}'
+        )
+    };
     let Some(at) = text.find(|c: char| !is_printable(c)) else {
         return Ok(());
     };

@@ -1,5 +1,5 @@
-//! Explains errors that come from characters that look like a space, but are ordinary text in YAML. They usually enter a
-//! file when it is copied from a web page or a word processor.
+//! Explains errors that come from characters that look like a space, but are ordinary text in YAML. They usually enter
+//! a file when it is copied from a web page or a word processor.
 
 fn name_of(character: char) -> Option<&'static str> {
     match character {

@@ -1,4 +1,5 @@
-//! Parses and validates a blueprint's configuration of a host agent (docs/applications/agents.md#agent_config). It does no I/O.
+//! Parses and validates a blueprint's configuration of a host agent (docs/applications/agents.md#agent_config). It does
+//! no I/O.
 
 use conclave_agent_protocol::AgentSettings;
 use conclave_operations::NodeWithInstance;
@@ -227,8 +228,14 @@ mod tests {
     #[test]
     fn invalid_setting_error_names_its_key() {
         let invalid = json!({
-            "user": "a; reboot", "name": "..", "service_name": "a/b", "network": "external", "windows": true, "max_workers": -1,
-            "process_management": {"name": "nssm"}, "package_url": "x",
+            "user": "a; reboot",
+            "name": "..",
+            "service_name": "a/b",
+            "network": "external",
+            "windows": true,
+            "max_workers": -1,
+            "process_management": {"name": "nssm"},
+            "package_url": "x",
         });
         for (key, value) in invalid.as_object().unwrap() {
             let error = settings(json!({key: value}), Value::Null, &Value::Null)

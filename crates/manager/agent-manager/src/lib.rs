@@ -1,4 +1,5 @@
-//! The managers' side of host agents: their credentials, installation and removal, and messaging (docs/applications/agents.md).
+//! The managers' side of host agents: their credentials, installation and removal, and messaging
+//! (docs/applications/agents.md).
 //!
 //! This crate must not depend on workflows, on the assignment of operations, or on HTTP routes.
 

@@ -235,10 +235,19 @@ impl HostOperation<'_> {
     ) -> Result<(), AgentManagerError> {
         let cluster = self.manager.cluster();
         let mut properties = json!({
-            "name": agent.name, "queue": agent.queue, "user": settings.user, "install_method": agent.install_method,
-            "rest_host": cluster.rest_host, "rest_port": cluster.rest_port, "min_workers": 0, "max_workers": settings.max_workers,
-            "heartbeat": settings.heartbeat, "log_level": settings.log_level, "log_max_bytes": settings.log_max_bytes,
-            "log_max_history": settings.log_max_history, "tenant": {"name": agent.tenant, "rabbitmq_vhost": "/"},
+            "name": agent.name,
+            "queue": agent.queue,
+            "user": settings.user,
+            "install_method": agent.install_method,
+            "rest_host": cluster.rest_host,
+            "rest_port": cluster.rest_port,
+            "min_workers": 0,
+            "max_workers": settings.max_workers,
+            "heartbeat": settings.heartbeat,
+            "log_level": settings.log_level,
+            "log_max_bytes": settings.log_max_bytes,
+            "log_max_history": settings.log_max_history,
+            "tenant": {"name": agent.tenant, "rabbitmq_vhost": "/"},
         });
         if agent.install_method == "provided" {
             properties["install_script_download_link"] = self.manager.install_link(settings).into();

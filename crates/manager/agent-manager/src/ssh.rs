@@ -141,8 +141,8 @@ impl SshLogin<'_> {
     }
 }
 
-/// Sends the password with the `password` method, or as the answer to a keyboard-interactive prompt if the server offers
-/// only that. It is sent once, so that a wrong password counts once towards the host's lockout.
+/// Sends the password with the `password` method, or as the answer to a keyboard-interactive prompt if the server
+/// offers only that. It is sent once, so that a wrong password counts once towards the host's lockout.
 async fn log_in_with_password(
     handle: &mut client::Handle<HostKeyRecorder>,
     user: &str,

@@ -1,4 +1,5 @@
-//! The HTTPS protocol that host agents and management workers use to reach the managers (docs/reference/messages.md#agents).
+//! The HTTPS protocol that host agents and management workers use to reach the managers
+//! (docs/reference/messages.md#agents).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

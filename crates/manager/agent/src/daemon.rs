@@ -90,14 +90,15 @@ fn detach_command(config: &DaemonConfig) -> String {
     format!("{} detach {}", quote_path(&config.program()), quote_path(&config.file))
 }
 
-/// Returns the unit. It starts the agent through `env`, because SELinux does not let systemd itself run a file in a home
-/// directory.
+/// Returns the unit. It starts the agent through `env`, because SELinux does not let systemd itself run a file in a
+/// home directory.
 fn systemd_unit(config: &DaemonConfig) -> String {
     let path = |path: &Path| path.to_string_lossy().replace('%', "%%");
     let (program, file) = (path(&config.program()), path(&config.file));
     let (name, user) = (&config.settings.name, config.settings.user.as_deref().unwrap_or("root"));
     format!(
-        "[Unit]\nDescription=Conclave agent {name}\nAfter=network.target\nConditionPathExists={file}\nStartLimitIntervalSec=0\n\n\
+        "[Unit]\nDescription=Conclave agent {name}\nAfter=network.target\n\
+         ConditionPathExists={file}\nStartLimitIntervalSec=0\n\n\
          [Service]\nUser={user}\nExecStart=/usr/bin/env {program:?} run {file:?}\nRestart=on-failure\nRestartSec=2\n\
          # Services that operations have started outlive it.\nKillMode=process\n\n\
          [Install]\nWantedBy=multi-user.target\n"
@@ -118,9 +119,12 @@ fn init_script(config: &DaemonConfig) -> String {
         shell_quote(settings.user.as_deref().unwrap_or("root")),
     );
     format!(
-        "#!/bin/sh\n# chkconfig: 2345 90 10\n# description: Conclave agent\n### BEGIN INIT INFO\n# Provides: {service}\n\
-         # Required-Start: $network $remote_fs\n# Required-Stop: $network $remote_fs\n# Default-Start: 2 3 4 5\n# Default-Stop: 0 1 6\n\
-         # Short-Description: Conclave agent\n### END INIT INFO\nexec su -s /bin/sh -c {command} {user} \"${{1:-status}}\"\n"
+        "#!/bin/sh\n# chkconfig: 2345 90 10\n# description: Conclave agent\n\
+         ### BEGIN INIT INFO\n# Provides: {service}\n\
+         # Required-Start: $network $remote_fs\n# Required-Stop: $network $remote_fs\n\
+         # Default-Start: 2 3 4 5\n# Default-Stop: 0 1 6\n\
+         # Short-Description: Conclave agent\n### END INIT INFO\n\
+         exec su -s /bin/sh -c {command} {user} \"${{1:-status}}\"\n"
     )
 }
 

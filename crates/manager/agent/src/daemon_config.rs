@@ -58,8 +58,12 @@ impl DaemonConfig {
         write_file(&certificate, self.cluster.authorities.as_bytes(), 0o644)?;
         // Plugins that publish metrics with Cloudify's library read this file.
         let broker = json!({
-            "broker_ssl_enabled": true, "broker_cert_path": certificate, "broker_username": self.settings.queue,
-            "broker_password": self.settings.broker_pass, "broker_hostname": self.cluster.rest_host, "broker_vhost": "/",
+            "broker_ssl_enabled": true,
+            "broker_cert_path": certificate,
+            "broker_username": self.settings.queue,
+            "broker_password": self.settings.broker_pass,
+            "broker_hostname": self.cluster.rest_host,
+            "broker_vhost": "/",
             "broker_heartbeat": self.settings.heartbeat,
         });
         write_file(

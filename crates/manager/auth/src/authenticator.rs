@@ -258,7 +258,8 @@ impl Authenticator {
         })
     }
 
-    /// Compares a password with a hash. Without a hash it does the same work, so that timing does not reveal which users exist.
+    /// Compares a password with a hash. Without a hash it does the same work, so that timing does not reveal which
+    /// users exist.
     async fn matches_hash(&self, password: &str, hash: Option<String>) -> bool {
         let Ok(_permit) = self.check_permits.acquire().await else {
             return false;

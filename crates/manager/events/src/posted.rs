@@ -67,12 +67,25 @@ mod tests {
     fn log(text: &str) -> Value {
         // This is the format that version 7.0.5 of the Python library sends.
         json!({
-            "type": "cloudify_log", "logger": "ctx.f3", "level": "info", "message": {"text": text}, "message_code": null,
+            "type": "cloudify_log",
+            "logger": "ctx.f3",
+            "level": "info",
+            "message": {"text": text},
+            "message_code": null,
             "timestamp": "2026-05-06T07:08:09.123Z",
             "context": {
-                "blueprint_id": "bp", "deployment_id": "dep", "execution_id": Uuid::from_u128(8), "workflow_id": "install",
-                "task_id": Uuid::from_u128(9), "task_name": "p.t", "plugin": "p", "operation": "i.create",
-                "node_id": "vm_1", "node_name": "vm", "tenant": {"name": "other"}},
+                "blueprint_id": "bp",
+                "deployment_id": "dep",
+                "execution_id": Uuid::from_u128(8),
+                "workflow_id": "install",
+                "task_id": Uuid::from_u128(9),
+                "task_name": "p.t",
+                "plugin": "p",
+                "operation": "i.create",
+                "node_id": "vm_1",
+                "node_name": "vm",
+                "tenant": {"name": "other"},
+            },
         })
     }
 

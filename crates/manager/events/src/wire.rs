@@ -183,7 +183,11 @@ mod tests {
         // This is the format that version 5.0 of the Python library sends.
         let execution = Uuid::new_v4();
         let body = json!({
-            "type": "cloudify_log", "logger": "ctx.f3", "level": "info", "message": {"text": "a\u{0}b"}, "message_code": null,
+            "type": "cloudify_log",
+            "logger": "ctx.f3",
+            "level": "info",
+            "message": {"text": "a\u{0}b"},
+            "message_code": null,
             "timestamp": "2019-05-06T07:08:09.123Z",
             "context": {
                 "blueprint_id": "bp", "deployment_id": "dep", "execution_id": execution, "workflow_id": "install",

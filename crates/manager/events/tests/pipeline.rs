@@ -118,7 +118,10 @@ fn line(execution: ExecutionId, text: &str) -> EventRecord {
 /// Returns an event as versions 4.4 to 6.1 of the Python library send it.
 fn external_event(execution: ExecutionId, text: &str) -> Message {
     let body = json!({
-        "type": "cloudify_event", "event_type": "task_started", "timestamp": "2026-01-02T03:04:05.678Z", "message_code": null,
+        "type": "cloudify_event",
+        "event_type": "task_started",
+        "timestamp": "2026-01-02T03:04:05.678Z",
+        "message_code": null,
         "message": {"text": text, "arguments": null},
         "context": {"blueprint_id": "bp", "deployment_id": "dep", "execution_id": execution, "workflow_id": "install",
             "node_id": "vm_1", "node_name": "vm", "operation": "cloudify.interfaces.lifecycle.start",

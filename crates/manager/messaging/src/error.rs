@@ -8,7 +8,10 @@ use conclave_runtime::process::Stalled;
 #[derive(Debug, thiserror::Error)]
 pub enum MessagingError {
     /// RabbitMQ or Erlang is missing.
-    #[error("{component} was not found in {}: install the package rabbitmq-server, or set `rabbitmq_dir`", dir.display())]
+    #[error(
+        "{component} was not found in {}: install the package rabbitmq-server, or set `rabbitmq_dir`",
+        dir.display()
+    )]
     NotInstalled {
         /// The missing component.
         component: &'static str,

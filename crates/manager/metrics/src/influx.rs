@@ -190,7 +190,8 @@ impl Influx {
         if !prepared.contains(&name) {
             let (retention_days, password) = (self.retention_days, self.password(&name));
             self.execute_as_admin(&format!(
-                "CREATE DATABASE {name}; ALTER RETENTION POLICY autogen ON {name} DURATION {retention_days}d SHARD DURATION 1d;
+                "CREATE DATABASE {name}; \
+                 ALTER RETENTION POLICY autogen ON {name} DURATION {retention_days}d SHARD DURATION 1d;
                 CREATE USER {name} WITH PASSWORD '{password}'; GRANT READ ON {name} TO {name}"
             ))
             .await?;

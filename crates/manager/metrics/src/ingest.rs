@@ -61,14 +61,17 @@ impl Metrics {
                     firings
                 }
                 _ = ticks.tick() => {
-                    let (brokers, live) = (consumer.brokers(), self.options.live.borrow().clone());
-                    let is_fully_connected = brokers == previous_brokers && !live.is_empty() && live.iter().all(|node| brokers.contains(node));
+                    let brokers = consumer.brokers();
+                    let live = self.options.live.borrow().clone();
+                    let has_all_live_nodes = !live.is_empty() && live.iter().all(|node| brokers.contains(node));
+                    let is_fully_connected = brokers == previous_brokers && has_all_live_nodes;
                     previous_brokers = brokers;
                     let mut watches = lock(&self.watches);
                     if std::mem::replace(&mut loaded, watches.loaded) != loaded {
                         cache.clear();
                     }
-                    watches.tick(std::mem::replace(&mut last_tick, Instant::now()).elapsed().min(MAX_TICK), is_fully_connected)
+                    let previous_tick = std::mem::replace(&mut last_tick, Instant::now());
+                    watches.tick(previous_tick.elapsed().min(MAX_TICK), is_fully_connected)
                 }
             };
             for firing in firings {

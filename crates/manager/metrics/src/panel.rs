@@ -172,7 +172,8 @@ pub(crate) mod tests {
         assert_eq!(by_hand.minutes, CURRENT_MINUTE - 1440..=CURRENT_MINUTE);
         let (from, to) = ((CURRENT_MINUTE - 123) * MINUTE, (CURRENT_MINUTE - 3) * MINUTE);
         let from_grafana = panel(&format!(
-            r#"SELECT mean("value") FROM "autogen"./a/ WHERE time >= {from}ms and time < {to}ms GROUP BY time(1h) fill(null) ORDER BY time ASC"#
+            "SELECT mean(\"value\") FROM \"autogen\"./a/ WHERE time >= {from}ms and time < {to}ms \
+             GROUP BY time(1h) fill(null) ORDER BY time ASC"
         ));
         let rows = from_grafana
             .unwrap()
@@ -217,7 +218,10 @@ pub(crate) mod tests {
             ("b".into(), vec![None; 3]),
         ];
         let render = |query: &str, series| panel(query).unwrap().render_response(series).unwrap();
-        let filled = r#"{"results":[{"statement_id":0,"series":[{"name":"a","columns":["time","mean"],"values":[["2024-10-03T22:00:00Z",2],["2024-10-03T23:00:00Z",null],["2024-10-04T00:00:00Z",0.5]]}]}]}"#;
+        let filled = concat!(
+            r#"{"results":[{"statement_id":0,"series":[{"name":"a","columns":["time","mean"],"values":["#,
+            r#"["2024-10-03T22:00:00Z",2],["2024-10-03T23:00:00Z",null],["2024-10-04T00:00:00Z",0.5]]}]}]}"#,
+        );
         assert_eq!(render(query, &series), filled);
         assert_eq!(
             render(&format!("{query} fill(none)"), &series),

@@ -77,7 +77,10 @@ mod tests {
         /// InfluxDB is modelled as a map from times to values.
         #[test]
         fn means_match_points_until_one_is_rejected(
-            points in prop::collection::vec((prop_oneof![9 => 1..MINUTE, 9 => 1..900 * MINUTE, 1 => -MINUTE..1], 0..100u8), 0..40),
+            points in prop::collection::vec(
+                (prop_oneof![9 => 1..MINUTE, 9 => 1..900 * MINUTE, 1 => -MINUTE..1], 0..100u8),
+                0..40,
+            ),
             ranges in prop::collection::vec((-100..1600i64, 0..1600i64), 20),
         ) {
             let (mut rollup, mut stored, mut time) = (Rollup::since(10_000), BTreeMap::new(), 9_999 * MINUTE);

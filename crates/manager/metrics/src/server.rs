@@ -51,7 +51,8 @@ fn config(address: &str) -> String {
          [coordinator]\nquery-timeout = \"30s\"\nmax-concurrent-queries = 32\nmax-select-buckets = 100000\n\
          [monitor]\nstore-enabled = false\n[subscriber]\nenabled = false\n[continuous_queries]\nenabled = false\n\
          [logging]\nlevel = \"warn\"\nsuppress-logo = true\n\
-         [http]\nbind-address = \"{address}:0\"\nunix-socket-enabled = true\nbind-socket = \"{SOCKET}\"\nauth-enabled = true\n\
+         [http]\nbind-address = \"{address}:0\"\nunix-socket-enabled = true\n\
+         bind-socket = \"{SOCKET}\"\nauth-enabled = true\n\
          log-enabled = false\npprof-enabled = false\nmax-row-limit = {MAX_ROWS}\nmax-body-size = 0\n"
     )
 }
@@ -204,7 +205,10 @@ impl Metrics {
         };
         let exit_status = tokio::select! {
             reason = serving => return reason,
-            exit_status = child.wait() => exit_status.map_or_else(|error| error.to_string(), |status| status.to_string()),
+            exit_status = child.wait() => match exit_status {
+                Ok(status) => status.to_string(),
+                Err(error) => error.to_string(),
+            },
         };
         // The status is public and the log can contain tenants' queries, so the reason does not quote it.
         let log = self.options.dir.with_extension("log");

@@ -19,7 +19,12 @@ string_enum! {
 }
 
 string_enum! {
-    LatestExecutionStatus { Completed = "completed", InProgress = "in_progress", Failed = "failed", Cancelled = "cancelled", }
+    LatestExecutionStatus {
+        Completed = "completed",
+        InProgress = "in_progress",
+        Failed = "failed",
+        Cancelled = "cancelled",
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

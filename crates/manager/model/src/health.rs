@@ -195,8 +195,8 @@ mod tests {
 
     #[test]
     fn summary_is_the_line_that_explains_the_failure() {
-        let script = "s.run (db_1:a.b.start): ProcessException `command: x.sh, exit_code: 2, stdout: applying 41\napplying 42\n, \
-                      stderr: connecting\nFATAL: wrong password\n`";
+        let script = "s.run (db_1:a.b.start): ProcessException `command: x.sh, exit_code: 2, \
+            stdout: applying 41\napplying 42\n, stderr: connecting\nFATAL: wrong password\n`";
         for (error, expected) in [
             (
                 format!("Task failed: {script}"),

@@ -168,7 +168,8 @@ impl ExecutionEnvironment {
         self.options.work_dir.join("scripts").join(name)
     }
 
-    /// Creates the directories of an operation's deployment, and returns its working directory as the operation sees it.
+    /// Creates the directories of an operation's deployment, and returns its working directory as the operation sees
+    /// it.
     pub(crate) fn deployment_directory(&self, context: &OperationContext) -> std::io::Result<PathBuf> {
         let name = DirectoryName::of_deployment(context);
         self.directories.create_deployment(&name, context.deployment_number)?;

@@ -111,8 +111,8 @@ pub(crate) struct EnvironmentBuilder<'a> {
 }
 
 impl<'a> EnvironmentBuilder<'a> {
-    /// Creates a virtualenv in which the packages of `base` follow its own, as in Cloudify. Installing pip takes seconds,
-    /// so that is done only if `base` does not provide it.
+    /// Creates a virtualenv in which the packages of `base` follow its own, as in Cloudify. Installing pip takes
+    /// seconds, so that is done only if `base` does not provide it.
     pub(crate) async fn create(
         draft: &'a Draft,
         sandboxes: &Sandboxes,
@@ -289,8 +289,8 @@ impl<'a> EnvironmentBuilder<'a> {
         Ok(copy)
     }
 
-    /// Copies a manager's base packages, and returns whether there is a manager to ask. Their compiled modules only load
-    /// in the manager's Python version, but all that the library needs have pure Python fallbacks.
+    /// Copies a manager's base packages, and returns whether there is a manager to ask. Their compiled modules only
+    /// load in the manager's Python version, but all that the library needs have pure Python fallbacks.
     async fn copy_base_from_manager(&self, package_source: &dyn PackageSource) -> Result<bool, OperationError> {
         let (archive, unpacked) = (self.draft.work.join("base.tar.gz"), self.draft.work.join("base"));
         if !package_source.fetch_base_packages(&archive).await? {
@@ -338,14 +338,14 @@ impl<'a> EnvironmentBuilder<'a> {
                 }
                 Ok(false) => {
                     return Err(failed(
-                        "If this machine has no package index, set `operations.python` in the node's configuration to the \
-                     interpreter of an environment that has cloudify-common",
+                        "If this machine has no package index, set `operations.python` in the node's configuration to \
+                         the interpreter of an environment that has cloudify-common",
                     ));
                 }
                 Err(copy) => {
                     return Err(failed(&format!(
-                        "Copying it from a manager also failed: {}. Set `extra.python` in `agent_config` to the interpreter \
-                     of an environment that has cloudify-common",
+                        "Copying it from a manager also failed: {}. Set `extra.python` in `agent_config` to the \
+                         interpreter of an environment that has cloudify-common",
                         copy.message
                     )));
                 }

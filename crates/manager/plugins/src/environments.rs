@@ -539,7 +539,12 @@ impl Inner {
     ) -> Result<Option<BaseEnvironment>, OperationError> {
         match self.base(Some(version), None).await {
             Err(error) if bundles_library(plugin) => {
-                tracing::warn!(plugin = plugin.package.name, %version, reason = error.message, "installing a plugin without a base environment");
+                tracing::warn!(
+                    plugin = plugin.package.name,
+                    %version,
+                    reason = error.message,
+                    "installing a plugin without a base environment"
+                );
                 Ok(None)
             }
             base => base.map(Some),

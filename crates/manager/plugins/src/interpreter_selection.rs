@@ -154,11 +154,14 @@ pub(crate) fn select_interpreter<'a>(
             .iter()
             .map(|candidate| format!("{} ({})", candidate.version, candidate.path.display()))
             .collect();
-        let incompatible_wheel = interpreters.iter().find_map(|candidate| candidate.incompatible_wheel(package));
-        let incompatible_wheel = incompatible_wheel.map_or_else(String::new, |wheel| format!("; they can't install {wheel}"));
+        let incompatible_wheel = interpreters
+            .iter()
+            .find_map(|candidate| candidate.incompatible_wheel(package));
+        let incompatible_wheel =
+            incompatible_wheel.map_or_else(String::new, |wheel| format!("; they can't install {wheel}"));
         format!(
-            "plugin {} {} requires Python {}, but this machine has {}{incompatible_wheel}. Install a compatible Python, or \
-             add it to `operations.interpreters` in the node's configuration",
+            "plugin {} {} requires Python {}, but this machine has {}{incompatible_wheel}. Install a compatible \
+             Python, or add it to `operations.interpreters` in the node's configuration",
             package.name,
             package.version,
             list(listed.iter().map(Version::to_string).collect()),

@@ -1,8 +1,9 @@
 //! Reads uploaded plugin archives, and builds the Python environments that plugin operations run in.
 //!
 //! A manager builds an environment when it first needs it, using only the plugin's wagon, and never changes it
-//! afterwards. When the build is complete and on disk, a symlink with the plugin's name is pointed at it ([`store`]). An
-//! environment that no longer matches its [`manifest`] is built again. The selection of the interpreter does no I/O ([`interpreter_selection`]).
+//! afterwards. When the build is complete and on disk, a symlink with the plugin's name is pointed at it ([`store`]).
+//! An environment that no longer matches its [`manifest`] is built again. The selection of the interpreter does no I/O
+//! ([`interpreter_selection`]).
 //!
 //! This crate must not depend on HTTP, workflows or the way operations are run.
 //!

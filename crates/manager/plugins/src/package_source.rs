@@ -21,8 +21,8 @@ pub trait PackageSource: Send + Sync {
     /// Copies a file or directory from the resource tree to `into`. Returns whether it exists.
     async fn fetch(&self, path: &str, into: &Path) -> Result<bool, OperationError>;
 
-    /// Downloads a manager's [`crate::PluginEnvironments::base_packages`] to a file, for a host without a package index.
-    /// Returns `false` if this machine is a manager itself.
+    /// Downloads a manager's [`crate::PluginEnvironments::base_packages`] to a file, for a host without a package
+    /// index. Returns `false` if this machine is a manager itself.
     async fn fetch_base_packages(&self, _archive: &Path) -> Result<bool, OperationError> {
         Ok(false)
     }

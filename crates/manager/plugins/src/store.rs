@@ -223,8 +223,8 @@ impl EnvironmentStore {
             // Cloudify's library lists the versions of a plugin.
             create_dir_with_mode(dir, if level == 0 { 0o755 } else { 0o711 })?;
         }
-        // Cloudify's library treats a directory without `plugin.id` as incomplete. The build may have left symlinks with
-        // these names, which a replacement does not follow.
+        // Cloudify's library treats a directory without `plugin.id` as incomplete. The build may have left symlinks
+        // with these names, which a replacement does not follow.
         let unsynced = FileOptions::new(0o644, Durability::Unsynced);
         durable::write_with(&draft.dir.join(ID_FILE), draft.name.as_bytes(), unsynced)?;
         durable::write_with(

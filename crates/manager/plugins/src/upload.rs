@@ -401,8 +401,13 @@ mod tests {
 
     fn wagon(name: &str, wheels: &[&str]) -> Vec<u8> {
         let metadata = json!({
-            "package_name": name, "package_version": "1.0", "archive_name": "p-1.0.wgn", "supported_platform": "any",
-            "supported_python_versions": ["py311"], "wheels": wheels, "build_server_os_properties": {"distribution": null},
+            "package_name": name,
+            "package_version": "1.0",
+            "archive_name": "p-1.0.wgn",
+            "supported_platform": "any",
+            "supported_python_versions": ["py311"],
+            "wheels": wheels,
+            "build_server_os_properties": {"distribution": null},
         });
         zip(&[
             ("p/package.json", metadata.to_string().as_bytes()),

@@ -107,8 +107,8 @@ impl Bound {
 }
 
 impl PolicyRule {
-    pub(crate) const ADVICE: &str = "Set the type's source to conclave:host_failure, conclave:threshold, conclave:ewma_stabilized or \
-         conclave:moving_average, or use only where, with, changed-state, sdo and let";
+    pub(crate) const ADVICE: &str = "Set the type's source to conclave:host_failure, conclave:threshold, \
+        conclave:ewma_stabilized or conclave:moving_average, or use only where, with, changed-state, sdo and let";
 
     pub(crate) fn built_in(name: &str, properties: Properties<'_>) -> Result<Self, String> {
         Ok(match name {

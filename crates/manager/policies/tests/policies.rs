@@ -74,7 +74,14 @@ fn firing_times(source: &str, properties: &Value, senders: &[&str], values: &[i3
 
 #[test]
 fn threshold_is_inclusive_and_waits_for_stability_time() {
-    let with = |name: &str, value: Value| json!({"service": ".*cpu", "threshold": {"get_input": "limit"}, "stability_time": 5, name: value});
+    let with = |name: &str, value: Value| {
+        json!({
+            "service": ".*cpu",
+            "threshold": {"get_input": "limit"},
+            "stability_time": 5,
+            name: value,
+        })
+    };
     let threshold = |properties, values: &[i32]| firing_times("conclave:threshold", &properties, &["a"], values);
     assert_eq!(threshold(with("stability_time", json!(0)), &[9, 10]), [1]);
     assert_eq!(
@@ -135,7 +142,13 @@ fn public_scaling_policy_becomes_moving_average() {
 
 fn assert_scales_by_moving_average(source: &str) {
     let average = |direction, limit| {
-        let properties = json!({"service_selector": "cpu", "scale_threshold": 10, "moving_window_size": 3, "scale_direction": direction, "scale_limit": limit});
+        let properties = json!({
+            "service_selector": "cpu",
+            "scale_threshold": 10,
+            "moving_window_size": 3,
+            "scale_direction": direction,
+            "scale_limit": limit,
+        });
         firing_times(source, &properties, &["a", "b"], &[18, 0, 18, 0, 18, 8, 18])
             .first()
             .copied()
@@ -224,11 +237,20 @@ fn translates_streams_and_rejects_unsupported_forms_with_line_number() {
     }
 }
 
+/// A regular expression for sequences of Clojure tokens.
+const SOURCE_PATTERN: &str = concat!(
+    r##"([()\[\]{}"#;\\é] ?|where |let |with |"##,
+    r":state |:init |changed-state |metric |< |1 |\{\{a\}\}|else ){0,30}",
+);
+
 proptest! {
     #[test]
-    fn arbitrary_source_is_translated_or_rejected(text in r##"([()\[\]{}"#;\\é] ?|where |let |with |:state |:init |changed-state |metric |< |1 |\{\{a\}\}|else ){0,30}"##) {
+    fn arbitrary_source_is_translated_or_rejected(text in SOURCE_PATTERN) {
         match policy(&text, &json!({"a": 1})) {
-            Ok(_) => prop_assert!(firing_times(&text, &json!({"a": 1}), &["a"], &[0, 1]).is_empty(), "a source without triggers must not fire"),
+            Ok(_) => {
+                let firings = firing_times(&text, &json!({"a": 1}), &["a"], &[0, 1]);
+                prop_assert!(firings.is_empty(), "a source without triggers must not fire");
+            }
             Err(error) => prop_assert!(error.to_string().contains("own.clj"), "{error}"),
         }
     }

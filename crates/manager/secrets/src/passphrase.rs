@@ -100,7 +100,8 @@ mod tests {
     use super::*;
 
     /// Made by `cloudify.cryptography_utils` of cloudify-common 7.0.5 with the passphrase `open sesame`.
-    const TOKEN: &str = "gAAAAABrJGWDSz1Dn9k3oime69jfNtO0SRdKcNl25KCFwHo77QJyc8VoIp19LVrJUfY0KEW7CAPaYBrMYBCjxok4HUCWtincFOF2zsH4ZWof-MWSHIIZjZo=";
+    const TOKEN: &str = "gAAAAABrJGWDSz1Dn9k3oime69jfNtO0SRdKcNl25KCFwHo77QJyc8VoIp19LVrJUfY0\
+        KEW7CAPaYBrMYBCjxok4HUCWtincFOF2zsH4ZWof-MWSHIIZjZo=";
 
     #[test]
     fn tokens_of_cloudify_are_read_and_written() {

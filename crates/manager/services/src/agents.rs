@@ -119,9 +119,18 @@ impl Session {
         let kwargs =
             &json!({"new_manager_ca": manager_ca, "new_broker_ca": new_ca("broker_ca_cert", request.broker_ca_cert)?});
         let sent = futures::stream::iter(self.store.agent_accounts().await?).map(|[queue, ..]| async move {
-            let agent = AgentRow { name: queue.clone(), queue, ..AgentRow::default() };
-            let sending = self.agent_manager.run_service_task(&agent, "replace-ca-certs", kwargs.clone(), Duration::from_secs(10));
-            let warn = |error: &AgentManagerError| tracing::warn!(%error, "failed to send the new CA certificates to an agent");
+            let agent = AgentRow {
+                name: queue.clone(),
+                queue,
+                ..AgentRow::default()
+            };
+            let timeout = Duration::from_secs(10);
+            let sending = self
+                .agent_manager
+                .run_service_task(&agent, "replace-ca-certs", kwargs.clone(), timeout);
+            let warn = |error: &AgentManagerError| {
+                tracing::warn!(%error, "failed to send the new CA certificates to an agent");
+            };
             usize::from(sending.await.inspect_err(warn).is_ok())
         });
         let updated: Vec<usize> = sent.buffer_unordered(32).collect().await;

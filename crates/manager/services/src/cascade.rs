@@ -1,4 +1,5 @@
-//! Cascading workflows, which also run on the components of a deployment (docs/applications/composition.md#cascading-workflows).
+//! Cascading workflows, which also run on the components of a deployment
+//! (docs/applications/composition.md#cascading-workflows).
 
 use std::collections::{BTreeSet, VecDeque};
 

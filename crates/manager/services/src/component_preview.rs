@@ -1,5 +1,6 @@
-//! Follows an update into the deployment's components, at every depth (docs/applications/composition.md#updates). It validates each
-//! child's new blueprint and inputs, and collects what will happen to the child's instances. Nothing is changed.
+//! Follows an update into the deployment's components, at every depth (docs/applications/composition.md#updates). It
+//! validates each child's new blueprint and inputs, and collects what will happen to the child's instances. Nothing is
+//! changed.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -119,8 +119,8 @@ impl DeploymentFactory {
                 .any(|upload| version.is_none_or(|version| version == upload.package.version))
             {
                 let message = format!(
-                    "the blueprint needs {} of the plugin {package}, which tenant {tenant} does not have: upload it with \
-                     `cfy plugins upload`, or use --skip-plugins-validation",
+                    "the blueprint needs {} of the plugin {package}, which tenant {tenant} does not have: upload it \
+                     with `cfy plugins upload`, or use --skip-plugins-validation",
                     version.unwrap_or("any version")
                 );
                 return Err(Error::new(ErrorCode::PluginNotFound, message));
@@ -185,7 +185,8 @@ impl DeploymentFactory {
         };
         service.check_secret_inputs(&self.plan, &info).await?;
         let declared = json!({
-            "labels": section(&planned.plan.labels), "display_name": section(&planned.plan.deployment_settings)["display_name"],
+            "labels": section(&planned.plan.labels),
+            "display_name": section(&planned.plan.deployment_settings)["display_name"],
         });
         let declared = evaluate_at_creation(service, reader, &info, declared).await?;
         let labels = requested_labels.with_declared(&declared["labels"])?;

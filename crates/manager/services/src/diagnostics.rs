@@ -12,8 +12,13 @@ pub(crate) fn diagnostics_json(diagnostics: &[Diagnostic], resolver: &dyn Resolv
     diagnostics.sort_by_key(|diagnostic| (&diagnostic.file, diagnostic.line, diagnostic.column));
     let to_json = |diagnostic: &&Diagnostic| {
         json!({
-            "message": diagnostic.message, "suggestion": diagnostic.suggestion, "path": diagnostic.path, "file": diagnostic.file,
-            "line": diagnostic.line, "column": diagnostic.column, "source": source_excerpt(diagnostic, resolver),
+            "message": diagnostic.message,
+            "suggestion": diagnostic.suggestion,
+            "path": diagnostic.path,
+            "file": diagnostic.file,
+            "line": diagnostic.line,
+            "column": diagnostic.column,
+            "source": source_excerpt(diagnostic, resolver),
         })
     };
     diagnostics.iter().map(to_json).collect()
@@ -54,7 +59,8 @@ mod tests {
     fn diagnostic_includes_surrounding_lines() {
         let dir = tempfile::tempdir().unwrap();
         let text = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\n\
-                    node_templates:\n  a: {type: cloudify.nodes.Rooot}\n  b: {type: cloudify.nodes.Root, propertys: {}}\n";
+                    node_templates:\n  a: {type: cloudify.nodes.Rooot}\n  \
+                    b: {type: cloudify.nodes.Root, propertys: {}}\n";
         std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
         let resolver = DirectoryResolver::new(dir.path());
         let diagnostics = parse("blueprint.yaml", &resolver).unwrap_err().0;

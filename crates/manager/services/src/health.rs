@@ -1,4 +1,5 @@
-//! Derives the health of deployments from their instances, checks and executions (docs/applications/console.md#deployment-health).
+//! Derives the health of deployments from their instances, checks and executions
+//! (docs/applications/console.md#deployment-health).
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 

@@ -82,7 +82,8 @@ impl Labels {
         self
     }
 
-    /// Returns the labels to store when these replace `stored`. Labels that remain keep their creation time and creator.
+    /// Returns the labels to store when these replace `stored`. Labels that remain keep their creation time and
+    /// creator.
     pub(crate) fn replace_stored(&self, mut stored: Vec<Label>, creator: &str) -> Vec<Label> {
         stored.retain(|existing| existing.key == CONSUMER_KEY || self.0.iter().any(|label| is_same(label, existing)));
         let added = self.clone().without(&stored).created_by(creator);
@@ -101,7 +102,8 @@ impl Labels {
         if key.starts_with(RESERVED_PREFIX) && !ALLOWED_RESERVED_KEYS.contains(&key.as_str()) && key != COMPONENT_LABEL
         {
             return Err(Error::bad_request(format!(
-                "the label key {key} is reserved for internal use: the allowed keys that begin with {RESERVED_PREFIX} are {}",
+                "the label key {key} is reserved for internal use: the allowed keys that begin with {RESERVED_PREFIX} \
+                 are {}",
                 ALLOWED_RESERVED_KEYS.join(", ")
             )));
         }

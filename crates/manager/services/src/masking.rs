@@ -1,4 +1,5 @@
-//! Masks the secrets in the runtime properties that responses contain (docs/applications/secrets.md#secrets-in-runtime-properties).
+//! Masks the secrets in the runtime properties that responses contain
+//! (docs/applications/secrets.md#secrets-in-runtime-properties).
 
 use std::collections::HashMap;
 

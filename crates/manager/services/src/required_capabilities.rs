@@ -24,7 +24,8 @@ impl Session {
         }
         let Some(parent) = parents.first() else {
             return Err(Error::bad_request(format!(
-                "the blueprint needs the capability {first} of an environment: name a parent deployment with the label `{PARENT_KEY}`"
+                "the blueprint needs the capability {first} of an environment: name a parent deployment with the label \
+                 `{PARENT_KEY}`"
             )));
         };
         let is_missing = |path: &&&Value| !parents.iter().any(|parent| may_provide(&parent.capabilities, path));

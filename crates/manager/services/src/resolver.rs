@@ -274,7 +274,8 @@ mod tests {
             ),
             (
                 "blueprints/ours/soil/parts.yaml",
-                "node_templates:\n  bed:\n    type: cloudify.nodes.Root\n    interfaces: {cloudify.interfaces.lifecycle: {create: dig.sh}}",
+                "node_templates:\n  bed:\n    type: cloudify.nodes.Root\n    \
+                 interfaces: {cloudify.interfaces.lifecycle: {create: dig.sh}}",
             ),
             ("blueprints/ours/soil/beds/dig.sh", "#!/bin/sh"),
             ("blueprints/ours/other/secret.yaml", "node_templates: {}"),
@@ -342,7 +343,8 @@ mod tests {
         let resolver = ManagerResolver::new(dir.path(), tree, Vec::new(), "ours").with_plugins(vec![plugin.into()]);
         let import = |version: &str| {
             let main = format!(
-                "{HEAD}, 'plugin:tools?version={version}']\nnode_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{x: {{y: tool.run}}}}}}}}"
+                "{HEAD}, 'plugin:tools?version={version}']\n\
+                 node_templates: {{a: {{type: cloudify.nodes.Root, interfaces: {{x: {{y: tool.run}}}}}}}}"
             );
             std::fs::write(dir.path().join("blueprint.yaml"), main).unwrap();
             parse("blueprint.yaml", &resolver).map(|plan| plan.to_json())

@@ -425,7 +425,10 @@ mod tests {
 
     #[test]
     fn invalid_rules_are_rejected() {
-        let rule = |key: &str, operator: &str, kind: &str, values: Value| json!({"filter_rules": [{"key": key, "values": values, "operator": operator, "type": kind}]});
+        let rule = |key: &str, operator: &str, kind: &str, values: Value| {
+            let entry = json!({"key": key, "values": values, "operator": operator, "type": kind});
+            json!({"filter_rules": [entry]})
+        };
         for (body, expected) in [
             (rule("value", "contains", "attribute", json!(["x"])), "key must be"),
             (rule("key", "like", "attribute", json!(["x"])), "operator must be"),

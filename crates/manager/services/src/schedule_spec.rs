@@ -153,8 +153,13 @@ mod tests {
     #[test]
     fn update_keeps_omitted_fields() {
         let request = json!({
-            "workflow_id": "heal", "since": "2026-01-01T09:00:00", "recurrence": "1 day", "weekdays": [" mo"], "count": "5",
-            "execution_arguments": {"dry_run": true}, "until": null,
+            "workflow_id": "heal",
+            "since": "2026-01-01T09:00:00",
+            "recurrence": "1 day",
+            "weekdays": [" mo"],
+            "count": "5",
+            "execution_arguments": {"dry_run": true},
+            "until": null,
         });
         let spec = new_schedule_spec(body(request), now()).unwrap();
         assert_eq!(spec.next.unwrap().to_string(), "2026-01-05T09:00:00Z");
@@ -184,8 +189,13 @@ mod tests {
     fn default_schedules_use_blueprint_field_names() {
         let settings = |workflow: &str| {
             json!({"default_schedules": {"nightly": {
-                "workflow": workflow, "since": "+1 day", "recurrence": "1 d", "default_enabled": false, "stop_after_fail": true,
-                "workflow_parameters": {"a": 1}, "execution_arguments": {"force": true},
+                "workflow": workflow,
+                "since": "+1 day",
+                "recurrence": "1 d",
+                "default_enabled": false,
+                "stop_after_fail": true,
+                "workflow_parameters": {"a": 1},
+                "execution_arguments": {"force": true},
             }}})
         };
         let schedules = parse_default_schedules(&settings("heal"), &json!({"heal": {}}), now()).unwrap();

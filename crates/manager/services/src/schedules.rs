@@ -69,8 +69,8 @@ impl Session {
         self.modifiable(&of.deployment_id).await
     }
 
-    /// Checks that the caller may make this change. A schedule runs with its creator's permissions, so users who may have
-    /// fewer can only disable it.
+    /// Checks that the caller may make this change. A schedule runs with its creator's permissions, so users who may
+    /// have fewer can only disable it.
     fn check_editor(&self, stored: &StoredSchedule, new: &ScheduleSpec) -> Result<()> {
         let only_disables = !new.enabled
             && *new

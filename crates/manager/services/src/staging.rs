@@ -80,7 +80,11 @@ impl StagedFiles {
         let expected = Expected::Version(self.version);
         let previous = self.previous.into_iter().map(|tree| (tree, expected)).collect();
         if let Err(error) = files.restore_trees(previous).await {
-            tracing::warn!(trees = ?self.trees.map(|(tree, _)| tree), %error, "failed to remove the files of a rejected upload");
+            tracing::warn!(
+                trees = ?self.trees.map(|(tree, _)| tree),
+                %error,
+                "failed to remove the files of a rejected upload"
+            );
         }
     }
 }

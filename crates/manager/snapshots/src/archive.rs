@@ -59,7 +59,8 @@ impl Metadata {
             .map_err(|error| invalid(format!("the snapshot is damaged: its {METADATA_FILE}: {error}")))?;
         match value["conclave_snapshot"].as_u64() {
             Some(version) if version > u64::from(FORMAT_VERSION) => Err(invalid(format!(
-                "Cannot restore a newer manager's snapshot on this manager: it has format {version}, and this manager reads {FORMAT_VERSION}"
+                "Cannot restore a newer manager's snapshot on this manager: it has format {version}, and this manager \
+                 reads {FORMAT_VERSION}"
             ))),
             Some(_) => {
                 let metadata: Self = serde_json::from_value(value)

@@ -61,7 +61,12 @@ impl Inner {
             "workflow_started",
             format!("Starting '{}' workflow execution", job.task.workflow()),
         );
-        tracing::info!(execution = %job.execution, snapshot = job.snapshot, workflow = job.task.workflow(), "snapshot execution started");
+        tracing::info!(
+            execution = %job.execution,
+            snapshot = job.snapshot,
+            workflow = job.task.workflow(),
+            "snapshot execution started"
+        );
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
         let mut attempts = 0;
         let outcome = loop {
@@ -114,7 +119,13 @@ impl Inner {
         }
         events.push(self.event(job, kind, format!("'{workflow}' workflow execution {how}")));
         let error = outcome.err().map(|error| error.to_string());
-        tracing::info!(execution = %job.execution, snapshot = job.snapshot, workflow, how, "snapshot execution finished");
+        tracing::info!(
+            execution = %job.execution,
+            snapshot = job.snapshot,
+            workflow,
+            how,
+            "snapshot execution finished"
+        );
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         loop {
             let ended = self.store.snapshot_job_end(job, status, error.as_deref(), &events);

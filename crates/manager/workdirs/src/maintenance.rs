@@ -102,7 +102,12 @@ impl Workdirs {
             if let Err(error) = result {
                 is_complete = false;
                 let (tenant, deployment) = (name.tenant(), name.id());
-                tracing::warn!(tenant, deployment, %error, "failed to adopt or remove a working directory; retrying later");
+                tracing::warn!(
+                    tenant,
+                    deployment,
+                    %error,
+                    "failed to adopt or remove a working directory; retrying later"
+                );
             }
         }
         // The copy of a global blueprint is stored under the tenant that uses it, so only the ID is compared.

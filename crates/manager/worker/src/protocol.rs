@@ -187,7 +187,10 @@ mod tests {
     fn message_format_stays_compatible_with_running_workers() {
         assert_stable::<OpenRequest>(&[r#"{"Attach":"t"}"#, r#"{"Release":"t"}"#, r#""List""#]);
         assert_stable::<FromWorker>(&[
-            r#"{"Lines":[[{"id":"00000000-0000-0000-0000-000000000001","level":"info","text":"a","at":"2026-01-01T00:00:00Z"}],1]}"#,
+            concat!(
+                r#"{"Lines":[[{"id":"00000000-0000-0000-0000-000000000001","#,
+                r#""level":"info","text":"a","at":"2026-01-01T00:00:00Z"}],1]}"#,
+            ),
             r#"{"Request":[7,{"Service":{"resource":["a.sh","Script"]}}]}"#,
             r#"{"Request":[8,{"Service":{"update":["a_1",2,{"b":1}]}}]}"#,
             r#"{"Finished":{"Succeeded":null}}"#,

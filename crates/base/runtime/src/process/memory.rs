@@ -11,12 +11,14 @@ static MEMORY: LazyLock<u64> = LazyLock::new(|| {
     limit.map_or(physical, |limit| limit.min(physical))
 });
 
-/// Returns the size of the machine's memory in bytes, or the limit of this process's container or unit if that is lower.
+/// Returns the size of the machine's memory in bytes, or the limit of this process's container or unit if that is
+/// lower.
 pub fn machine_memory() -> u64 {
     *MEMORY
 }
 
-/// Returns the lowest limit of the groups that contain a process. `own_groups` is the content of its `/proc/PID/cgroup`.
+/// Returns the lowest limit of the groups that contain a process. `own_groups` is the content of its
+/// `/proc/PID/cgroup`.
 fn cgroup_limit(mount_point: &Path, own_groups: &str) -> Option<u64> {
     let limit_of_line = |line: &str| {
         let (controllers, own) = line.split_once(':')?.1.split_once(":/")?;

@@ -63,7 +63,10 @@ pub struct Process {
 
 /// A process did not exit after `SIGKILL`.
 #[derive(Debug, thiserror::Error)]
-#[error("process {pid} was killed but has not exited after {} s: it may be blocked on disk I/O", KILL_TIMEOUT.as_secs())]
+#[error(
+    "process {pid} was killed but has not exited after {} s: it may be blocked on disk I/O",
+    KILL_TIMEOUT.as_secs()
+)]
 pub struct KillTimeoutError {
     pub pid: i32,
 }
@@ -85,8 +88,8 @@ pub fn set_inherited_fds_cloexec() {
     close_fds::set_fds_cloexec(3, &[]);
 }
 
-/// Sets the umask that the manager's files rely on. Tenants' accounts must be able to read some of them, and the private
-/// ones get explicit permissions. Call it at startup.
+/// Sets the umask that the manager's files rely on. Tenants' accounts must be able to read some of them, and the
+/// private ones get explicit permissions. Call it at startup.
 pub fn set_standard_umask() {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
 }
@@ -258,7 +261,13 @@ impl Process {
             return Ok(());
         }
         let seconds = grace.as_secs_f32();
-        tracing::warn!(pid = self.pid, name = self.name(), %signal, seconds, "a process did not exit in time; killing it");
+        tracing::warn!(
+            pid = self.pid,
+            name = self.name(),
+            %signal,
+            seconds,
+            "a process did not exit in time; killing it"
+        );
         self.kill().await
     }
 

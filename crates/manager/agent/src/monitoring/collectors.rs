@@ -99,8 +99,8 @@ fn cpu(stat: &str) -> Vec<Reading> {
 }
 
 fn memory(info: &str) -> Vec<Reading> {
-    const REPORTED_FIELDS: &str = "MemTotal MemFree MemAvailable Buffers Cached Active Dirty Inactive Shmem SwapTotal SwapFree SwapCached \
-        VmallocTotal VmallocUsed VmallocChunk Committed_AS";
+    const REPORTED_FIELDS: &str = "MemTotal MemFree MemAvailable Buffers Cached Active Dirty Inactive Shmem \
+        SwapTotal SwapFree SwapCached VmallocTotal VmallocUsed VmallocChunk Committed_AS";
     let lines = info
         .lines()
         .filter_map(|line| line.split_once(':'))
@@ -139,8 +139,8 @@ fn network(table: &str) -> Vec<Reading> {
 }
 
 fn disk_usage(table: &str, config: &Value) -> Result<Vec<Reading>> {
-    const COLUMNS: &str = "reads reads_merged reads_byte reads_milliseconds writes writes_merged writes_byte writes_milliseconds \
-        io_in_progress io_milliseconds io_milliseconds_weighted";
+    const COLUMNS: &str = "reads reads_merged reads_byte reads_milliseconds writes writes_merged \
+        writes_byte writes_milliseconds io_in_progress io_milliseconds io_milliseconds_weighted";
     const DISKS: &str = "md[0-9]+$|sd[a-z]+[0-9]*$|x?vd[a-z]+[0-9]*$|dm-[0-9]+$|nvme[0-9]+n[0-9]+$";
     let devices = super::processes::pattern(&format!("^(?:{})", config["devices"].as_str().unwrap_or(DISKS)))?;
     let mut readings = Vec::new();

@@ -74,7 +74,8 @@ impl World {
         }
     }
 
-    /// Nothing can stop the processes of a node whose worker hangs while its manager is lost, so the model excludes that.
+    /// Nothing can stop the processes of a node whose worker hangs while its manager is lost, so the model excludes
+    /// that.
     fn watch_worker(&mut self, index: usize) {
         let has_manager = self.has_live_manager(index);
         let node = &mut self.nodes[index];

@@ -65,7 +65,8 @@ impl LdapSettings {
         let requirements = [
             (
                 (1..=MAX_SERVERS).contains(&servers.len()) && servers.iter().all(is_address),
-                "ldap_server: one to four URLs such as ldaps://HOST[:PORT], ldap+tls://HOST or ldap://HOST are expected",
+                "ldap_server: one to four URLs such as ldaps://HOST[:PORT], ldap+tls://HOST or ldap://HOST are \
+                 expected",
             ),
             (
                 self.username.is_some() == self.password.is_some(),

@@ -202,8 +202,8 @@ impl Oidc {
         audit.identifier.id = Some(person.subject.clone());
         if person.claims.is_omitted(&settings.groups_claim) {
             return Err(OidcError::Refused(
-                "the provider has left out the groups, because the user has too many. An administrator must send only the \
-                 groups that are assigned to this application, or use application roles"
+                "the provider has left out the groups, because the user has too many. An administrator must send only \
+                 the groups that are assigned to this application, or use application roles"
                     .into(),
             ));
         }
@@ -307,7 +307,8 @@ fn explain(refusal: &LoginRefusal, login: &ExternalLogin, settings: &OidcSetting
         LoginRefusal::NameTaken {
             is_first_administrator: true,
         } => format!(
-            "`{username}` is the first administrator, who always logs in with a password. Use another name at the provider"
+            "`{username}` is the first administrator, who always logs in with a password. Use another name at the \
+             provider"
         ),
         LoginRefusal::NameTaken { .. } => format!(
             "another account is named `{username}`. If it is yours, an administrator can link it to the subject `{}`",

@@ -48,9 +48,13 @@ impl Transport for Fake {
             }
             "/userinfo" => self.user_info.lock().clone(),
             _ => json!({
-                "issuer": ISSUER, "authorization_endpoint": format!("{ISSUER}/login"), "jwks_uri": format!("{ISSUER}/keys"),
-                "token_endpoint": format!("{ISSUER}/token"), "userinfo_endpoint": format!("{ISSUER}/userinfo"),
-                "response_types_supported": ["code"], "subject_types_supported": ["public"],
+                "issuer": ISSUER,
+                "authorization_endpoint": format!("{ISSUER}/login"),
+                "jwks_uri": format!("{ISSUER}/keys"),
+                "token_endpoint": format!("{ISSUER}/token"),
+                "userinfo_endpoint": format!("{ISSUER}/userinfo"),
+                "response_types_supported": ["code"],
+                "subject_types_supported": ["public"],
                 "id_token_signing_alg_values_supported": ["ES256", "HS256", "none"],
             }),
         };
@@ -63,7 +67,10 @@ impl Transport for Fake {
 
 fn valid_settings() -> Value {
     json!({
-        "issuer": ISSUER, "client_id": "conclave", "client_secret": "secret", "public_url": "https://Console.example:443/",
+        "issuer": ISSUER,
+        "client_id": "conclave",
+        "client_secret": "secret",
+        "public_url": "https://Console.example:443/",
         "trusted_audiences": ["friend"],
     })
 }

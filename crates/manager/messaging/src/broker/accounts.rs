@@ -61,7 +61,8 @@ impl Broker {
             [begin
                 rabbit_exchange:delete(rabbit_misc:r(<<\"/\">>, exchange, Name), false, <<\"conclave\">>),
                 rabbit_auth_backend_internal:delete_user(Name, <<\"conclave\">>)
-            end || User <- rabbit_auth_backend_internal:list_users(), {{user, <<\"{AGENT_PREFIX}\", _/binary>> = Name}} <- User,
+            end || User <- rabbit_auth_backend_internal:list_users(), \
+                {{user, <<\"{AGENT_PREFIX}\", _/binary>> = Name}} <- User,
                 not sets:is_element(Name, Kept)], ok."
         );
         self.options.evaluate(&code, &queues.join(" ")).await
@@ -150,7 +151,12 @@ fn definitions(accounts: &[&AgentAccount]) -> Value {
             "write": format!("^{}$", escape_regex(&account.deployment)),
         })),
         "exchanges": each(&|account| json!({
-            "name": account.queue, "vhost": "/", "type": "direct", "durable": true, "auto_delete": false, "internal": false,
+            "name": account.queue,
+            "vhost": "/",
+            "type": "direct",
+            "durable": true,
+            "auto_delete": false,
+            "internal": false,
             "arguments": {},
         })),
         "bindings": each(&|account| json!({

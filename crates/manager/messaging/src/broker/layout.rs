@@ -50,7 +50,10 @@ impl Layout {
             return Ok(());
         }
         if previous.is_some() && self.data_dir().exists() {
-            tracing::warn!(programs = %home.display(), "the RabbitMQ version has changed; starting the broker with empty queues");
+            tracing::warn!(
+                programs = %home.display(),
+                "the RabbitMQ version has changed; starting the broker with empty queues"
+            );
             std::fs::remove_dir_all(self.data_dir()).map_err(MessagingError::file("remove", self.data_dir()))?;
         }
         let file = self.written_by_file();

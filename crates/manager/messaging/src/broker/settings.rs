@@ -100,7 +100,8 @@ fn arguments(layout: &Layout, endpoints: Endpoints) -> Vec<String> {
         supervisor:delete_child(rabbit_sup, rabbit_epmd_monitor_sup)";
     // The plugin takes half as much CPU time to start as the broker, so it waits until the node is serving. The broker
     // survives its failure, for example if the port is in use.
-    const MANAGEMENT: &str = ", timer:sleep(20000), catch rabbit:start_apps([rabbitmq_web_dispatch, rabbitmq_management_agent, rabbitmq_management])";
+    const MANAGEMENT: &str = ", timer:sleep(20000), \
+        catch rabbit:start_apps([rabbitmq_web_dispatch, rabbitmq_management_agent, rabbitmq_management])";
     let boot = format!("{BOOT}{}.", endpoints.management.map_or("", |_| MANAGEMENT));
     let distribution = endpoints.distribution.port().to_string();
     let interface = erlang_address(endpoints.distribution.ip());
@@ -160,7 +161,8 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
          {{vm_memory_high_watermark, {{absolute, {MAX_MEMORY_BYTES}}}}},\n\
          {{disk_free_limit, {MIN_FREE_DISK_BYTES}}},\n\
          {{log, [{{console, [{{enabled, false}}]}},\n\
-         \x20 {{file, [{{file, \"rabbitmq.log\"}}, {{level, info}}, {{size, {MAX_LOG_BYTES}}}, {{count, {LOG_FILES}}}]}}]}}\n\
+         \x20 {{file, [{{file, \"rabbitmq.log\"}}, {{level, info}}, {{size, {MAX_LOG_BYTES}}}, \
+         {{count, {LOG_FILES}}}]}}]}}\n\
          ]}}{management}].\n",
         management = endpoints
             .management
@@ -178,7 +180,8 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
 fn management_config(layout: &Layout, address: SocketAddr) -> String {
     format!(
         ",\n{{rabbitmq_management, [{{disable_management_stats, true}}, {{enable_queue_totals, true}},\n\
-         \x20 {{listener, [{{ssl, true}}, {{ip, {ip}}}, {{port, {port}}}, {{ssl_opts, [{{certfile, {certificate}}}, {{keyfile, {certificate}}}]}}]}}]}},\n\
+         \x20 {{listener, [{{ssl, true}}, {{ip, {ip}}}, {{port, {port}}}, \
+         {{ssl_opts, [{{certfile, {certificate}}}, {{keyfile, {certificate}}}]}}]}}]}},\n\
          {{rabbitmq_management_agent, [{{disable_metrics_collector, true}}]}}",
         ip = erlang_string(&address.ip().to_string()),
         port = address.port(),
@@ -201,7 +204,9 @@ pub(super) fn definitions(user: &str, password: &str, salt: [u8; 4]) -> Value {
             "apply-to": "queues", "priority": 0,
             "definition": {"max-length-bytes": MAX_QUEUE_BYTES, "overflow": "drop-head"},
         }, {
-            "vhost": "/", "name": "bounded queues of agents and of metrics", "pattern": format!("^({AGENT_PREFIX}|{METRICS_PREFIX})"),
+            "vhost": "/",
+            "name": "bounded queues of agents and of metrics",
+            "pattern": format!("^({AGENT_PREFIX}|{METRICS_PREFIX})"),
             "apply-to": "queues", "priority": 0,
             "definition": {"max-length-bytes": 64 << 20, "overflow": "drop-head", "expires": 3_600_000},
         }],

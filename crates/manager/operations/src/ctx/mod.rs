@@ -1,4 +1,5 @@
-//! The `ctx` object of a running operation, which scripts read, modify and call (docs/applications/scripts.md#the-ctx-command).
+//! The `ctx` object of a running operation, which scripts read, modify and call
+//! (docs/applications/scripts.md#the-ctx-command).
 //!
 //! This module does no I/O. A request is either served from memory or turned into an [`Effect`] that the session
 //! executes. The arguments of a request form an attribute path through the object. Templates access the same object.

@@ -134,8 +134,13 @@ mod tests {
 
     fn raised(known: &str, arguments: Value, causes: Value) -> OperationError {
         let output = json!({"type": "error", "payload": {
-            "exception_type": "Mine", "message": "no", "known_exception_type": known, "known_exception_type_args": arguments,
-            "known_exception_type_kwargs": {"causes": causes}, "append_message": false, "traceback": "line 1",
+            "exception_type": "Mine",
+            "message": "no",
+            "known_exception_type": known,
+            "known_exception_type_args": arguments,
+            "known_exception_type_kwargs": {"causes": causes},
+            "append_message": false,
+            "traceback": "line 1",
         }});
         parse_result(0, output.to_string().as_bytes()).unwrap_err()
     }

@@ -85,7 +85,9 @@ impl From<OperationError> for Stopped {
 }
 
 macro_rules! sources {
-    ($($path:literal)*) => { &[$((concat!("cloudify_types/", $path), include_str!(concat!("cloudify_types/", $path)))),*] };
+    ($($path:literal)*) => {
+        &[$((concat!("cloudify_types/", $path), include_str!(concat!("cloudify_types/", $path)))),*]
+    };
 }
 
 /// The modules that operations can import besides [`CLOUDIFY_TYPES`], by file.
@@ -101,7 +103,8 @@ const MODULES: &[(&str, &str)] = &[
 const CLOUDIFY_TYPES: &[(&str, &str)] = sources! {
     "__init__.py" "_blueprints.py" "_executions.py" "_lifecycle.py" "_manager.py" "_plugins.py" "_secrets.py"
     "blueprint.py" "password_secret.py" "component/__init__.py" "component/_child.py" "component/polling.py"
-    "shared_resource/__init__.py" "shared_resource/constants.py" "shared_resource/execute_shared_resource_workflow.py" "shared_resource/operations.py"
+    "shared_resource/__init__.py" "shared_resource/constants.py" "shared_resource/execute_shared_resource_workflow.py"
+    "shared_resource/operations.py"
 };
 
 impl PythonRunner {

@@ -258,7 +258,10 @@ impl ServerTask {
                 line = responses.next() => match line {
                     Some(Ok(line)) if self.handle_response(&line) => {}
                     _ => {
-                        tracing::warn!(operations = self.pending.len(), "a fork server exited or sent an invalid response");
+                        tracing::warn!(
+                            operations = self.pending.len(),
+                            "a fork server exited or sent an invalid response"
+                        );
                         break;
                     }
                 },

@@ -1,8 +1,8 @@
 //! The private mount namespace of a sandbox.
 //!
-//! It shows the directories of operations at Cloudify's paths, which are the same on every node. Plugins have these paths
-//! built in, and tools such as virtualenv store absolute paths in the files that they create. It also has a `/proc` that
-//! shows only the account's own processes.
+//! It shows the directories of operations at Cloudify's paths, which are the same on every node. Plugins have these
+//! paths built in, and tools such as virtualenv store absolute paths in the files that they create. It also has a
+//! `/proc` that shows only the account's own processes.
 
 use std::io;
 use std::path::{Path, PathBuf};

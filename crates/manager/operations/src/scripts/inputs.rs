@@ -188,7 +188,8 @@ fn environment(
         }
         if name.len() + value.len() + 2 > VARIABLE_BYTES_MAX {
             return Err(invalid_input(&format!(
-                "the input {name:?} has {} bytes, and an environment variable can have 128 KiB: pass it as a file or a property instead",
+                "the input {name:?} has {} bytes, and an environment variable can have 128 KiB: pass it as a file or a \
+                 property instead",
                 value.len()
             )));
         }

@@ -438,8 +438,8 @@ async fn combine_with_write_result(
     Err(OperationError::recoverable(message))
 }
 
-/// Converts the line endings of a script that was saved on Windows. The kernel and shells would treat the carriage returns
-/// as part of each line. A script with binary content, such as an appended archive, is left alone.
+/// Converts the line endings of a script that was saved on Windows. The kernel and shells would treat the carriage
+/// returns as part of each line. A script with binary content, such as an appended archive, is left alone.
 fn with_unix_line_endings(content: Vec<u8>) -> Vec<u8> {
     if content.contains(&0) {
         return content;

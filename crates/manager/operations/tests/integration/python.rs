@@ -409,7 +409,8 @@ async fn timeout_and_cancel_kill_child_processes() {
         .run_with("plugin.waits", limited("a"), extra_context, Shutdown::never())
         .await;
     assert!(
-        matches!(&timed_out, Outcome::Failed(error) if error.kind == ErrorKind::Recoverable && error.message.contains("timeout of 3")),
+        matches!(&timed_out, Outcome::Failed(error)
+            if error.kind == ErrorKind::Recoverable && error.message.contains("timeout of 3")),
         "{timed_out:?}"
     );
     let child = |name: &str| -> i32 {

@@ -666,7 +666,13 @@ async fn process_options_are_applied() {
     let fixture = Fixture::new(Recorder::default());
     let inputs = json!({
         "script_source": "pwd; echo \"$1-$2\" >&2; echo [$CTX_SOCKET_URL]",
-        "process": {"cwd": "/", "args": ["a", "'b c'"], "command_prefix": "bash", "stderr_to_stdout": true, "ctx_proxy_type": "none"},
+        "process": {
+            "cwd": "/",
+            "args": ["a", "'b c'"],
+            "command_prefix": "bash",
+            "stderr_to_stdout": true,
+            "ctx_proxy_type": "none",
+        },
     });
     assert_eq!(
         fixture.run_call(call(inputs), Shutdown::never()).await,

@@ -79,7 +79,8 @@ async fn disk_limit_stops_only_the_offending_tenant() {
 
 #[tokio::test]
 async fn template_stack_overflow_fails_only_that_operation() {
-    let nested = "{% set ns = namespace(list=[]) %}{% for i in range(100000) %}{% set ns.list = [ns.list] %}{% endfor %}{{ ns.list }}";
+    let nested = "{% set ns = namespace(list=[]) %}\
+        {% for i in range(100000) %}{% set ns.list = [ns.list] %}{% endfor %}{{ ns.list }}";
     let files = [("nested", nested), ("plain", "{{ ctx.node.id }}")];
     let recorder = Recorder {
         files: files.map(|(name, text)| (name.to_owned(), text.to_owned())).into(),

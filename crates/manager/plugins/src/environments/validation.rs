@@ -1,7 +1,7 @@
 //! Validates an environment before it is used, so that a damaged one is built again.
 //!
-//! The first use after a start compares the contents of all files, and runs the interpreter. Later uses repeat that if the
-//! interpreter has changed, and otherwise compare only the sizes, at most once in [`RECHECK_INTERVAL`].
+//! The first use after a start compares the contents of all files, and runs the interpreter. Later uses repeat that if
+//! the interpreter has changed, and otherwise compare only the sizes, at most once in [`RECHECK_INTERVAL`].
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -118,13 +118,19 @@ fn long_ranges_are_downsampled_as_each_function_allows() {
 }
 
 fn expressions() -> impl Strategy<Value = String> {
-    let leaves = r#"a|a\{b=~"[0-9.*(]{0,3}"\}|-?[0-9]{1,20}|NaN|-?Inf|time\(\)|'b'|a offset -?[0-9]{1,19}[smy]|a\[[0-9]{1,19}[smy]\]"#;
+    let leaves = concat!(
+        r#"a|a\{b=~"[0-9.*(]{0,3}"\}|-?[0-9]{1,20}|NaN|-?Inf|time\(\)|'b'|"#,
+        r#"a offset -?[0-9]{1,19}[smy]|a\[[0-9]{1,19}[smy]\]"#,
+    );
     leaves.prop_recursive(4, 16, 3, |inner| {
-        let calls = "(rate|deriv|sum|topk|quantile|quantile_over_time|clamp|round|scalar|vector|absent|sort|histogram_quantile)";
+        let calls = "(rate|deriv|sum|topk|quantile|quantile_over_time|\
+            clamp|round|scalar|vector|absent|sort|histogram_quantile)";
         let operators = r"(\+|/|\^|> bool|==|or|unless|\* on \(\) group_left \(b\)|- ignoring \(b\))";
         prop_oneof![
-            (calls, prop::collection::vec(inner.clone(), 1..3)).prop_map(|(name, arguments)| format!("{name}({})", arguments.join(","))),
-            (inner.clone(), operators, inner).prop_map(|(left, operator, right)| format!("({left}) {operator} ({right})")),
+            (calls, prop::collection::vec(inner.clone(), 1..3))
+                .prop_map(|(name, arguments)| format!("{name}({})", arguments.join(","))),
+            (inner.clone(), operators, inner)
+                .prop_map(|(left, operator, right)| format!("({left}) {operator} ({right})")),
         ]
     })
 }
@@ -133,7 +139,9 @@ proptest! {
     #[test]
     fn arbitrary_expression_returns_result_or_error(text in expressions()) {
         let steps = Steps::between(1000 * HOUR, 1000 * HOUR + 90_000, 9000).unwrap();
-        match Query::parse(&text, steps).and_then(|query| query.evaluate(&vec![series(3, 9); query.selections().len()])) {
+        let evaluated = Query::parse(&text, steps)
+            .and_then(|query| query.evaluate(&vec![series(3, 9); query.selections().len()]));
+        match evaluated {
             Ok(result) => assert_eq!(serde_json::to_value(result).unwrap()["resultType"], "matrix"),
             Err(error) => assert!(!error.to_string().is_empty()),
         }

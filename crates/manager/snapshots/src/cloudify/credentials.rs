@@ -43,7 +43,8 @@ impl Keys {
     /// matches.
     pub(super) fn password_hash(&self, user: &Value) -> String {
         let Some(hash) = user["password"].as_str().or(user["password_hash"].as_str()) else {
-            // Cloudify stores no password for a user who has logged in through LDAP or Okta. An administrator links the latter.
+            // Cloudify stores no password for a user who has logged in through LDAP or Okta. An administrator links the
+            // latter.
             return conclave_store::AccountSource::Ldap.name().into();
         };
         self.salt

@@ -94,7 +94,12 @@ impl DerivedDependencies {
                              creator,
                              target,
                          }| {
-            json!({"tenant_name": tenant, "source_deployment_id": source, "dependency_creator": creator, "target_deployment_id": target})
+            json!({
+                "tenant_name": tenant,
+                "source_deployment_id": source,
+                "dependency_creator": creator,
+                "target_deployment_id": target,
+            })
         };
         self.from_functions.into_iter().chain(composed).map(to_object).collect()
     }
@@ -122,7 +127,12 @@ mod tests {
     fn functions_and_components_become_dependencies_unless_the_snapshot_has_its_own() {
         let derive = |more: &str| {
             let mut derived = DerivedDependencies::default();
-            let instance = json!({"id": "db_1", "node_id": "db", "deployment_id": "shop", "runtime_properties": {"deployment": {"id": "pg"}}});
+            let instance = json!({
+                "id": "db_1",
+                "node_id": "db",
+                "deployment_id": "shop",
+                "runtime_properties": {"deployment": {"id": "pg"}},
+            });
             derived.observe("node_instances", &instance);
             let node = json!({
                 "id": "db", "deployment_id": "shop", "type_hierarchy": ["cloudify.nodes.Component"],

@@ -54,9 +54,10 @@ const FOREIGN_KEYS: [(&str, &str, &str); 25] = [
 /// Cloudify's roles, whose table is not in any dump. They are numbered in this order, starting at 1.
 const ROLES: [&str; 6] = ["sys_admin", "manager", "user", "operations", "viewer", "default"];
 /// The columns that hold a pickle or, in later versions, JSON.
-const STRUCTURED_COLUMNS: &str = "blueprint_labels capabilities default_inputs error_causes excluded_wheels execution_arguments external_source external_target \
-    groups inputs labels operations outputs parameters plan plugins plugins_to_install policy_triggers policy_types properties relationships \
-    resource_tags rule runtime_properties scaling_groups schema supported_platform supported_py_versions system_properties \
+const STRUCTURED_COLUMNS: &str = "blueprint_labels capabilities default_inputs error_causes excluded_wheels \
+    execution_arguments external_source external_target groups inputs labels operations outputs parameters plan \
+    plugins plugins_to_install policy_triggers policy_types properties relationships resource_tags rule \
+    runtime_properties scaling_groups schema supported_platform supported_py_versions system_properties \
     target_deployment_func type_hierarchy wheels workflows";
 /// The fields that a row inherits from the rows that it refers to, unless it has its own value.
 const INHERITED_FIELDS: [&str; 3] = ["tenant_name", "created_by", "deployment_id"];

@@ -103,10 +103,20 @@ pub(crate) fn arrange(unpacked: &Path, files: &Path) -> Result<HashMap<String, V
 fn plugin_metadata(plugin: &conclave_plugins::UploadedPlugin) -> Value {
     let package = &plugin.package;
     json!({
-        "package_name": package.name, "package_version": package.version, "archive_name": package.archive_name, "package_source": package.source,
-        "supported_platform": package.platform, "supported_py_versions": package.python_versions, "distribution": package.distribution,
-        "distribution_version": package.distribution_version, "distribution_release": package.distribution_release, "wheels": package.wheels,
-        "excluded_wheels": package.excluded_wheels, "yaml_files": plugin.yaml_files, "labels": plugin.labels,
-        "blueprint_labels": plugin.blueprint_labels, "resource_tags": plugin.resource_tags,
+        "package_name": package.name,
+        "package_version": package.version,
+        "archive_name": package.archive_name,
+        "package_source": package.source,
+        "supported_platform": package.platform,
+        "supported_py_versions": package.python_versions,
+        "distribution": package.distribution,
+        "distribution_version": package.distribution_version,
+        "distribution_release": package.distribution_release,
+        "wheels": package.wheels,
+        "excluded_wheels": package.excluded_wheels,
+        "yaml_files": plugin.yaml_files,
+        "labels": plugin.labels,
+        "blueprint_labels": plugin.blueprint_labels,
+        "resource_tags": plugin.resource_tags,
     })
 }

@@ -138,8 +138,8 @@ fn read_objects(
     Ok(repaired)
 }
 
-/// Writes the objects to the file `output` in the format that [`conclave_store::Store::database_import_cloudify`] reads. Returns
-/// notes for the user.
+/// Writes the objects to the file `output` in the format that [`conclave_store::Store::database_import_cloudify`]
+/// reads. Returns notes for the user.
 pub(crate) async fn convert(
     unpacked: &Path,
     plugins: &HashMap<String, Value>,

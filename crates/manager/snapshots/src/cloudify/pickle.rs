@@ -1,5 +1,5 @@
-//! Converts Python pickles of plain data, in protocols 2 to 5, to JSON (docs/decisions/0056-read-cloudifys-snapshots-with-a-custom-pickle-parser.md).
-//! This module does no I/O.
+//! Converts Python pickles of plain data, in protocols 2 to 5, to JSON
+//! (docs/decisions/0056-read-cloudifys-snapshots-with-a-custom-pickle-parser.md). This module does no I/O.
 
 use std::collections::HashMap;
 
@@ -236,7 +236,13 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
     #[test]
     fn reads_plain_data_and_rejects_code() {
         let shared = serde_json::json!([1.5, null, true, -7, 300, 1_u64 << 40, "ü"]);
-        let expected = serde_json::json!({"a": shared, "b": shared, "c": [1, 2], "d": {"80": [3]}, "e": {"$int": "-1180591620717411303424"}});
+        let expected = serde_json::json!({
+            "a": shared,
+            "b": shared,
+            "c": [1, 2],
+            "d": {"80": [3]},
+            "e": {"$int": "-1180591620717411303424"},
+        });
         assert_eq!(
             pickles().iter().map(|pickle| read(pickle).unwrap()).collect::<Vec<_>>(),
             vec![expected; 4]

@@ -51,8 +51,8 @@ struct PluginOutline {
     wheels: Option<Vec<String>>,
 }
 
-/// Reads a snapshot as an import does, in the empty directory `work_dir`. `check_python` explains why a plugin cannot be
-/// installed. This function blocks.
+/// Reads a snapshot as an import does, in the empty directory `work_dir`. `check_python` explains why a plugin cannot
+/// be installed. This function blocks.
 ///
 /// # Errors
 /// Fails if the import would reject the archive.

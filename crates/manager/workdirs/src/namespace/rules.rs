@@ -57,8 +57,8 @@ impl ResourceTree {
         Ok(self.locate(path).await?.is_none())
     }
 
-    /// Applies one deployment's quota to all files of a tenant for which [`Self::is_before_deployment`] holds. `new` has
-    /// the path and the size of each uploaded file below `target`.
+    /// Applies one deployment's quota to all files of a tenant for which [`Self::is_before_deployment`] holds. `new`
+    /// has the path and the size of each uploaded file below `target`.
     ///
     /// # Errors
     /// [`FileSyncError::Rejected`] if the quota would be exceeded.

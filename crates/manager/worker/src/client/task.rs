@@ -266,10 +266,15 @@ impl Session<'_> {
                 biased;
                 Some((number, result)) = responses.recv() => match result {
                     Ok(body) => (FromManager::Response(number, Ok(())), body),
-                    Err(error) => (FromManager::Response(number, Err((status(&error), error.to_string()))), Bytes::new()),
+                    Err(error) => {
+                        let failure = (status(&error), error.to_string());
+                        (FromManager::Response(number, Err(failure)), Bytes::new())
+                    }
                 },
                 // A workflow receives the reason for a cancellation before the cancellation itself.
-                Some(workflow_message) = workflow_messages.recv() => (FromManager::Word(workflow_message), Bytes::new()),
+                Some(workflow_message) = workflow_messages.recv() => {
+                    (FromManager::Word(workflow_message), Bytes::new())
+                }
                 () = cancel.requested(), if !is_cancelled => {
                     is_cancelled = true;
                     (FromManager::Cancel, Bytes::new())

@@ -154,7 +154,9 @@ pub async fn run<C: DeserializeOwned>(setup: impl FnOnce(C) -> Result<Setup, Str
         _ = terminate.recv() => tracing::info!("the management worker received SIGTERM; stopping its operations"),
         _ = hangup.recv() => tracing::info!("the management worker received SIGHUP; stopping its operations"),
         () = worker.finished(&mut reader) => {}
-        () = worker.renew_leases() => tracing::warn!("the management worker's directory was deleted; stopping its operations"),
+        () = worker.renew_leases() => {
+            tracing::warn!("the management worker's directory was deleted; stopping its operations");
+        }
     }
     // The manager starts another worker for new operations.
     drop(writer);

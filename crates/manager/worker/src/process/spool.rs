@@ -64,7 +64,11 @@ pub(super) fn take_over(data_dir: &Path, own: &WorkerDirectory) -> io::Result<In
                     inherited.results.push(result);
                 }
                 Err(error) => {
-                    tracing::warn!(path = %file.display(), %error, "failed to read a spooled result; its operation will run again");
+                    tracing::warn!(
+                        path = %file.display(),
+                        %error,
+                        "failed to read a spooled result; its operation will run again"
+                    );
                 }
             }
         }
