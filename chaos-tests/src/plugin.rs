@@ -49,7 +49,7 @@ pub fn pack_plugin(dir: &Path, version: &str) -> (PathBuf, PathBuf) {
 fn create_once(cache: &Path, dir: &Path, create: impl FnOnce()) {
     std::fs::create_dir_all(cache).expect("failed to create the cache of wagons");
     let lock = std::fs::File::open(cache).expect("failed to open the cache of wagons");
-    lock.lock();
+    lock.lock().expect("failed to lock the cache of wagons");
     if find_wagon(cache).is_some() {
         copy_wagon(cache, dir);
     } else {

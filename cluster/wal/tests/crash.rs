@@ -90,7 +90,7 @@ proptest! {
                     wal.append(1, &payload).unwrap();
                     expected.push((wal.segment(), payload));
                 }
-                Step::Write => wal.write(),
+                Step::Write => wal.write().unwrap(),
                 Step::Sync => {
                     wal.sync().unwrap();
                     acknowledged = expected.len();

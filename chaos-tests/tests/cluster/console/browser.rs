@@ -20,9 +20,7 @@ pub(crate) struct Browser(Mutex<Child>);
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        if let Ok(driver) = self.0.get_mut() {
-            driver.wait().unwrap();
-        }
+        self.0.get_mut().wait().unwrap();
     }
 }
 

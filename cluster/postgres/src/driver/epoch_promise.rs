@@ -226,13 +226,13 @@ mod tests {
     fn promise_round_trips_through_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = EpochPromiseFile(dir.path().join("pledge.json"));
-        assert_eq!(file.read(), EpochPromise::default());
+        assert_eq!(file.read().unwrap(), EpochPromise::default());
         let mut promise = EpochPromise::default();
         promise.accept(&DriverCommand::Follow {
             epoch: 9,
             upstream: NodeId(2),
         });
         file.write(&promise).unwrap();
-        assert_eq!(file.read(), promise);
+        assert_eq!(file.read().unwrap(), promise);
     }
 }

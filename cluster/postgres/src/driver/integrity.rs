@@ -113,7 +113,7 @@ impl Integrity {
     fn is_stored(&self) -> bool {
         self.stored
             .try_lock()
-            .is_ok_and(|stored| *stored == *self.record.borrow())
+            .is_some_and(|stored| *stored == *self.record.borrow())
     }
 
     fn store(&self) -> Result<(), DatabaseError> {
