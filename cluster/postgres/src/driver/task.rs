@@ -27,6 +27,10 @@ const IDLE_TICK: Duration = Duration::from_millis(250);
 const TICK: Duration = Duration::from_millis(100);
 /// Polling interval while a failover waits for this node's WAL position to settle, or for its promotion.
 const FAST_TICK: Duration = Duration::from_millis(15);
+/// Polling interval while a switchover waits for clients to disconnect. All writes are paused meanwhile.
+const DRAIN_TICK: Duration = Duration::from_millis(3);
+/// Delay of the checkpoint after a promotion, whose syncs would otherwise slow down the first commits.
+const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that clients get to finish before a switchover disconnects them. Each client is disconnected after its current
@@ -94,7 +98,9 @@ impl DriverTask {
                     goal,
                     Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }
                 );
+            let is_draining = self.draining.is_some() && self.driver_state.drained.is_none();
             let pause = match (urgent, idle) {
+                _ if is_draining => DRAIN_TICK,
                 (true, _) => FAST_TICK,
                 (false, false) => TICK,
                 (false, true) => IDLE_TICK,
@@ -395,6 +401,7 @@ impl DriverTask {
     }
 
     /// Applies the quorum, verifies it with a probe commit, and opens the gates.
+    #[tracing::instrument(skip_all, fields(epoch = epoch))]
     pub(super) async fn verify_quorum(&mut self, epoch: u64, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
         self.allow_replication(epoch);
         let session = self
@@ -435,6 +442,7 @@ impl DriverTask {
     }
 
     /// Lets clients finish, closes the client gate, and records the final end of the WAL. Standbys keep streaming.
+    #[tracing::instrument(skip_all, fields(epoch = epoch))]
     pub(super) async fn drain(&mut self, epoch: u64) -> Result<(), DatabaseError> {
         let session = self
             .session
@@ -456,8 +464,8 @@ impl DriverTask {
         if self.driver_state.drained.is_none() {
             self.driver_state.drained = Some((epoch, session.flush_lsn().await?));
             tracing::info!(epoch, "clients have finished; the new primary may take over");
+            self.shared.wake.notify_one();
         }
-        self.shared.wake.notify_one();
         Ok(())
     }
 
@@ -466,6 +474,7 @@ impl DriverTask {
         self.open_gate(epoch, |gates| gates.serving = Some(epoch));
     }
 
+    #[tracing::instrument(skip_all, fields(epoch = epoch, timeline = timeline))]
     async fn promote(
         &mut self,
         epoch: u64,
@@ -473,14 +482,14 @@ impl DriverTask {
         from: u32,
         quorum: &SyncQuorum,
     ) -> Result<(), DatabaseError> {
-        self.write_settings(quorum)?;
+        // The server keeps a standby's unsatisfiable quorum until `verify_quorum`, which then need not wait for
+        // checkpoints.
         let timelines = self.programs.timelines();
         timelines.reserve(from, timeline)?;
         let session = self
             .session
             .as_ref()
             .ok_or(DatabaseError::Timeout("connecting to the candidate"))?;
-        session.reload().await?;
         if !session.promote().await? {
             return Err(DatabaseError::Timeout("the promotion"));
         }
@@ -489,9 +498,10 @@ impl DriverTask {
         if let Some(version) = self.shared.database_state().upgrade_version(epoch) {
             return self.upgrade(epoch, timeline, version, quorum).await;
         }
-        // Rewinding from this node requires a checkpoint on the new timeline. The promotion does not wait for it.
+        // Rewinding from this node requires a checkpoint on the new timeline.
         let (layout, password) = (self.programs.layout.clone(), self.programs.password.clone());
         Tasks::new("database driver").spawn("checkpoint after promotion", async move {
+            tokio::time::sleep(CHECKPOINT_DELAY).await;
             if let Ok((session, connection_closed)) = Session::connect(&layout, password.expose(), "postgres").await {
                 let checkpoint = session.checkpoint();
                 tokio::select! { _ = checkpoint => {}, () = connection_closed => {} }
@@ -517,6 +527,7 @@ impl DriverTask {
     /// Stops a deposed primary. `standby.signal` is written first, so that any later start, including a manual one,
     /// brings up a standby. The shutdown is immediate, because a clean one would wait for standbys that have
     /// disconnected.
+    #[tracing::instrument(skip_all)]
     async fn demote(&mut self) -> Result<(), DatabaseError> {
         tracing::info!("this node is no longer primary");
         let signal = self.programs.layout.standby_signal();
@@ -554,6 +565,7 @@ impl DriverTask {
         })
     }
 
+    #[tracing::instrument(skip_all)]
     async fn rewind(&mut self) -> Result<(), DatabaseError> {
         // The crash recovery that `pg_rewind` runs first does not work on a standby.
         let signal = self.programs.layout.standby_signal();

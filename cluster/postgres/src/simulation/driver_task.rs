@@ -216,7 +216,6 @@ impl World {
                 if self.peek(id).disk_full {
                     return;
                 }
-                self.reload(id, &quorum);
                 self.reserve(id, timeline);
                 (
                     quick,
