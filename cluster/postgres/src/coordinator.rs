@@ -238,8 +238,8 @@ fn check_for_change(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> V
     }
 }
 
-/// Returns the actions for a primary that is lost or cannot commit, or `None` if the primary works or cannot be replaced
-/// while it is still running.
+/// Returns the actions for a primary that is lost or cannot commit, or `None` if the primary works or cannot be
+/// replaced while it is still running.
 fn replace_failed_primary(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Option<Vec<Action>> {
     let actions = || match view.policy.is_paused {
         true => Vec::new(),
@@ -256,8 +256,8 @@ fn replace_failed_primary(view: &CoordinatorView<'_>, config: &ReplicationConfig
 /// Returns whether too few standbys receive WAL for a commit to be acknowledged, although they are running. A firewall
 /// that blocks only the database port has this effect.
 ///
-/// A standby that is far behind does not count. It probably needs WAL that the primary has removed, and a failover would
-/// only delay its repair.
+/// A standby that is far behind does not count. It probably needs WAL that the primary has removed, and a failover
+/// would only delay its repair.
 fn are_commits_stalled(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> bool {
     let wal_end = |id: NodeId| observation(view, id).map_or(0, |observed| observed.lsn.0);
     let is_stalled = |id: &&NodeId| {

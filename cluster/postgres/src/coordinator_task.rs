@@ -14,6 +14,7 @@ use conclave_runtime::{FailureTimeout, Shutdown, progress, timeout_scale};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, Observation, decide};
 use crate::service::DriverClients;
@@ -208,7 +209,12 @@ impl CoordinatorTask {
         };
         let actions = decide(&view);
         let drivers = self.drivers.clone();
-        join_all(actions.iter().map(|action| perform_action(&drivers, action))).await;
+        let span = database.change.as_ref().map_or_else(
+            tracing::Span::none,
+            |change| tracing::info_span!("replication_change", epoch = change.epoch, kind = ?change.kind),
+        );
+        let performing = join_all(actions.iter().map(|action| perform_action(&drivers, action)));
+        performing.instrument(span).await;
         let changing = database.replication_config.is_none() || database.change.is_some() || !actions.is_empty();
         match (changing, self.tracker.is_healthy()) {
             (true, _) => CHANGE_INTERVAL,
@@ -233,7 +239,7 @@ async fn perform_action(drivers: &DriverClients, action: &Action) {
         }
         Action::SendCommand(node, order) => {
             if let Err(error) = drivers.command(*node, order).await {
-                tracing::debug!(%node, ?order, error, "a node did not accept a database command; retrying");
+                tracing::debug!(%node, ?order, %error, "a node did not accept a database command; retrying");
             }
         }
     }

@@ -127,10 +127,29 @@ struct ServerConnector {
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
+/// The reason why the external database could not be reached.
+#[derive(Debug, thiserror::Error)]
+enum ExternalError {
+    #[error("{address}: {source}")]
+    Io { address: String, source: std::io::Error },
+    #[error("{0} does not support TLS, but a CA is configured")]
+    NoTls(String),
+    #[error(transparent)]
+    Tls(#[from] NetError),
+    #[error("{0} is not responding")]
+    Timeout(String),
+    #[error("{}", error_message(.0))]
+    Query(#[from] tokio_postgres::Error),
+}
+
 impl ServerConnector {
-    async fn connect(&self) -> Result<Box<dyn Stream>, String> {
+    async fn connect(&self) -> Result<Box<dyn Stream>, ExternalError> {
+        let address = || format!("{}:{}", self.host, self.port);
         let connecting = async {
-            let failed = |error: std::io::Error| format!("{}:{}: {error}", self.host, self.port);
+            let failed = |source| ExternalError::Io {
+                address: address(),
+                source,
+            };
             let mut stream = TcpStream::connect((self.host.as_str(), self.port))
                 .await
                 .map_err(failed)?;
@@ -140,18 +159,14 @@ impl ServerConnector {
             };
             stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
             if stream.read_u8().await.map_err(failed)? != SSL_ACCEPTED {
-                return Err(format!(
-                    "{}:{} does not support TLS, but a CA is configured",
-                    self.host, self.port
-                ));
+                return Err(ExternalError::NoTls(address()));
             }
-            let stream = tls.wrap(&self.host, stream).await;
-            let stream = stream.map_err(|error: NetError| error.to_string())?;
+            let stream = tls.wrap(&self.host, stream).await?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         };
         tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await
-            .unwrap_or_else(|_| Err(format!("{}:{} is not responding", self.host, self.port)))
+            .unwrap_or_else(|_| Err(ExternalError::Timeout(address())))
     }
 }
 
@@ -220,7 +235,7 @@ async fn proxy_connection(
                 return;
             }
             Err(reason) if Instant::now() >= deadline => {
-                reject_client(&mut client, &reason).await;
+                reject_client(&mut client, &reason.to_string()).await;
                 return;
             }
             Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -245,7 +260,7 @@ impl Watcher {
             else {
                 return;
             };
-            let result = progress::record(result.unwrap_or_else(|_| Err("it is not responding".into())));
+            let result = progress::record(result.unwrap_or_else(|_| Err(ExternalError::Timeout("it".into()))));
             if result.is_err() {
                 self.client = None;
             }
@@ -268,7 +283,7 @@ impl Watcher {
                 }
                 Err(reason) => {
                     (status.writable, status.latency_ms) = (false, None);
-                    status.cause = Some(reason);
+                    status.cause = Some(reason.to_string());
                 }
             });
             if !shutdown.sleep(HEALTH_CHECK_INTERVAL).await {
@@ -277,22 +292,20 @@ impl Watcher {
         }
     }
 
-    async fn check_health(&mut self) -> Result<(String, i32, bool, Duration), String> {
-        if self.client.as_ref().is_none_or(Client::is_closed) {
-            self.client = Some(self.connect().await?);
-        }
-        let client = self.client.as_ref().ok_or("it is not connected")?;
+    async fn check_health(&mut self) -> Result<(String, i32, bool, Duration), ExternalError> {
+        let client = match self.client.take().filter(|client| !client.is_closed()) {
+            Some(client) => client,
+            None => self.connect().await?,
+        };
+        let client = self.client.insert(client);
         let sql = "SELECT current_setting('server_version'), current_setting('server_version_num')::int,
             NOT pg_is_in_recovery() AND current_setting('transaction_read_only') = 'off'";
         let started = Instant::now();
-        let row = client
-            .query_one(sql, &[])
-            .await
-            .map_err(|error| error_message(&error))?;
+        let row = client.query_one(sql, &[]).await?;
         Ok((row.get(0), row.get(1), row.get(2), started.elapsed()))
     }
 
-    async fn connect(&self) -> Result<Client, String> {
+    async fn connect(&self) -> Result<Client, ExternalError> {
         let mut config = tokio_postgres::Config::new();
         config
             .host(self.proxy.ip().to_string())
@@ -301,7 +314,7 @@ impl Watcher {
             .password(self.options.password.expose())
             .dbname(&self.options.database)
             .application_name("conclave watcher");
-        let (client, connection) = config.connect(NoTls).await.map_err(|error| error_message(&error))?;
+        let (client, connection) = config.connect(NoTls).await?;
         Tasks::new("external database").spawn("watcher session", async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "the watcher's session has ended");

@@ -1,8 +1,8 @@
 //! Runs one PostgreSQL server per node, with replication and failover controlled through Raft.
 //!
 //! The replication configuration (primary, epoch, timeline and quorum members) is stored in Raft
-//! ([`conclave_cluster_state::database`]). The [`coordinator`] on the Raft leader changes it, and the driver on each node
-//! makes the local server match it. All connections to and from the server pass through the network layer in this
+//! ([`conclave_cluster_state::database`]). The [`coordinator`] on the Raft leader changes it, and the driver on each
+//! node makes the local server match it. All connections to and from the server pass through the network layer in this
 //! process.
 //!
 //! This crate does not depend on the contents of the databases. It uses Raft only to commit commands and to read the

@@ -23,7 +23,8 @@ const SET_UP_ROLE_SQL: &str = "
                     FROM pg_class WHERE relkind IN ('r', 'v')
                 UNION ALL SELECT 'ROUTINE', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
                     WHERE oid NOT IN (SELECT objid FROM pg_depend WHERE deptype = 'e')) everything
-            WHERE schema = 'public'::regnamespace AND owner <> (SELECT oid FROM pg_roles WHERE rolname = 'conclave_manager')
+            WHERE schema = 'public'::regnamespace
+                AND owner <> (SELECT oid FROM pg_roles WHERE rolname = 'conclave_manager')
         LOOP
             EXECUTE statement;
         END LOOP;

@@ -75,7 +75,10 @@ pub const PARAMETERS: [Parameter; 25] = [
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParameterError {
     /// The parameter is unknown, or the driver manages it.
-    #[error("{0} cannot be set: it is unknown, or Conclave manages it. The supported parameters are: {list}", list = names())]
+    #[error(
+        "{0} cannot be set: it is unknown, or Conclave manages it. The supported parameters are: {list}",
+        list = names()
+    )]
     NotSettable(String),
     /// The value is invalid.
     #[error("{name} = {value:?}: {reason}")]

@@ -101,25 +101,39 @@ impl DriverClients {
         }
     }
 
-    pub(crate) async fn command(&self, node: NodeId, command: &DriverCommand) -> Result<(), String> {
+    pub(crate) async fn command(&self, node: NodeId, command: &DriverCommand) -> Result<(), CommandError> {
         if node == self.consensus.me() {
-            let (local, command) = (self.local.clone(), command.clone());
+            let local = self.local.clone();
+            let command = command.clone();
             let accepting = tokio::task::spawn_blocking(move || local.command(&command));
-            let result = tokio::time::timeout(COMMAND_TIMEOUT.get(), accepting).await;
-            return result
-                .map_err(|_| "timed out waiting for the disk".to_owned())?
-                .map_err(|error| error.to_string())?
-                .map_err(|error| error.to_string());
+            let joined = tokio::time::timeout(COMMAND_TIMEOUT.get(), accepting).await;
+            let accepted = joined.map_err(|_| CommandError::Timeout("the disk"))??;
+            return Ok(accepted?);
         }
-        let body = serde_json::to_vec(command).map_err(|error| error.to_string())?;
-        let channel = self.consensus.channel(node).map_err(|error| error.to_string())?;
-        let mut client = DriverClient::new(channel);
+        let body = serde_json::to_vec(command)?;
+        let mut client = DriverClient::new(self.consensus.channel(node)?);
         let call = client.order(OrderRequest { body: body.into() });
-        let response = tokio::time::timeout(COMMAND_TIMEOUT.get(), call)
-            .await
-            .map_err(|_| "timed out waiting for a response".to_owned())?;
-        response.map(drop).map_err(|status| status.message().to_owned())
+        let response = tokio::time::timeout(COMMAND_TIMEOUT.get(), call).await;
+        let response = response.map_err(|_| CommandError::Timeout("a response"))?;
+        response.map(drop).map_err(|status| CommandError::Rpc(status.into()))
     }
+}
+
+/// The reason why a driver did not accept a command.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommandError {
+    #[error("timed out waiting for {0}")]
+    Timeout(&'static str),
+    #[error(transparent)]
+    Local(#[from] crate::DatabaseError),
+    #[error(transparent)]
+    Panic(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Encode(#[from] serde_json::Error),
+    #[error(transparent)]
+    Channel(#[from] conclave_consensus::ConsensusError),
+    #[error("{}", .0.message())]
+    Rpc(#[source] Box<Status>),
 }
 
 /// Returns whether the peer refused the TCP connection, which means that its manager is not running.

@@ -282,7 +282,8 @@ impl DriverState {
             }
         };
         // Clients are waiting for the first clone of an upgraded database.
-        let is_awaited = matches!(view.goal, Goal::Standby { epoch, .. } if view.database.upgrade_version(*epoch).is_some())
+        let is_upgrade = |epoch: u64| view.database.upgrade_version(epoch).is_some();
+        let is_awaited = matches!(view.goal, Goal::Standby { epoch, .. } if is_upgrade(*epoch))
             && !view.server.is_some_and(|server| server.receiving);
         has_upstream(view) && (needs_repair || is_awaited || self.rebuild.needs_source(view))
     }
@@ -319,14 +320,16 @@ impl DriverState {
                     from: server.timeline,
                 },
                 Some(server) if server.timeline != *timeline => Step::Fail(format!(
-                    "promoted to timeline {}, but timeline {timeline} was allocated; this server will not accept clients",
+                    "promoted to timeline {}, but timeline {timeline} was allocated; \
+                     this server will not accept clients",
                     server.timeline
                 )),
                 Some(_) => self.towards_serving(*epoch, quorum),
             },
             Goal::Primary { epoch, .. } => match view.server {
                 None if !view.has_data => Step::Fail(
-                    "this node is the configured primary, but its data directory is missing: another node must take over"
+                    "this node is the configured primary, but its data directory is missing: \
+                     another node must take over"
                         .into(),
                 ),
                 None => Step::Start,

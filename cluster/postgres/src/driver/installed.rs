@@ -7,8 +7,8 @@ use crate::DatabaseError;
 
 /// Where Debian's packages install PostgreSQL, with one directory per major version.
 const ROOT: &str = "/usr/lib/postgresql";
-/// The prefixes of the other distributions' directories, which end with the major version: PostgreSQL's own RPM packages,
-/// and SUSE's.
+/// The prefixes of the other distributions' directories, which end with the major version: PostgreSQL's own RPM
+/// packages, and SUSE's.
 const VERSIONED_PREFIXES: [&str; 2] = ["/usr/pgsql-", "/usr/lib/postgresql"];
 /// Where a single version is installed: by Red Hat's packages, and from source.
 const UNVERSIONED_DIRS: [&str; 2] = ["/usr/bin", "/usr/local/pgsql/bin"];

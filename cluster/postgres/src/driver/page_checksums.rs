@@ -1,7 +1,7 @@
 //! Verifies the page checksums of a data directory while its server runs.
 //!
-//! PostgreSQL has no program for this. `pg_checksums` needs a stopped server, and `pg_basebackup` skips every page whose
-//! header shows a recent WAL position, which is true for most pages that were overwritten with garbage.
+//! PostgreSQL has no program for this. `pg_checksums` needs a stopped server, and `pg_basebackup` skips every page
+//! whose header shows a recent WAL position, which is true for most pages that were overwritten with garbage.
 
 use std::fs::File;
 use std::io;

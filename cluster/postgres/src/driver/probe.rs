@@ -1,4 +1,5 @@
-//! Probes this node's server the way its clients use it, independently of the driver task, which a hung disk blocks too.
+//! Probes this node's server the way its clients use it, independently of the driver task, which a hung disk blocks
+//! too.
 
 use std::sync::Arc;
 use std::time::Duration;

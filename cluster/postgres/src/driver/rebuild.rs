@@ -26,8 +26,8 @@ pub(crate) struct RebuildView {
     pub(crate) is_spare: bool,
 }
 
-/// Returns whether `me` is the next of the `damaged` nodes to be rebuilt. A damaged primary must hand over first. A node
-/// that is down loses its turn.
+/// Returns whether `me` is the next of the `damaged` nodes to be rebuilt. A damaged primary must hand over first. A
+/// node that is down loses its turn.
 pub(crate) fn is_turn(
     me: NodeId,
     damaged: &BTreeSet<NodeId>,

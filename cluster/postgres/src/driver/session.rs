@@ -104,7 +104,8 @@ const OBSERVE_SQL: &str = "
         CASE WHEN pg_is_in_recovery()
             THEN greatest(
                 (SELECT received_tli FROM pg_stat_wal_receiver),
-                (SELECT max(('x' || substr(name, 1, 8))::bit(32)::int) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'),
+                (SELECT max(('x' || substr(name, 1, 8))::bit(32)::int)
+                    FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'),
                 (SELECT min_recovery_end_timeline FROM pg_control_recovery()),
                 (SELECT timeline_id FROM pg_control_checkpoint()))
             ELSE ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END,

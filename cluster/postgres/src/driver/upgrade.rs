@@ -100,8 +100,8 @@ impl Programs {
     /// usable.
     pub(crate) async fn create_upgraded_copy(&self, version: u32) -> Result<Self, DatabaseError> {
         if self.control_data("Database cluster state").await?.as_deref() != Some("shut down") {
-            let reason = "the primary database was not shut down cleanly: start the node, wait until it is ready, and stop \
-                 it again";
+            let reason = "the primary database was not shut down cleanly: start the node, wait until it is ready, \
+                          and stop it again";
             return Err(DatabaseError::Unexpected(reason.into()));
         }
         let base = self.reset_staging_dir(UPGRADE_DIR)?;

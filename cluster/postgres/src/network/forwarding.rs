@@ -195,7 +195,8 @@ where
             Err(ForwardingError::InDoubt(InDoubtCommit::After(_))) => Some(UNKNOWN_OUTCOME),
             // An error cannot be inserted in the middle of a message, and a closed connection also means an unknown
             // outcome. A reset by either side counts as a normal disconnect.
-            Err(ForwardingError::InDoubt(InDoubtCommit::PartlyForwarded) | ForwardingError::Disconnected) | Ok(_) => None,
+            Err(ForwardingError::InDoubt(InDoubtCommit::PartlyForwarded) | ForwardingError::Disconnected) => None,
+            Ok(_) => None,
         },
     }
 }

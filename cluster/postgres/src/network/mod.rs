@@ -62,6 +62,25 @@ const FOR_CLIENTS: u8 = b'C';
 const FOR_REPLICATION: u8 = b'R';
 const OPEN: u8 = b'O';
 
+/// The reason why a connection could not be forwarded. No data was exchanged, so it is safe to retry.
+#[derive(Debug, thiserror::Error)]
+enum ForwardError {
+    #[error("the target node is no longer the primary")]
+    Deposed,
+    #[error("this node is becoming primary and does not accept connections yet")]
+    NotServing,
+    #[error("the primary is about to stop for a planned change")]
+    Draining,
+    #[error("node {0} is not in the cluster")]
+    NotAMember(NodeId),
+    #[error("{0} is not accepting connections")]
+    Rejected(String),
+    #[error(transparent)]
+    Peer(#[from] conclave_net::NetError),
+    #[error(transparent)]
+    LocalSocket(#[from] std::io::Error),
+}
+
 /// Dependencies of the listeners.
 pub(crate) struct Network {
     pub(crate) consensus: Consensus,
@@ -376,7 +395,7 @@ async fn proxy(context: &ListenerContext, client: TcpStream, mut routes: watch::
         if let (Some(primary), false) = (route.primary, route.paused) {
             match forward_to_primary(context, &mut client, (primary, route.epoch), &mut routes, shutdown).await {
                 Ok(()) => return,
-                Err(reason) => last_error = reason,
+                Err(error) => last_error = error.to_string(),
             }
         }
         let _changed_or_waited = tokio::time::timeout(RETRY_INTERVAL, routes.changed()).await;
@@ -384,15 +403,14 @@ async fn proxy(context: &ListenerContext, client: TcpStream, mut routes: watch::
     reject_client(&mut client, &last_error).await;
 }
 
-/// Forwards a client to the primary of the given epoch until either side disconnects or the primary changes. An error
-/// means that no data was exchanged, so it is safe to retry.
+/// Forwards a client to the primary of the given epoch until either side disconnects or the primary changes.
 async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
     context: &ListenerContext,
     client: &mut S,
     (primary, epoch): (NodeId, u64),
     routes: &mut watch::Receiver<Route>,
     shutdown: &Shutdown,
-) -> Result<(), String> {
+) -> Result<(), ForwardError> {
     let deposed = async {
         let _closed_or_stopping = routes.wait_for(|route| route.primary != Some(primary)).await;
     };
@@ -402,7 +420,7 @@ async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
         // A lost primary does not respond, and waiting for it must not delay the switch to its successor.
         let connected = tokio::select! {
             connected = connect_to_relay(context, primary, &handshake) => connected,
-            () = &mut deposed => Err("the target node is no longer the primary".into()),
+            () = &mut deposed => Err(ForwardError::Deposed),
         };
         let mut peer = connected?;
         let connection = (&mut *client, ProtocolState::default());
@@ -415,14 +433,12 @@ async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
     }
     let mut gates = context.driver.gates();
     if gates.borrow_and_update().serving.is_none() {
-        return Err("this node is becoming primary and does not accept connections yet".into());
+        return Err(ForwardError::NotServing);
     }
     let Some(admitted) = context.driver.admit() else {
-        return Err("the primary is about to stop for a planned change".into());
+        return Err(ForwardError::Draining);
     };
-    let mut local = UnixStream::connect(&context.local_socket)
-        .await
-        .map_err(|error| error.to_string())?;
+    let mut local = UnixStream::connect(&context.local_socket).await?;
     let closed = async {
         let gate_closed = async {
             let _closed_or_stopping = gates.wait_for(|gates| gates.serving.is_none()).await;
@@ -440,22 +456,22 @@ async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
 
 /// Connects to a node's relay. `handshake` holds the purpose byte and, for clients, the epoch of the configuration that
 /// routed them there.
-async fn connect_to_relay(context: &ListenerContext, node: NodeId, handshake: &[u8]) -> Result<PeerStream, String> {
+async fn connect_to_relay(
+    context: &ListenerContext,
+    node: NodeId,
+    handshake: &[u8],
+) -> Result<PeerStream, ForwardError> {
     let state = Arc::clone(&context.consensus.state().borrow());
-    let record = state
-        .nodes()
-        .get(&node)
-        .ok_or_else(|| format!("node {node} is not in the cluster"))?;
+    let record = state.nodes().get(&node).ok_or(ForwardError::NotAMember(node))?;
     let mut peer = context
         .connector
         .connect(node.0, &record.address, record.ports.database)
-        .await
-        .map_err(|error| error.to_string())?;
-    let rejected = |_| format!("{} is not accepting connections", record.name);
+        .await?;
+    let rejected = |_| ForwardError::Rejected(record.name.clone());
     peer.write_all(handshake).await.map_err(rejected)?;
     match tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u8()).await {
         Ok(Ok(OPEN)) => Ok(peer),
-        _ => Err(format!("{} is not accepting connections", record.name)),
+        _ => Err(ForwardError::Rejected(record.name.clone())),
     }
 }
 

@@ -90,7 +90,9 @@ impl Acceptor {
     /// or is rejected. A rejected client receives an error message.
     pub(crate) async fn accept(&self, stream: TcpStream) -> Option<AcceptedClient<TcpStream>> {
         let origin = Origin::of(stream.peer_addr().ok()?, stream.local_addr().ok()?, self.server_uid);
-        let log_unknown_account = |error: &io::Error| tracing::warn!(%error, "rejected a database client: its operating system account could not be determined");
+        let log_unknown_account = |error: &io::Error| {
+            tracing::warn!(%error, "rejected a database client: its operating system account could not be determined");
+        };
         self.admit(stream, origin.inspect_err(log_unknown_account).ok()?).await
     }
 

@@ -62,7 +62,8 @@ impl Checks {
         }
         if !wal.contains(record, self.required_wal) {
             return self.fail(format!(
-                "{node} acknowledges {record:?} in epoch {epoch}, and does not hold {:?}, which was acknowledged before",
+                "{node} acknowledges {record:?} in epoch {epoch}, and does not hold {:?}, \
+                 which was acknowledged before",
                 self.required_wal
             ));
         }

@@ -90,7 +90,8 @@ fn primary_with_a_blocked_port_is_replaced() {
     });
 }
 
-/// Such standbys need WAL that the primary has removed. A failover would stop writes until one of them was cloned again.
+/// Such standbys need WAL that the primary has removed. A failover would stop writes until one of them was cloned
+/// again.
 #[test]
 fn stalled_standbys_that_are_far_behind_cause_no_failover() {
     for_each_cluster(|world, seed| {
