@@ -4,34 +4,16 @@
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
-use deadpool_postgres::{ClientWrapper, Hook, HookError, Metrics, Object};
 use futures::FutureExt;
 use serde::de::DeserializeOwned;
 use tokio::sync::MutexGuard;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 
+use crate::connection_manager::Object;
 use crate::request_transaction::RequestTransaction;
 use crate::{Authority, JsonText, StoreError};
-
-/// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
-/// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans are only cached for
-/// [`PLAN_CACHE_TTL`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
-/// plans look alike.
-const PLANNER_SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
-/// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction
-/// that its manager has abandoned is rolled back.
-const TIMEOUT_SETTINGS: &str = "SET lock_timeout = '30s'; SET idle_in_transaction_session_timeout = '10min'";
-const PLAN_CACHE_TTL: Duration = Duration::from_secs(2);
-/// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any
-/// number of distinct statements.
-const MAX_CACHED_STATEMENTS: usize = 128;
-/// A connection that was last checked out within this interval is reused without a health check.
-const HEALTH_CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(5);
-/// Timeout for the statements that the pool hooks run.
-const HOOK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of large rows per `INSERT`. The server holds all rows of a statement in memory and spills them to
 /// disk if there are too many.
@@ -315,38 +297,4 @@ impl Deref for Transaction<'_> {
     fn deref(&self) -> &Self::Target {
         self.client
     }
-}
-
-/// Returns the pool hook that configures a new connection.
-pub(crate) fn post_create_hook() -> Hook {
-    Hook::async_fn(|client, _| {
-        Box::pin(async move { run_hook_statement(client, &format!("{PLANNER_SETTINGS}; {TIMEOUT_SETTINGS}")).await })
-    })
-}
-
-/// Returns the pool hook that runs before a connection is reused. It limits the statement cache, expires cached plans
-/// and checks the connection. The proxy closes connections to a deposed primary, and the pool must not hand those out.
-pub(crate) fn pre_recycle_hook() -> Hook {
-    Hook::async_fn(|client: &mut ClientWrapper, metrics: &Metrics| {
-        Box::pin(async move {
-            if client.statement_cache.size() > MAX_CACHED_STATEMENTS {
-                client.statement_cache.clear();
-            }
-            let (age, idle) = (metrics.age(), metrics.last_used());
-            let period = |age: Duration| age.as_millis() / PLAN_CACHE_TTL.as_millis();
-            if period(age) != period(age.saturating_sub(idle)) {
-                run_hook_statement(client, "DISCARD PLANS").await
-            } else if idle > HEALTH_CHECK_IDLE_THRESHOLD {
-                run_hook_statement(client, "").await
-            } else {
-                Ok(())
-            }
-        })
-    })
-}
-
-async fn run_hook_statement(client: &ClientWrapper, sql: &str) -> Result<(), HookError> {
-    let result = tokio::time::timeout(HOOK_TIMEOUT, client.batch_execute(sql)).await;
-    let result = result.map_err(|_| HookError::message("timed out waiting for a response"))?;
-    result.map_err(HookError::Backend)
 }

@@ -3,21 +3,21 @@
 use uuid::Uuid;
 
 use crate::authority::Bookkeeping;
-use crate::{Store, StoreError};
+use crate::{Store, StoreError, request_transaction};
 
 impl Store {
-    /// Stores a probe. Repeating the call changes nothing.
+    /// Stores a probe in a request transaction, as a client's write would be. Repeating the call changes nothing.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn drill_probe_add(&self, run: Uuid, number: i64) -> Result<(), StoreError> {
         // An update makes a repeated call wait for the standbys too. The first attempt may not have been replicated.
         let sql = "INSERT INTO drill_probes VALUES ($1, $2) ON CONFLICT (run, number) DO UPDATE SET number = $2";
-        self.writer(&Bookkeeping)
-            .await?
-            .write(sql, &[&run, &number])
-            .await
-            .map(drop)
+        let writing = async {
+            let writer = self.writer(&Bookkeeping).await?;
+            writer.write(sql, &[&run, &number]).await.map(drop)
+        };
+        request_transaction::run(Box::pin(writing)).await
     }
 
     /// Returns the numbers of a drill's probes.

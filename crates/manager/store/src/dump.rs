@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use conclave_model::TenantName;
-use deadpool_postgres::{ClientWrapper, Object};
+use deadpool_postgres::ClientWrapper;
 use futures::{Stream, TryStreamExt};
 
+use crate::connection_manager::Object;
 use crate::{Store, StoreError};
 
 /// Tables that belong to this cluster instead of holding user data. They are neither dumped nor replaced by a restore.

@@ -10,6 +10,7 @@
 
 #[macro_use]
 mod connection;
+mod connection_manager;
 
 mod access;
 mod agents;

@@ -6,13 +6,14 @@ use std::time::Duration;
 use conclave_runtime::Backoff;
 use conclave_types::Credential;
 use deadpool::managed::QueueMode;
-use deadpool_postgres::{Manager, Object, Pool, Runtime};
+use deadpool_postgres::Runtime;
 use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_postgres::{Config, NoTls};
+use tokio_postgres::Config;
 
-use crate::connection::{self, Connection, Writer};
+use crate::connection::{Connection, Writer};
+use crate::connection_manager::{ConnectionManager, Object, Pool, check_out};
 use crate::list::TotalsCache;
 use crate::request_transaction::RequestTransaction;
 use crate::sessions::APPLICATION_NAME;
@@ -58,11 +59,9 @@ pub struct Store {
 }
 
 fn build_pool(config: &Config, size: usize, timeout: Duration) -> Result<Pool, StoreError> {
-    Pool::builder(Manager::new(config.clone(), NoTls))
+    Pool::builder(ConnectionManager::new(config.clone()))
         // LIFO order reuses the most recent connection, which has cached plans.
         .queue_mode(QueueMode::Lifo)
-        .post_create(connection::post_create_hook())
-        .pre_recycle(connection::pre_recycle_hook())
         .max_size(size)
         .runtime(Runtime::Tokio1)
         .wait_timeout(Some(timeout))
@@ -134,7 +133,7 @@ impl Store {
             None => &self.pool,
         };
         let deadline = Instant::now() + self.timeout;
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
         loop {
             let mut pause = self.pause.clone();
             // A closed channel does not pause callers: its sender has stopped, so this process is shutting down.
@@ -143,7 +142,7 @@ impl Store {
                     "a failover or switchover is in progress".into(),
                 ));
             }
-            let error = match tokio::time::timeout_at(deadline, pool.get()).await {
+            let error = match tokio::time::timeout_at(deadline, check_out(pool)).await {
                 // The pause began while the connection was being opened, and this process may have been reported as
                 // idle since.
                 Ok(Ok(_)) if *pause.borrow() && pause.has_changed().is_ok() => continue,
@@ -172,7 +171,7 @@ impl Store {
     /// Returns whether the database responds right now. It does not retry.
     pub async fn is_ready(&self) -> bool {
         let check = async {
-            let client = self.pool.get().await.ok()?;
+            let client = check_out(&self.pool).await.ok()?;
             // This check runs frequently, so it uses a single round trip.
             client.batch_execute("SELECT 1").await.ok()
         };

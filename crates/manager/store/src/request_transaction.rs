@@ -9,12 +9,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use conclave_runtime::FailureTimeout;
-use deadpool_postgres::Object;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::StoreError;
 use crate::connection::send_without_waiting;
+use crate::connection_manager::Object;
 
 /// PostgreSQL rolls back the transaction of a manager that is silent for this long, which releases its locks.
 const IDLE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);

@@ -1,0 +1,159 @@
+//! Opens and recycles the connections of a pool.
+//!
+//! A failover closes all connections, and every task that was waiting then wants a new one. Opening them all at once
+//! delays each of them, because a new session costs the server far more than a query. A pool therefore grows by slow
+//! start: it opens at most as many connections at a time as it already has, and the other callers share those.
+
+use std::time::Duration;
+
+use deadpool::managed::{self, Metrics, PoolError, RecycleError, RecycleResult};
+use deadpool_postgres::ClientWrapper;
+use parking_lot::Mutex;
+use tokio_postgres::{Config, NoTls};
+
+/// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
+/// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans are only cached for
+/// [`PLAN_CACHE_TTL`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
+/// plans look alike.
+const PLANNER_SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
+/// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction
+/// that its manager has abandoned is rolled back.
+const TIMEOUT_SETTINGS: &str = "SET lock_timeout = '30s'; SET idle_in_transaction_session_timeout = '10min'";
+const PLAN_CACHE_TTL: Duration = Duration::from_secs(2);
+/// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any
+/// number of distinct statements.
+const MAX_CACHED_STATEMENTS: usize = 128;
+/// A connection that was last checked out within this interval is reused without a health check.
+const HEALTH_CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(5);
+/// Timeout for the statements that configure and check a connection.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a caller that may not open a connection waits before it looks for a free one again.
+const THROTTLE_DELAY: Duration = Duration::from_millis(4);
+
+pub(crate) type Pool = managed::Pool<ConnectionManager>;
+pub(crate) type Object = managed::Object<ConnectionManager>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("other connections are being opened")]
+    Throttled,
+    #[error("timed out waiting for a response")]
+    Timeout,
+    #[error(transparent)]
+    Postgres(#[from] tokio_postgres::Error),
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    open: usize,
+    opening: usize,
+}
+
+/// Counts a connection as being opened until it is dropped.
+struct Opening<'a>(&'a Mutex<Counts>);
+
+impl<'a> Opening<'a> {
+    /// Returns `None` if too many connections are being opened.
+    fn begin(shared: &'a Mutex<Counts>) -> Option<Self> {
+        let mut counts = shared.lock();
+        if counts.opening >= counts.open.max(1) {
+            return None;
+        }
+        counts.opening += 1;
+        Some(Self(shared))
+    }
+}
+
+impl Drop for Opening<'_> {
+    fn drop(&mut self) {
+        self.0.lock().opening -= 1;
+    }
+}
+
+pub(crate) struct ConnectionManager {
+    postgres: deadpool_postgres::Manager,
+    counts: Mutex<Counts>,
+}
+
+impl ConnectionManager {
+    pub(crate) fn new(config: Config) -> Self {
+        Self {
+            postgres: deadpool_postgres::Manager::new(config, NoTls),
+            counts: Mutex::default(),
+        }
+    }
+}
+
+impl managed::Manager for ConnectionManager {
+    type Type = ClientWrapper;
+    type Error = ConnectError;
+
+    async fn create(&self) -> Result<ClientWrapper, ConnectError> {
+        let Some(_opening) = Opening::begin(&self.counts) else {
+            // The caller holds a slot of the pool meanwhile, so the pool's size limits the number of callers that poll.
+            tokio::time::sleep(THROTTLE_DELAY).await;
+            return Err(ConnectError::Throttled);
+        };
+        let mut client = self.postgres.create().await?;
+        // This manager does not use the registry of statement caches, which would keep an entry for each connection.
+        self.postgres.detach(&mut client);
+        run_statement(&client, &format!("{PLANNER_SETTINGS}; {TIMEOUT_SETTINGS}")).await?;
+        self.counts.lock().open += 1;
+        Ok(client)
+    }
+
+    /// Limits the statement cache, expires cached plans and checks the connection. The proxy closes connections to a
+    /// deposed primary, and the pool must not hand those out.
+    async fn recycle(&self, client: &mut ClientWrapper, metrics: &Metrics) -> RecycleResult<ConnectError> {
+        if client.is_closed() {
+            return Err(RecycleError::message("the connection is closed"));
+        }
+        if client.statement_cache.size() > MAX_CACHED_STATEMENTS {
+            client.statement_cache.clear();
+        }
+        let age = metrics.age();
+        let idle = metrics.last_used();
+        let period = |age: Duration| age.as_millis() / PLAN_CACHE_TTL.as_millis();
+        if period(age) != period(age.saturating_sub(idle)) {
+            run_statement(client, "DISCARD PLANS").await?;
+        } else if idle > HEALTH_CHECK_IDLE_THRESHOLD {
+            run_statement(client, "").await?;
+        }
+        Ok(())
+    }
+
+    fn detach(&self, _client: &mut ClientWrapper) {
+        self.counts.lock().open -= 1;
+    }
+}
+
+/// Returns a free connection of the pool, or a new one.
+pub(crate) async fn check_out(pool: &Pool) -> Result<Object, PoolError<ConnectError>> {
+    loop {
+        match pool.get().await {
+            Err(PoolError::Backend(ConnectError::Throttled)) => {}
+            result => return result,
+        }
+    }
+}
+
+async fn run_statement(client: &ClientWrapper, sql: &str) -> Result<(), ConnectError> {
+    let result = tokio::time::timeout(STATEMENT_TIMEOUT, client.batch_execute(sql)).await;
+    Ok(result.map_err(|_| ConnectError::Timeout)??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pool_opens_at_most_as_many_connections_as_it_has() {
+        for (open, allowed) in [(0, 1), (1, 1), (4, 4)] {
+            let counts = Mutex::new(Counts { open, opening: 0 });
+            let mut opening: Vec<_> = std::iter::from_fn(|| Opening::begin(&counts)).collect();
+            assert_eq!(opening.len(), allowed);
+            opening.pop();
+            assert!(Opening::begin(&counts).is_some(), "a cancelled attempt frees its place");
+        }
+    }
+}
