@@ -32,6 +32,7 @@ use crate::operator::OperatorService;
 use crate::publish::Publisher;
 use crate::reader::{ChunkSources, FileReader};
 use crate::reconciler::Reconciler;
+use crate::scrub_schedule::ScrubSchedule;
 use crate::status::{FilesDetails, ScrubReport};
 use crate::store::ChunkStore;
 use crate::transfer::{BackgroundFetcher, ChunkReplicator, ChunkService, MESSAGE_BYTES_MAX, MembershipCheck, Peers};
@@ -133,6 +134,7 @@ impl FileSync {
             status: status.subscribe(),
             commands: commands.clone(),
             scrub_lock: Arc::default(),
+            scrub_schedule: ScrubSchedule::new(&dir),
         };
         let files = Self {
             consensus: consensus.clone(),

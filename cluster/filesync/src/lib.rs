@@ -28,6 +28,7 @@ mod publish;
 mod reader;
 mod receive;
 mod reconciler;
+mod scrub_schedule;
 mod status;
 mod store;
 mod transfer;

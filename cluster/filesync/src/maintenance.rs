@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use conclave_cluster_state::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
 use conclave_consensus::SharedStateLog;
-use conclave_runtime::{Shutdown, progress};
+use conclave_runtime::{Shutdown, clock, progress};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
 use crate::FileSyncError;
 use crate::error::run_blocking;
 use crate::reconciler::ReconcilerCommand;
+use crate::scrub_schedule::ScrubSchedule;
 use crate::status::{FilesDetails, ScrubReport};
 use crate::store::{ChunkStore, FileChunks};
 use crate::transfer::BackgroundFetcher;
@@ -25,8 +26,6 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(3600);
 pub(crate) const MAX_ROUND_AGE: Duration = ROUND_INTERVAL.saturating_mul(3);
 /// Delay before the first round. It is short, so that chunks lost while the node was down are noticed early.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
-/// Number of maintenance rounds between two scrubs.
-const ROUNDS_PER_SCRUB: u64 = 7 * 24;
 /// Time for which an unreferenced chunk is kept, because an upload may be about to reference it.
 const GC_GRACE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 /// Number of chunks or files that a scrub reads before it pauses for other work.
@@ -46,6 +45,7 @@ pub(crate) struct Maintenance {
     pub(crate) commands: mpsc::Sender<ReconcilerCommand>,
     /// A lock that allows only one scrub at a time.
     pub(crate) scrub_lock: Arc<Mutex<()>>,
+    pub(crate) scrub_schedule: ScrubSchedule,
 }
 
 /// The chunks that the manifest references, and which of them are missing locally.
@@ -107,10 +107,12 @@ impl Maintenance {
             }
             pause = ROUND_INTERVAL;
             let done = async {
-                if round % ROUNDS_PER_SCRUB == 0 {
-                    return self.scrub(SCRUB_PAUSE).await.map(drop);
+                self.fetch_missing_and_sweep().await?;
+                // The first round does not scrub, because the node may still be catching up.
+                if round > 1 {
+                    self.scrub_if_due().await?;
                 }
-                self.fetch_missing_and_sweep().await.map(drop)
+                Ok::<_, FileSyncError>(())
             };
             match shutdown
                 .run_until(progress::allow(progress::LONG_ROUND, done))
@@ -122,6 +124,16 @@ impl Maintenance {
                 Some(Ok(())) => {}
             }
         }
+    }
+
+    async fn scrub_if_due(&self) -> Result<(), FileSyncError> {
+        let schedule = self.scrub_schedule.clone();
+        if !run_blocking(move || schedule.is_due(clock::now())).await? {
+            return Ok(());
+        }
+        self.scrub(SCRUB_PAUSE).await?;
+        let schedule = self.scrub_schedule.clone();
+        run_blocking(move || schedule.record(clock::now())).await
     }
 
     /// Fetches missing chunks, and repeats this while newly fetched lists reference more. Garbage-collects the store
