@@ -127,7 +127,25 @@ async fn copy(options: &CreateOptions, dir: &Path, data: &Path) -> Result<(), Ba
             // The copy is only uploaded. Syncing it would stall the commits on the same disk.
             "--no-sync",
         ]);
-    run("pg_basebackup", command, COPY_TIMEOUT).await.map(drop)
+    run("pg_basebackup", command, COPY_TIMEOUT).await?;
+    reject_external_tablespaces(data)
+}
+
+/// Fails if the copy links to a tablespace outside it, whose data the backup would lack.
+fn reject_external_tablespaces(data: &Path) -> Result<(), BackupError> {
+    let dir = data.join("pg_tblspc");
+    for entry in std::fs::read_dir(&dir).map_err(BackupError::file("list", &dir))? {
+        let path = entry.map_err(BackupError::file("list", &dir))?.path();
+        if path.is_symlink() {
+            let target = std::fs::read_link(&path).map_err(BackupError::file("read", &path))?;
+            return Err(BackupError::Other(format!(
+                "the tablespace in {} is outside the data directory, and cannot be backed up: move its tables to \
+                 `pg_default`, and drop it",
+                target.display()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Runs `pg_verifybackup`, which checks every file, every checksum and the required WAL against PostgreSQL's manifest.
@@ -178,4 +196,19 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), BackupError> 
         options.open(path)?.write_all(text.as_bytes())
     };
     write().map_err(BackupError::file("write", path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_that_links_to_a_tablespace_is_rejected() {
+        let data = tempfile::tempdir().unwrap();
+        std::fs::create_dir(data.path().join("pg_tblspc")).unwrap();
+        reject_external_tablespaces(data.path()).unwrap();
+        std::os::unix::fs::symlink("/srv/fast", data.path().join("pg_tblspc/16384")).unwrap();
+        let error = reject_external_tablespaces(data.path()).unwrap_err();
+        assert!(error.to_string().contains("the tablespace in /srv/fast"), "{error}");
+    }
 }
