@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use conclave_archive::{ArchiveKind, Limits, single_dir, unpack};
 use conclave_blueprint::Plan;
-use conclave_filesync::FileSync;
+use conclave_filesync::{FileSync, FileSyncError};
 use conclave_model::{BlueprintId, TenantName};
 use conclave_runtime::compute;
 use conclave_runtime::isolation::{self, JobFailed, Response};
@@ -100,9 +101,17 @@ impl Services {
         };
         let files = self.files.clone();
         let runtime = tokio::runtime::Handle::current();
+        let read_failure = Arc::new(OnceLock::new());
+        let first_failure = Arc::clone(&read_failure);
         let respond = move |query| match query {
             ImportQuery::HasFile(path) => Response::new(&files.content_hash_hex(&path).is_some()),
-            ImportQuery::Read(path) => Response::new(&runtime.block_on(read_stored(&files, &path))),
+            ImportQuery::Read(path) => {
+                let text = runtime.block_on(read_stored(&files, &path)).unwrap_or_else(|error| {
+                    let message = first_failure.get_or_init(|| format!("failed to read {path}: {error}"));
+                    Err(message.clone())
+                });
+                Response::new(&text)
+            }
             ImportQuery::MissingUrl(url) => Response::new(&missing_urls.add(&url)),
             ImportQuery::CatalogVersions(package) => Response::new(&missing_plugins.versions(&package)),
             ImportQuery::MissingPlugin { package, accepted } => {
@@ -111,6 +120,10 @@ impl Services {
             }
         };
         let parsed = in_parser_slot(&reader.tenant, move || isolation::run_with_queries(job, &respond)).await?;
+        // The parser reports an unreadable import as an error of the blueprint, but a retry may succeed.
+        if let Some(message) = read_failure.get() {
+            return Err(Error::unavailable(message.clone()));
+        }
         parsed.map_err(|failure| match failure {
             JobFailed::Process(_) => Error::unavailable(format!("failed to parse the blueprint: {failure}")),
             _ => invalid_blueprint(format!("it cannot be parsed: {failure}"), None),
@@ -119,15 +132,21 @@ impl Services {
 }
 
 /// Reads a stored file that a blueprint imports. A larger one is rejected before the manager holds it in memory.
-async fn read_stored(files: &FileSync, path: &str) -> Result<String, String> {
+/// The inner error is the blueprint's fault, and the outer one is the manager's.
+async fn read_stored(files: &FileSync, path: &str) -> Result<Result<String, String>, FileSyncError> {
     let size = files
         .entry(path)
         .and_then(|listing| listing.entry.file().map(|file| file.size));
     if size.is_some_and(|size| size > MAX_IMPORTED_BYTES) {
-        return Err(format!("it is larger than {} MiB", MAX_IMPORTED_BYTES >> 20));
+        return Ok(Err(format!("it is larger than {} MiB", MAX_IMPORTED_BYTES >> 20)));
     }
-    let content = files.read(path).await.map_err(|error| error.to_string())?;
-    conclave_yaml::decode(content.into()).map_err(|error| error.to_string())
+    match files.read(path).await {
+        Ok(content) => Ok(conclave_yaml::decode(content.into()).map_err(|error| error.to_string())),
+        Err(error @ (FileSyncError::NotFound(_) | FileSyncError::Rejected(..) | FileSyncError::Path { .. })) => {
+            Ok(Err(error.to_string()))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Unpacks a blueprint's archive, and returns its kind and the blueprint's root.
