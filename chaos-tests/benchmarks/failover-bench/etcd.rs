@@ -43,6 +43,8 @@ impl Etcd {
             .arg(format!("--net={}", self.namespaces[index].display()))
             .arg("etcd")
             .args(["--name", &name(node)])
+            // Without this, a member that returns from a partition forces an election. It is the default from etcd 3.5.
+            .arg("--pre-vote")
             .arg("--data-dir")
             .arg(self.dir.join(name(node)))
             .args(["--listen-client-urls", &url(node, 2379)])

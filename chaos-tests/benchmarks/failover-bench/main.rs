@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::clients::Clients;
 use crate::conclave::Conclave;
-use crate::patroni::{PatroniSubject, Timings};
+use crate::patroni::PatroniSubject;
 use crate::subject::Subject;
 use crate::trial::{Fault, Trials};
 
@@ -32,20 +32,16 @@ struct Arguments {
     #[arg(long)]
     program: Option<PathBuf>,
     /// Who is measured.
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "conclave,patroni-default,patroni-tightest"
-    )]
+    #[arg(long, value_delimiter = ',', default_value = "conclave,patroni")]
     subjects: Vec<SubjectKind>,
     /// What goes wrong.
     #[arg(long, value_delimiter = ',', default_value = "node,postgres,cut,switchover")]
     faults: Vec<Fault>,
     /// How often, with Conclave.
-    #[arg(long, default_value_t = 50)]
+    #[arg(long, default_value_t = 10)]
     trials: usize,
     /// How often with Patroni, whose trials take half a minute each.
-    #[arg(long, default_value_t = 4)]
+    #[arg(long, default_value_t = 10)]
     patroni_trials: usize,
     /// Where every trial is written. What others have measured and stands there stays.
     #[arg(long)]
@@ -58,9 +54,7 @@ struct Arguments {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum SubjectKind {
     Conclave,
-    PatroniDefault,
-    PatroniTightest,
-    PatroniSynchronous,
+    Patroni,
 }
 
 fn main() -> Result<()> {
@@ -81,14 +75,9 @@ fn main() -> Result<()> {
                     let subject = Conclave::start(dir.path(), program.clone(), &hosts).await?;
                     run_all_faults(subject, &hosts, &arguments, arguments.trials).await
                 }
-                SubjectKind::PatroniDefault => {
-                    benchmark_patroni(dir.path(), &hosts, &arguments, &Timings::DEFAULT).await
-                }
-                SubjectKind::PatroniTightest => {
-                    benchmark_patroni(dir.path(), &hosts, &arguments, &Timings::TIGHTEST).await
-                }
-                SubjectKind::PatroniSynchronous => {
-                    benchmark_patroni(dir.path(), &hosts, &arguments, &Timings::SYNCHRONOUS).await
+                SubjectKind::Patroni => {
+                    let subject = PatroniSubject::start(dir.path(), &hosts).await?;
+                    run_all_faults(subject, &hosts, &arguments, arguments.patroni_trials).await
                 }
             }
         });
@@ -105,11 +94,6 @@ fn allow_server_access(path: &Path) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
         .context("failed to make the directory accessible to the servers")
-}
-
-async fn benchmark_patroni(dir: &Path, hosts: &Hosts, arguments: &Arguments, timings: &Timings) -> Result<()> {
-    let subject = PatroniSubject::start(dir, timings, hosts).await?;
-    run_all_faults(subject, hosts, arguments, arguments.patroni_trials).await
 }
 
 async fn run_all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &Arguments, count: usize) -> Result<()> {

@@ -1,12 +1,15 @@
-//! The Patroni benchmark subject: Patroni and etcd from Debian's packages.
+//! The Patroni benchmark subject: Patroni from PyPI in synchronous mode, and Debian's etcd.
+//!
+//! Debian's Patroni 3.0.2 is not used. After a partition, it can read a stale leader key from the returning etcd
+//! member, and then promote the old primary a second time.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use conclave_chaos_tests::hosts::{FIRST_HOST, Hosts, address};
 use conclave_chaos_tests::ledger::open;
 use conclave_chaos_tests::patroni::{PatroniCluster, PatroniSetup, SCOPE, name};
-use conclave_chaos_tests::poll_until;
+use conclave_chaos_tests::{poll_until, python_program};
 use conclave_localcluster::Signal;
 use serde_json::json;
 use tokio_postgres::Config;
@@ -15,80 +18,39 @@ use tokio_postgres::config::TargetSessionAttrs;
 use crate::etcd::Etcd;
 use crate::subject::{NODES, RecoveryMethod, Subject, WAIT_TIMEOUT, log_length, read_log_from};
 
-const PATRONI: &str = "/usr/bin/patroni";
-const PATRONICTL: &str = "/usr/bin/patronictl";
-
-/// The Patroni settings that an operator would tune for failover.
-pub struct Timings {
-    name: &'static str,
-    ttl: u32,
-    loop_wait: u32,
-    retry_timeout: u32,
-    synchronous: bool,
-}
-
-impl Timings {
-    /// Patroni's default settings.
-    pub const DEFAULT: Self = Self {
-        name: "Patroni, default settings",
-        ttl: 30,
-        loop_wait: 10,
-        retry_timeout: 10,
-        synchronous: false,
-    };
-    /// The shortest timings that Patroni honours. Versions newer than Debian's reject a TTL below 20 s.
-    pub const TIGHTEST: Self = Self {
-        name: "Patroni, tightest settings",
-        ttl: 10,
-        loop_wait: 2,
-        retry_timeout: 3,
-        synchronous: false,
-    };
-    /// Like [`Self::TIGHTEST`], with synchronous replication.
-    pub const SYNCHRONOUS: Self = Self {
-        name: "Patroni, tightest settings, synchronous",
-        synchronous: true,
-        ..Self::TIGHTEST
-    };
-}
+/// The virtual environment that `deploy/bench failover` creates.
+const VIRTUALENV: &str = "patroni-4.1.5";
+/// The shortest TTL, loop interval and retry timeout that Patroni accepts, in seconds.
+const TTL: u32 = 20;
+const LOOP_WAIT: u32 = 1;
+const RETRY_TIMEOUT: u32 = 3;
 
 /// Three Patroni instances, each with an etcd member on the same host.
 pub struct PatroniSubject {
-    name: &'static str,
     patroni: PatroniCluster,
     etcd: Etcd,
-    synchronous: bool,
 }
 
 impl PatroniSubject {
     /// Starts the cluster and waits until it is healthy.
-    pub async fn start(dir: &Path, timings: &Timings, hosts: &Hosts) -> Result<Self> {
-        ensure!(
-            Path::new(PATRONI).exists(),
-            "{PATRONI} does not exist: use deploy/bench"
-        );
+    pub async fn start(dir: &Path, hosts: &Hosts) -> Result<Self> {
         let etcd = Etcd::start(dir, hosts)?;
         let members: Vec<String> = NODES.map(|node| format!("{}:2379", address(node))).to_vec();
         let store = json!({"etcd3": {"hosts": members}});
         let mut patroni = PatroniCluster::from_setup(PatroniSetup {
             dir: dir.to_owned(),
-            program: PathBuf::from(PATRONI),
+            program: python_program(VIRTUALENV, "patroni"),
             first_address: FIRST_HOST,
             namespaces: hosts.namespaces(),
             trusted: "0.0.0.0/0",
             dynamic: json!({
-                "ttl": timings.ttl, "loop_wait": timings.loop_wait, "retry_timeout": timings.retry_timeout,
-                "synchronous_mode": timings.synchronous, "postgresql": {"use_pg_rewind": true},
+                "ttl": TTL, "loop_wait": LOOP_WAIT, "retry_timeout": RETRY_TIMEOUT,
+                "synchronous_mode": true, "postgresql": {"use_pg_rewind": true},
             }),
             stores: [store.clone(), store.clone(), store],
         });
         NODES.into_iter().for_each(|node| patroni.start(node));
-        let subject = Self {
-            name: timings.name,
-            patroni,
-            etcd,
-            synchronous: timings.synchronous,
-        };
+        let subject = Self { patroni, etcd };
         if let Err(error) = subject.wait_healthy().await {
             eprintln!("{}", subject.patroni.log_tails());
             return Err(error);
@@ -105,7 +67,7 @@ impl PatroniSubject {
 
 impl Subject for PatroniSubject {
     fn name(&self) -> &str {
-        self.name
+        "Patroni"
     }
 
     /// Lists all hosts and lets the client pick the writable one, as libpq does.
@@ -141,8 +103,7 @@ impl Subject for PatroniSubject {
                 };
                 let (is_primary, standbys, synchronous, lag): (bool, i64, i64, i64) =
                     (row.get(0), row.get(1), row.get(2), row.get(3));
-                let protected = synchronous > 0 || !self.synchronous;
-                if is_primary && standbys == 2 && protected && lag < 1 << 20 {
+                if is_primary && standbys == 2 && synchronous > 0 && lag < 1 << 20 {
                     return Some(());
                 }
             }
@@ -171,7 +132,7 @@ impl Subject for PatroniSubject {
     }
 
     async fn switch_over(&self, from: u8, to: u8) -> Result<()> {
-        let output = tokio::process::Command::new(PATRONICTL)
+        let output = tokio::process::Command::new(python_program(VIRTUALENV, "patronictl"))
             .arg("-c")
             .arg(self.patroni.config_file(to))
             .args(["switchover", SCOPE, "--force"])
