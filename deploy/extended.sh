@@ -47,9 +47,10 @@ suite_advisories() {
 }
 
 suite_properties() {
-    local filter='none()' package
-    for package in cluster-state gossip yaml drawing fileserver operations blueprint schedules policies workflow; do
-        filter+=" + package(conclave-$package)"
+    local filter='none()' manifest
+    for manifest in cluster/*/Cargo.toml crates/*/*/Cargo.toml; do
+        grep -q '^proptest' "$manifest" || continue
+        filter+=" + package(conclave-$(basename "$(dirname "$manifest")"))"
     done
     unset PROPTEST_RNG_SEED
     PROPTEST_CASES=${PROPTEST_CASES-5000} nextest --profile extended --success-output never -E "($filter) - test(/simulation::/)"
