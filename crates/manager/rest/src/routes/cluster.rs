@@ -20,7 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Returns the versions of Conclave and of the API.
         GET "/version", Access::Open => version();
-        /// Reports whether this node can serve requests. With `status_contract: active_only`, all nodes except the
+        /// Reports whether this node can serve requests. With `status_contract: active-only`, all nodes except the
         /// leader respond with 400.
         GET "/status", Access::Handler(StatusGet, "a node that does not lead may say so first") =>
             status(options: Query, request: Raw).or_status(&[503]).errors(&[ErrorCode::NotClusterMaster]);
