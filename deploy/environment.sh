@@ -135,6 +135,23 @@ build_development_programs() {
     build_with --features shared-build
 }
 
+# Sets $programs to a directory with `conclave`, `conclave-local` and the load generators, all optimized. If
+# CONCLAVE_PROGRAM names a program, that one is measured, by load generators from the development build.
+need_bench_programs() {
+    local build=(cargo build --quiet --manifest-path "$repository/Cargo.toml" --features conclave-chaos-tests/benchmarks)
+    need_cargo
+    say "building"
+    if [ -z "${CONCLAVE_PROGRAM-}" ]; then
+        "${build[@]}" --release -p conclave-cli -p conclave-localcluster -p conclave-chaos-tests
+        programs="$CARGO_TARGET_DIR/release"
+        return
+    fi
+    # Selecting a test gives the dependencies the features of deploy/test, so that its artifacts are used.
+    "${build[@]}" --workspace --bins --test serialized_forms
+    programs="$cache/bench-programs"
+    install -D -t "$programs" "$CARGO_TARGET_DIR"/debug/{conclave-local,*-bench} "$CONCLAVE_PROGRAM"{,-agent}
+}
+
 need_nextest() {
     local version=0.9.143 found
     export PATH="$cache/tools/bin:$PATH"
@@ -238,17 +255,20 @@ need_console_tools() {
     printf '%s' "$packages" > "$dir/complete"
 }
 
-# The program as it was released, built from this repository's history: need_release NUMBER COMMIT
+# The program as it was released, built from this repository's history: need_release NUMBER COMMIT [PROFILE]
 need_release() {
-    local dir="$cache/release-$1"
+    local dir="$cache/release-$1" profile=${3-dev} output=debug
+    if [ "$profile" = release ]; then
+        dir+=-optimized output=release
+    fi
     [ -x "$dir/conclave" ] && return
     say "building release $1"
     mkdir -p "$dir/source"
     # The releases share their dependencies' artifacts. New file times make cargo rebuild the release's own crates.
     git -C "$repository" archive "$2" | tar -x --touch -C "$dir/source"
     CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$cache/target-releases" \
-        cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave
-    cp --remove-destination "$cache/target-releases/debug/conclave" "$dir/conclave.new"
+        cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave --profile "$profile"
+    cp --remove-destination "$cache/target-releases/$output/conclave" "$dir/conclave.new"
     mv "$dir/conclave.new" "$dir/conclave"
     rm -rf "$dir/source"
 }
