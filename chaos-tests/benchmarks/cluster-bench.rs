@@ -86,7 +86,8 @@ fn allow_server_access(path: &Path) -> Result<()> {
 
 async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
     eprintln!("| | p50 | min | max | trials |\n| --- | --- | --- | --- | --- |");
-    let (mut writes, mut healthy) = (Sample::default(), Sample::default());
+    let mut writes = Sample::default();
+    let mut healthy = Sample::default();
     for trial in 0..arguments.starts.max(1) {
         if trial > 0 {
             LocalCluster::load(&spec.dir)?.down(true, &Silent).await?;
@@ -172,9 +173,11 @@ async fn idle_cpu(cluster: &LocalCluster) -> Result<Vec<f64>> {
             .map(|number| cpu_time(cluster, number))
             .collect::<Result<Vec<_>>>()
     };
-    let (before, started) = (times()?, Instant::now());
+    let before = times()?;
+    let started = Instant::now();
     tokio::time::sleep(IDLE_CPU_WINDOW).await;
-    let (after, elapsed) = (times()?, started.elapsed().as_secs_f64());
+    let after = times()?;
+    let elapsed = started.elapsed().as_secs_f64();
     let percent = |(after, before): (f64, f64)| ((after - before) / elapsed * 10_000.0).round() / 100.0;
     Ok(after.into_iter().zip(before).map(percent).collect())
 }

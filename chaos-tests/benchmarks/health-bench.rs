@@ -123,7 +123,8 @@ async fn measure_overload(client: &RestClient, duration: Duration) -> Result<Val
     let started = Instant::now();
     let mut in_flight = FuturesUnordered::new();
     let mut codes: Vec<u16> = Vec::new();
-    let (mut due, mut not_sent) = (0_u32, 0_u32);
+    let mut due = 0_u32;
+    let mut not_sent = 0_u32;
     let mut ticks = tokio::time::interval(Duration::from_millis(5));
     while started.elapsed() < duration {
         tokio::select! {

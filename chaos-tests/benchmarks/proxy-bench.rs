@@ -142,7 +142,8 @@ async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
         }
         let direct = measurements[0].rate.quantile(0.5);
         for (route, measurements) in routes.iter().zip(&measurements) {
-            let (latency, rate) = (measurements.latency_ms.quantile(0.5), measurements.rate.quantile(0.5));
+            let latency = measurements.latency_ms.quantile(0.5);
+            let rate = measurements.rate.quantile(0.5);
             let percent_of_direct = 100.0 * rate / direct;
             eprintln!(
                 "| {} | {} | {latency:.3} | {rate:.0} | {percent_of_direct:.0} % |",

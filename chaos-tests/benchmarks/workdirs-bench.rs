@@ -98,7 +98,8 @@ async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
     let empty = deployments[0].3.quantile(0.5);
     eprintln!("files  create and commit (s)  unchanged (ms)  ratio to empty");
     let row = |(files, _, filled, sample): &(usize, Scripted, Duration, Sample)| {
-        let (filled, median) = (filled.as_secs_f64(), sample.quantile(0.5));
+        let filled = filled.as_secs_f64();
+        let median = sample.quantile(0.5);
         eprintln!(
             "{files:5}  {filled:21.2}  {:14.1}  {:14.2}",
             median * 1000.0,

@@ -79,7 +79,8 @@ impl Cfy {
             launchers: Arc::clone(&test.launchers),
             home,
         };
-        let (address, port) = (test.cluster.node(node).address, test.cluster.rest_port().to_string());
+        let address = test.cluster.node(node).address;
+        let port = test.cluster.rest_port().to_string();
         let ca = test.cluster.ca_file().display().to_string();
         let server = ["-t", &test.tenant, "--ssl", "-c", &ca, "--rest-port", &port];
         let nodes = test.cluster.nodes();

@@ -55,9 +55,12 @@ impl Hosts {
     }
 
     fn connect_to_router(&self, number: u8) {
-        let (namespace, address) = (self.namespace(number), address(number).to_string());
-        let (router_interface, host_interface) = (format!("host{number}"), format!("far{number}"));
-        let (gateway, link_address) = (format!("10.77.{number}.1"), format!("10.77.{number}.2"));
+        let namespace = self.namespace(number);
+        let address = address(number).to_string();
+        let router_interface = format!("host{number}");
+        let host_interface = format!("far{number}");
+        let gateway = format!("10.77.{number}.1");
+        let link_address = format!("10.77.{number}.2");
         run(
             "ip",
             &[
@@ -210,7 +213,8 @@ impl Hosts {
     /// Brings a host's link up and restores its route.
     pub fn plug(&self, number: u8) {
         run("ip", &["link", "set", &format!("host{number}"), "up"]);
-        let (address, link_address) = (format!("{}/32", address(number)), format!("10.77.{number}.2"));
+        let address = format!("{}/32", address(number));
+        let link_address = format!("10.77.{number}.2");
         run("ip", &["route", "replace", &address, "via", &link_address]);
     }
 }
@@ -260,7 +264,8 @@ pub fn unmount(dir: &Path) {
 
 /// Adds or deletes a blackhole routing rule. The rule drops packets silently, so the sender sees a broken network.
 fn blackhole_rule(action: &str, from: u8, to: u8) {
-    let (from, to) = (address(from).to_string(), address(to).to_string());
+    let from = address(from).to_string();
+    let to = address(to).to_string();
     run("ip", &["rule", action, "from", &from, "to", &to, "blackhole"]);
 }
 

@@ -265,7 +265,8 @@ impl Ledger {
         });
         let tasks = Tasks::new("ledger");
         let clients = access.node_numbers().into_iter().flat_map(|number| {
-            let (rows, money) = (Arc::clone(&shared), Arc::clone(&shared));
+            let rows = Arc::clone(&shared);
+            let money = Arc::clone(&shared);
             [
                 tasks.spawn("rows", async move { run_client(&rows, number, ClientKind::Rows).await }),
                 tasks.spawn(
@@ -526,7 +527,8 @@ async fn insert_row(shared: &WorkloadState, client: &Client, via_node: u8) -> Re
 
 async fn transfer(shared: &WorkloadState, client: &mut Client) -> Result<(), tokio_postgres::Error> {
     let id = shared.next_id();
-    let (source, target) = (id % ACCOUNTS + 1, (id / 7) % ACCOUNTS + 1);
+    let source = id % ACCOUNTS + 1;
+    let target = (id / 7) % ACCOUNTS + 1;
     let amount = id % 97 + 1;
     let transaction = client.transaction().await?;
     // Both accounts are locked in ID order to avoid deadlocks.
@@ -542,7 +544,9 @@ async fn transfer(shared: &WorkloadState, client: &mut Client) -> Result<(), tok
     }
     let sum = "SELECT sum(balance)::bigint, min(balance), count(*) FROM ledger.accounts";
     let row = transaction.query_one(sum, &[]).await?;
-    let (sum, min_balance, count): (i64, i64, i64) = (row.get(0), row.get(1), row.get(2));
+    let sum: i64 = row.get(0);
+    let min_balance: i64 = row.get(1);
+    let count: i64 = row.get(2);
     transaction.commit().await?;
     let mut history = shared.history();
     if paid == 1 {

@@ -136,7 +136,9 @@ impl PatroniCluster {
 
     /// Builds an instance's configuration. Patroni expects YAML, of which JSON is a subset.
     fn config(&self, number: u8) -> Value {
-        let (address, dir, trusted) = (self.address(number), self.dir(number), self.setup.trusted);
+        let address = self.address(number);
+        let dir = self.dir(number);
+        let trusted = self.setup.trusted;
         let listen = |port: u16| format!("{address}:{port}");
         let user = |name: &str| json!({"username": name, "password": name});
         let mut config = json!({

@@ -53,7 +53,8 @@ fn unpack(archive: &Path, dir: &Path) {
 /// Updates a node's configuration with its new directories and the PostgreSQL version that wrote the data.
 fn relocate_node(layout: &Layout, number: u8) {
     let node = layout.node(number);
-    let (file, data) = (node.config_file(), node.data_dir());
+    let file = node.config_file();
+    let data = node.data_dir();
     let version = std::fs::read_to_string(data.join("postgres/data/PG_VERSION")).expect("failed to read PG_VERSION");
     let postgres_bin_dir = format!("/usr/lib/postgresql/{}/bin", version.trim());
     let text = std::fs::read_to_string(&file).expect("failed to read the node configuration");

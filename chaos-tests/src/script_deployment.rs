@@ -52,10 +52,8 @@ impl Scripted {
                 .await
                 .expect("the blueprint is valid");
         }
-        let (path, body) = (
-            format!("/api/v3.1/deployments/{id}"),
-            json!({"blueprint_id": "scripted"}),
-        );
+        let path = format!("/api/v3.1/deployments/{id}");
+        let body = json!({"blueprint_id": "scripted"});
         call(client, "PUT", &path, body)
             .await
             .expect("the deployment is created");
@@ -119,7 +117,8 @@ impl Scripted {
     /// # Panics
     /// When it fails, or a node never gets the execution.
     pub async fn run_on_each(&self, client: &RestClient, nodes: &[u8], script: &str) -> String {
-        let (mut missing, mut log) = (nodes.to_vec(), String::new());
+        let mut missing = nodes.to_vec();
+        let mut log = String::new();
         for _ in 0..100 {
             let run = self.run(client, script).await;
             missing.retain(|node| *node != run.node);

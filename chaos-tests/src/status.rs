@@ -125,7 +125,8 @@ impl TestCluster {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let id = format!("status-check-{}", NEXT.fetch_add(1, Ordering::Relaxed));
         let blueprint = format!("{BLUEPRINT}description: {id}\n");
-        let (client, files) = (self.client(number), [("blueprint.yaml", blueprint)].into());
+        let client = self.client(number);
+        let files = [("blueprint.yaml", blueprint)].into();
         matches!(
             tokio::time::timeout(timeout, upload(&client, &id, &files)).await,
             Ok(Ok(_))

@@ -62,7 +62,8 @@ impl Clients {
         let shared = Arc::new(WorkloadState::default());
         let mut threads = Vec::new();
         for node in NODES {
-            let (shared, config) = (Arc::clone(&shared), subject.primary_config(node));
+            let shared = Arc::clone(&shared);
+            let config = subject.primary_config(node);
             let (ready, entered) = std::sync::mpsc::sync_channel(1);
             let namespace = hosts.namespace(node);
             threads.push(std::thread::Builder::new().spawn(move || {

@@ -101,8 +101,10 @@ impl Subject for PatroniSubject {
                 let Ok(row) = client.query_one(sql, &[]).await else {
                     continue;
                 };
-                let (is_primary, standbys, synchronous, lag): (bool, i64, i64, i64) =
-                    (row.get(0), row.get(1), row.get(2), row.get(3));
+                let is_primary: bool = row.get(0);
+                let standbys: i64 = row.get(1);
+                let synchronous: i64 = row.get(2);
+                let lag: i64 = row.get(3);
                 if is_primary && standbys == 2 && synchronous > 0 && lag < 1 << 20 {
                     return Some(());
                 }

@@ -61,7 +61,8 @@ pub struct Trial {
 
 impl fmt::Display for Trial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (gap, slowest) = (self.gap.as_secs_f64(), self.slowest.as_secs_f64());
+        let gap = self.gap.as_secs_f64();
+        let slowest = self.slowest.as_secs_f64();
         write!(
             f,
             "writes unavailable for {gap:.3} s ({slowest:.3} s for the slowest client)"
@@ -69,7 +70,8 @@ impl fmt::Display for Trial {
         if let Some((time, method)) = &self.recovery {
             write!(f, ", rejoined after {:.2} s ({method:?})", time.as_secs_f64())?;
         }
-        let (lost, on_old_primary) = (self.lost, self.lost_on_old_primary);
+        let lost = self.lost;
+        let on_old_primary = self.lost_on_old_primary;
         write!(
             f,
             ", {} acknowledged, {lost} lost and {on_old_primary} lost on the old primary's side",

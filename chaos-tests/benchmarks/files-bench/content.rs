@@ -108,14 +108,17 @@ impl StagingArea {
 /// Returns an error if the two files differ.
 pub fn ensure_same_content(one: &Path, other: &Path) -> Result<()> {
     let open = |path: &Path| File::open(path).with_context(|| format!("open {}", path.display()));
-    let (mut first, mut second) = (open(one)?, open(other)?);
-    let (expected, found) = (first.metadata()?.len(), second.metadata()?.len());
+    let mut first = open(one)?;
+    let mut second = open(other)?;
+    let expected = first.metadata()?.len();
+    let found = second.metadata()?.len();
     ensure!(
         found == expected,
         "{} has {found} bytes instead of {expected}",
         other.display()
     );
-    let (mut left, mut right) = (vec![0; BLOCK_BYTES], vec![0; BLOCK_BYTES]);
+    let mut left = vec![0; BLOCK_BYTES];
+    let mut right = vec![0; BLOCK_BYTES];
     loop {
         let read = first.read(&mut left)?;
         if read == 0 {

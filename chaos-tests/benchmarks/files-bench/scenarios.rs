@@ -246,10 +246,8 @@ async fn insert_trial<S: Subject>(
     trials: &mut Trials,
 ) -> Result<()> {
     staging.insert(EDITED_FILE)?;
-    let (transferred, sent_before) = (
-        subject.transferred_bytes().await?,
-        sent_bytes_by_connection(&subject.addresses())?,
-    );
+    let transferred = subject.transferred_bytes().await?;
+    let sent_before = sent_bytes_by_connection(&subject.addresses())?;
     let time = replicate(subject, staging, method, node, EDITED_FILE).await?;
     let transferred = subject.transferred_bytes().await? - transferred;
     // An API client uploads the entire file over the same port, which would distort the count.

@@ -225,7 +225,8 @@ fn configuration(generated: &str, path: &Path, delay_s: u32, address: Ipv4Addr, 
         let length = defaults.get(from..)?.find(&end)? + end.len();
         defaults.get(from..from + length)
     };
-    let (dir, device) = (template("folder")?, template("device")?);
+    let dir = template("folder")?;
+    let device = template("device")?;
     let share: String = peers
         .iter()
         .map(|peer| format!("<device id=\"{}\"></device>", peer.id))
@@ -248,10 +249,8 @@ fn configuration(generated: &str, path: &Path, delay_s: u32, address: Ipv4Addr, 
         .collect();
     let (head, _) = generated.split_once("<device ")?;
     let (_, rest) = generated.split_once("<gui ")?;
-    let (gui, listen) = (
-        format!("{address}:{REST_PORT}"),
-        format!("tcp://{address}:{FILES_PORT}"),
-    );
+    let gui = format!("{address}:{REST_PORT}");
+    let listen = format!("tcp://{address}:{FILES_PORT}");
     let mut rest = rest.to_owned();
     for (tag, value) in [
         ("address", gui.as_str()),

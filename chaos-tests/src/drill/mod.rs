@@ -119,7 +119,8 @@ pub fn run(nodes: u8, faults: &[Fault], config: Map<String, Value>) {
 impl Drill {
     async fn run_fault(&self, fault: Fault) -> Result<(), String> {
         let primary = self.primary().await?;
-        let (fault_start, started) = (Instant::now(), Instant::now());
+        let fault_start = Instant::now();
+        let started = Instant::now();
         self.inject(fault, primary).await?;
         let fault_end = Instant::now();
         let gap = self.ledger.longest_gap(started);
@@ -145,7 +146,8 @@ impl Drill {
         let cluster = &self.test.cluster;
         let others = self.others(primary);
         let standby = others[0];
-        let (nodes, survivors) = (self.nodes(), others.clone());
+        let nodes = self.nodes();
+        let survivors = others.clone();
         let all_except =
             |excluded: u8| -> Vec<u8> { nodes.iter().copied().filter(|number| *number != excluded).collect() };
         match fault {
@@ -350,7 +352,8 @@ impl Drill {
             pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
                 ELSE pg_current_wal_flush_lsn() END, '0/0')::bigint";
         let replicating = poll_until(RECOVERY_TIMEOUT, || async {
-            let (mut roles, mut wal_positions) = (BTreeMap::new(), Vec::new());
+            let mut roles = BTreeMap::new();
+            let mut wal_positions = Vec::new();
             for number in self.nodes() {
                 let row = access
                     .connect_directly(number)

@@ -6,7 +6,9 @@ impl Drill {
     /// Injects a network fault, waits until writes resume on every node that must accept them, and heals the network
     /// after a delay.
     pub(super) async fn inject_network_fault(&self, fault: Fault, primary: u8, others: &[u8]) -> Result<(), String> {
-        let (standby, third, survivors) = (others[0], others[1], others);
+        let standby = others[0];
+        let third = others[1];
+        let survivors = others;
         match fault {
             Fault::IsolateStandby => {
                 self.hosts.isolate(standby);
@@ -57,7 +59,8 @@ impl Drill {
                 self.wait_for_writes(&[primary, standby, third]).await?;
             }
             Fault::BridgeOfFive => {
-                let (half, bridge) = (&others[1..3], others[3]);
+                let half = &others[1..3];
+                let bridge = others[3];
                 self.split(&[primary, standby], half);
                 self.wait_for_writes(&[bridge]).await?;
             }

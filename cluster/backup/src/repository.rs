@@ -304,7 +304,8 @@ impl BackupRepository {
                 contents.verified.insert(id.to_owned(), verified);
             }
         }
-        let (usable, unusable) = (&contents.inventory.backups, &contents.unusable);
+        let usable = &contents.inventory.backups;
+        let unusable = &contents.unusable;
         let is_complete = |id: &String| usable.contains_key(id) || unusable.contains_key(id);
         contents.incomplete = ids.into_iter().filter(|id| !is_complete(id)).collect();
         Ok(contents)

@@ -32,7 +32,9 @@ impl Segment {
             return None;
         }
         let part = |range: std::ops::Range<usize>| u32::from_str_radix(&name[range], 16).ok();
-        let (timeline, high, low) = (part(0..8)?, part(8..16)?, part(16..24)?);
+        let timeline = part(0..8)?;
+        let high = part(8..16)?;
+        let low = part(16..24)?;
         (u64::from(low) < SEGMENTS_PER_XLOG_ID).then(|| Self {
             number: u64::from(high) * SEGMENTS_PER_XLOG_ID + u64::from(low),
             timeline,
@@ -41,7 +43,8 @@ impl Segment {
 
     /// Returns the segment's file name.
     pub fn name(self) -> String {
-        let (high, low) = (self.number / SEGMENTS_PER_XLOG_ID, self.number % SEGMENTS_PER_XLOG_ID);
+        let high = self.number / SEGMENTS_PER_XLOG_ID;
+        let low = self.number % SEGMENTS_PER_XLOG_ID;
         format!("{:08X}{high:08X}{low:08X}", self.timeline)
     }
 

@@ -263,7 +263,8 @@ impl WalArchiver {
             ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int,
             (SELECT wal_status FROM pg_replication_slots WHERE slot_name = $1)";
         let row = self.query("inspect the WAL", client.query_one(sql, &[&SLOT])).await?;
-        let (system_id, timeline): (String, i32) = (row.get(0), row.get(1));
+        let system_id: String = row.get(0);
+        let timeline: i32 = row.get(1);
         let slot: Option<String> = row.get(2);
         // The slot comes first, so that it retains the WAL while the target is unreachable.
         if slot.is_none() {

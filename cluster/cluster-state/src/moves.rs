@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn only_a_later_revision_moves_a_node() {
-        let (mut state, at) = (ClusterState::default(), jiff::Timestamp::UNIX_EPOCH);
+        let mut state = ClusterState::default();
+        let at = jiff::Timestamp::UNIX_EPOCH;
         let node = state.restore_on_new_node(1, "node1".into(), "first".into(), NodePorts::default(), at);
         let steps = [
             (2, "second", 2, "second"),

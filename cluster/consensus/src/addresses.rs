@@ -135,7 +135,8 @@ pub async fn set_addresses(
         }
     }
     for node in state.nodes().values() {
-        let (name, address) = (&node.name, &node.address);
+        let name = &node.name;
+        let address = &node.address;
         let mut others = state.nodes().values().filter(|other| other.id != node.id);
         if let Some(other) = others.find(|other| other.address == *address && other.ports.peer == node.ports.peer) {
             return Err(ConsensusError::Setup(format!(

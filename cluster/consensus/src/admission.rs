@@ -30,7 +30,8 @@ impl Service {
         let token = JoinSecret::parse(&request.token).map_err(|error| Status::unauthenticated(error.to_string()))?;
         let ports: NodePorts =
             serde_json::from_slice(&request.ports).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (id, secret_hash) = (TokenId(token.id), sha256_hex(token.secret.expose().as_bytes()));
+        let id = TokenId(token.id);
+        let secret_hash = sha256_hex(token.secret.expose().as_bytes());
         let validation = self.validate_token(&id, &secret_hash);
         let state = tokio::time::timeout(STATE_READ_TIMEOUT, validation)
             .await

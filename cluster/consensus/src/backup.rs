@@ -72,7 +72,8 @@ impl StateBackupMetadata {
 impl Backup {
     /// Creates a backup of a state that this node has read, without the file manifest.
     pub fn without_files(identity: &NodeIdentity, consensus: &Consensus, state: &ClusterState) -> Self {
-        let (status, mut state) = (consensus.raft_status(), state.clone());
+        let status = consensus.raft_status();
+        let mut state = state.clone();
         // A linearizable read may be ahead of this node's own state machine.
         let index = status
             .last_log_index

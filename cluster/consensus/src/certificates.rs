@@ -75,10 +75,8 @@ impl CertificateRenewer {
         if state.facts().is_none() || !state.nodes().contains_key(&me) {
             return Ok(MAX_CHECK_INTERVAL);
         }
-        let (client_facing, member) = (
-            self.identity.credentials.validity(),
-            self.identity.member_keys.validity(),
-        );
+        let client_facing = self.identity.credentials.validity();
+        let member = self.identity.member_keys.validity();
         let due = time_until(client_facing.renewal_time().min(member.renewal_time()));
         let latest = state.generation()?;
         let is_current = latest.is_none_or(|latest| latest.id == self.identity.member_keys.generations().current.id);
@@ -158,14 +156,16 @@ impl CertificateRenewer {
         let identity = self.identity.clone();
         let renewed = run_blocking(move || renewed_identity(identity, &state));
         self.install_identity(renewed.await?).await?;
-        let (generation, until) = (self.identity.generation, self.identity.credentials.validity().until);
+        let generation = self.identity.generation;
+        let until = self.identity.credentials.validity().until;
         tracing::info!(generation, %until, "certificates renewed");
         Ok(())
     }
 
     /// Stores the new identity on disk, then swaps it into every listener and connector of this process.
     async fn install_identity(&mut self, next: NodeIdentity) -> Result<(), ConsensusError> {
-        let (stored, dir) = (next.clone(), self.dir.clone());
+        let stored = next.clone();
+        let dir = self.dir.clone();
         run_blocking(move || Ok(stored.store_credentials(&dir)?)).await?;
         let current = &mut self.identity;
         // The CAs are replaced first, so that any local client that sees the new certificate already trusts its CA.

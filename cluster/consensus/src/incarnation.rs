@@ -21,7 +21,8 @@ pub fn cluster_incarnation(state: &ClusterState) -> String {
 
 /// Starts a new incarnation by applying the change as Raft log entry `index`.
 pub(crate) fn start_new(state: &mut ClusterState, index: u64) {
-    let (request, now) = (RequestId(uuid::Uuid::now_v7()), clock::now());
+    let request = RequestId(uuid::Uuid::now_v7());
+    let now = clock::now();
     let command = CLUSTER_INCARNATION.put(&uuid::Uuid::new_v4().to_string());
     let _done = state.apply(index, Proposal::new(request, now, command));
 }

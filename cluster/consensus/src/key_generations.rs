@@ -186,10 +186,8 @@ mod tests {
 
     #[test]
     fn new_generation_replaces_secret_and_ca() {
-        let (cluster_key, authority) = (
-            ClusterKey::generate().unwrap(),
-            CertificateAuthority::create("c").unwrap(),
-        );
+        let cluster_key = ClusterKey::generate().unwrap();
+        let authority = CertificateAuthority::create("c").unwrap();
         let mut state = ClusterState::default();
         let mut apply = |number: u64, command: Command| {
             let request = RequestId(uuid::Uuid::from_u128(number.into()));
@@ -216,7 +214,8 @@ mod tests {
                 .unwrap()
                 .generations
         };
-        let (first, second) = (sign(&bootstrapped), sign(&rotated));
+        let first = sign(&bootstrapped);
+        let second = sign(&rotated);
         assert!(second.former.as_ref() == Some(&first.current));
         assert_ne!(second.current.secret, first.current.secret);
         assert_ne!(second.current.authority, first.current.authority);
@@ -231,7 +230,8 @@ mod tests {
         assert!(next_generation_command(&ClusterKey::generate().unwrap(), &complete).is_err());
 
         let trusted = |state| trusted_cas(&cluster_key, state).unwrap();
-        let (before, after) = (authority.certificate_pem().to_owned(), second.current.authority);
+        let before = authority.certificate_pem().to_owned();
+        let after = second.current.authority;
         assert_eq!(trusted(&bootstrapped), before);
         assert_eq!(
             trusted(&complete),

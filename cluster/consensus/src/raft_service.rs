@@ -34,10 +34,8 @@ impl RaftService for Service {
 
     async fn append(&self, request: Rpc<AppendRequest>) -> Result<RpcResponse<AppendResponse>, Status> {
         let request = append_from_proto(request.into_inner()).map_err(internal)?;
-        let (previous, last) = (
-            request.prev_log_id,
-            request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
-        );
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let result = match self.member.raft.append_entries(request).await.map_err(internal)? {
             AppendEntriesResponse::Success => Ok(last),
             AppendEntriesResponse::PartialSuccess(matched) => Ok(matched),

@@ -82,10 +82,8 @@ impl Consensus {
             ServerState::Learner => Role::Learner,
             ServerState::Shutdown => Role::Stopped,
         };
-        let (replication, heartbeat) = (
-            metrics.replication.unwrap_or_default(),
-            metrics.heartbeat.unwrap_or_default(),
-        );
+        let replication = metrics.replication.unwrap_or_default();
+        let heartbeat = metrics.heartbeat.unwrap_or_default();
         let membership = metrics.membership_config.membership();
         let voters = membership.voter_ids().map(|id| (id, true));
         let learners = membership.learner_ids().map(|id| (id, false));

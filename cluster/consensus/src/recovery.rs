@@ -202,7 +202,8 @@ pub async fn restore(
         _ => {}
     }
     let cluster_key = backup.cluster_key()?;
-    let (metadata, mut state) = (backup.about, backup.state);
+    let metadata = backup.about;
+    let mut state = backup.state;
     let removed_nodes = node_names(&state, None);
     let me = state.restore_on_new_node(
         metadata.index,

@@ -219,7 +219,8 @@ pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, Conse
 /// Initializes a single-node group and proposes the command that creates the cluster, if this is the first start after
 /// bootstrap.
 async fn bootstrap_if_pending(member: &Member, options: &StartOptions, tasks: &Tasks) -> Result<(), ConsensusError> {
-    let (raft, consensus) = (&member.raft, &member.consensus);
+    let raft = &member.raft;
+    let consensus = &member.consensus;
     let Some(proposal) = bootstrap::pending_proposal(&options.data_dir)? else {
         return Ok(());
     };
@@ -237,7 +238,8 @@ async fn bootstrap_if_pending(member: &Member, options: &StartOptions, tasks: &T
             .await
             .map_err(|error| storage(error.to_string()))?;
     }
-    let (consensus, data_dir) = (consensus.clone(), options.data_dir.clone());
+    let consensus = consensus.clone();
+    let data_dir = options.data_dir.clone();
     tasks.spawn("founding", async move {
         match consensus.propose_request(&proposal).await {
             Ok(_) | Err(ConsensusError::Rejected(_)) => bootstrap::remove_bootstrap_file(&data_dir),

@@ -132,7 +132,8 @@ impl RaftStateMachine<Group> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let (snapshots, snapshot_meta) = (self.snapshots.clone(), meta.clone());
+        let snapshots = self.snapshots.clone();
+        let snapshot_meta = meta.clone();
         let state = self
             .offload
             .run("raft-install", move || snapshots.install(&snapshot_meta, snapshot))
@@ -158,7 +159,8 @@ impl RaftSnapshotBuilder<Group> for StateSnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let (snapshots, meta) = (self.snapshots.clone(), self.meta.clone());
+        let snapshots = self.snapshots.clone();
+        let meta = self.meta.clone();
         // The state is moved out so that its maps are freed as soon as they have been written.
         let state = std::mem::take(&mut self.state);
         self.offload

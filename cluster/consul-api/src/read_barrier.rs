@@ -30,7 +30,8 @@ pub(crate) struct ReadBarrier {
 impl ReadBarrier {
     pub(crate) fn start(consensus: Consensus, leader_timeout: LeaderTimeout, tasks: &Tasks) -> Self {
         let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<_>>(QUEUE_CAPACITY);
-        let (rounds, shutdown) = (tasks.clone(), tasks.shutdown());
+        let rounds = tasks.clone();
+        let shutdown = tasks.shutdown();
         tasks.spawn_event_loop("read barrier", async move {
             let permits = std::sync::Arc::new(tokio::sync::Semaphore::new(MAX_CONCURRENT_ROUNDS));
             loop {
@@ -43,7 +44,8 @@ impl ReadBarrier {
                 let Some(Some((permit, batch))) = shutdown.run_until(next).await else {
                     return;
                 };
-                let (consensus, leader_timeout) = (consensus.clone(), leader_timeout.clone());
+                let consensus = consensus.clone();
+                let leader_timeout = leader_timeout.clone();
                 rounds.spawn("read round", async move {
                     let confirmed = confirm(&consensus, &leader_timeout).await;
                     drop(permit);

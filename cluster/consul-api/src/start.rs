@@ -66,7 +66,8 @@ impl ConsulApi {
         consensus: &Consensus,
         tasks: &Tasks,
     ) -> Result<(Self, Router), StartError> {
-        let (hub, shutdown) = (WatchHub::default(), tasks.shutdown());
+        let hub = WatchHub::default();
+        let shutdown = tasks.shutdown();
         tasks.spawn_event_loop("watch hub", hub.clone().run(consensus.state(), shutdown.clone()));
         let leader_timeout = LeaderTimeout::start(consensus, tasks);
         let barrier = ReadBarrier::start(consensus.clone(), leader_timeout.clone(), tasks);

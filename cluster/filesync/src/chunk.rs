@@ -101,8 +101,11 @@ fn split_with_list_limit(
     mut emit: impl FnMut(Chunk) -> bool,
 ) -> Result<ChunkedContent, ChunkingError> {
     let mut buffer = vec![0; 2 * CHUNK_BYTES_MIN];
-    let (mut filled, mut at_eof) = (0, false);
-    let (mut size, mut list, mut lists) = (0u64, Vec::<ChunkRef>::new(), Vec::new());
+    let mut filled = 0;
+    let mut at_eof = false;
+    let mut size = 0u64;
+    let mut list = Vec::<ChunkRef>::new();
+    let mut lists = Vec::new();
     loop {
         while !at_eof && filled < buffer.len() {
             match source.read(&mut buffer[filled..]) {
@@ -156,7 +159,8 @@ fn split_with_list_limit(
         filled -= start;
     }
     if let ([only], []) = (&list[..], &lists[..]) {
-        let (content, layout) = (only.hash, Layout::Whole);
+        let content = only.hash;
+        let layout = Layout::Whole;
         return Ok(ChunkedContent { content, layout, size });
     }
     let mut last = emit_list(LIST_MAGIC, &list, &mut emit)?;

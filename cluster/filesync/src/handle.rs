@@ -218,7 +218,8 @@ impl FileSync {
     #[tracing::instrument(name = "put_trees", skip_all, fields(trees = trees.len(), first_path = ?first_root(&trees)))]
     pub async fn put_trees(&self, trees: Vec<(Vec<u8>, PathBuf, Expected)>) -> Result<u64, FileSyncError> {
         let replicator = self.replicator();
-        let (store, tree) = (self.sources.store.clone(), self.root.clone());
+        let store = self.sources.store.clone();
+        let tree = self.root.clone();
         let steps = ingest(replicator, move |feeder| {
             let sizes = trees.iter().map(|(_, dir, _)| total_file_size(dir));
             let bytes = sizes.sum::<Result<u64, _>>()?;
@@ -311,7 +312,9 @@ impl FileSync {
     /// # Errors
     /// [`FileSyncError::Conflict`] if the source does not exist or cannot have the new name.
     pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, FileSyncError> {
-        let (from, to, expected) = (parse_path(from)?, parse_path(to)?, Expected::Anything);
+        let from = parse_path(from)?;
+        let to = parse_path(to)?;
+        let expected = Expected::Anything;
         self.commit_and_wait(vec![Step::Rename { from, to, expected }]).await
     }
 

@@ -100,7 +100,8 @@ pub(crate) fn chunking_error(path: &FilePath, error: ChunkingError) -> FileSyncE
 
 /// Returns the total size of the files in a directory, or the size of a single file.
 pub(crate) fn total_file_size(source_path: &Path) -> Result<u64, FileSyncError> {
-    let (mut bytes, mut pending) = (0u64, vec![source_path.to_owned()]);
+    let mut bytes = 0u64;
+    let mut pending = vec![source_path.to_owned()];
     while let Some(local_path) = pending.pop() {
         let metadata = local_path
             .symlink_metadata()
@@ -209,7 +210,9 @@ async fn propose(consensus: &SharedStateLog, command: FilesCommand) -> Result<u6
 
 /// Splits the steps into parts of bounded size.
 fn split_steps(steps: Vec<Step>) -> Vec<Vec<Step>> {
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut bytes = 0;
     let mut add = |step: Step, size: usize| {
         if bytes + size > STEP_BYTES && !part.is_empty() {
             parts.push(std::mem::take(&mut part));

@@ -68,7 +68,8 @@ fn files(manifest: &Manifest) -> impl Iterator<Item = &FileEntry> {
 
 /// Collects the chunks that any retained version references. This function blocks.
 fn referenced(store: &ChunkStore, manifest: &Manifest) -> ReferencedChunks {
-    let (mut referenced, mut seen) = (ReferencedChunks::default(), HashSet::new());
+    let mut referenced = ReferencedChunks::default();
+    let mut seen = HashSet::new();
     let add_reference = |referenced: &mut ReferencedChunks, hash: ContentHash, bytes: u64| {
         if referenced.live.insert(hash) && !store.has(hash) {
             referenced.missing.push((hash, bytes));
@@ -143,7 +144,8 @@ impl Maintenance {
         let mut arrived = self.fetcher.arrived();
         loop {
             arrived.mark_unchanged();
-            let (store, state) = (self.store.clone(), self.consensus.state().borrow().clone());
+            let store = self.store.clone();
+            let state = self.consensus.state().borrow().clone();
             let (referenced, swept) = run_blocking(move || {
                 let referenced = referenced(&store, state.files());
                 // Garbage collection is unsafe while a list is missing, because its references are unknown.
@@ -191,7 +193,8 @@ impl Maintenance {
         let damaged_before = self.store.damaged_count();
         report.chunks = all.len();
         for batch in all.chunks(SCRUB_BATCH_SIZE) {
-            let (store, batch) = (self.store.clone(), batch.to_vec());
+            let store = self.store.clone();
+            let batch = batch.to_vec();
             run_blocking(move || {
                 for hash in batch {
                     // Reading a damaged chunk quarantines it.
@@ -222,7 +225,9 @@ impl Maintenance {
         let paths: Vec<FilePath> = file_entries.map(|(path, _)| path.clone()).collect();
         let mut damaged = Vec::new();
         for batch in paths.chunks(SCRUB_BATCH_SIZE) {
-            let (disk, manifest, batch) = (Arc::clone(&disk), manifest.clone(), batch.to_vec());
+            let disk = Arc::clone(&disk);
+            let manifest = manifest.clone();
+            let batch = batch.to_vec();
             report.files += batch.len();
             let bad = run_blocking(move || {
                 let is_bad = |path: &FilePath| {
@@ -258,7 +263,8 @@ impl Maintenance {
 
     /// Returns whether all chunks are fetched and the tree is up to date within `REPAIR_TIMEOUT`.
     async fn wait_until_repaired(&self) -> bool {
-        let (mut status, mut arrived) = (self.status.clone(), self.fetcher.arrived());
+        let mut status = self.status.clone();
+        let mut arrived = self.fetcher.arrived();
         let repaired = async {
             loop {
                 let version = self.consensus.state().borrow().files().version();

@@ -81,7 +81,8 @@ impl Publisher {
     }
 
     async fn try_publish(&self, disk: Arc<Disk>, edits: Vec<Edit>) -> Result<Vec<PublishResult>, FileSyncError> {
-        let (mut puts, mut deleted) = (Vec::new(), Vec::new());
+        let mut puts = Vec::new();
+        let mut deleted = Vec::new();
         for edit in edits {
             match edit {
                 Edit::Put(path, stamp) => puts.push((path, stamp)),
@@ -99,7 +100,8 @@ impl Publisher {
             Ok(captured)
         })
         .await?;
-        let (mut published, mut entries) = (Vec::new(), Vec::new());
+        let mut published = Vec::new();
+        let mut entries = Vec::new();
         for captured in captured {
             match captured {
                 Captured::Entry(path, stamp, entry) => entries.push((path, stamp, entry)),

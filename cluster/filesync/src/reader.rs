@@ -103,7 +103,8 @@ impl ChunkSources {
         if found.iter().all(Option::is_some) {
             return Ok(found);
         }
-        let (store, cache) = (self.store.clone(), self.cache.clone());
+        let store = self.store.clone();
+        let cache = self.cache.clone();
         let read = move || {
             for (hash, found) in hashes.into_iter().zip(&mut found) {
                 if found.is_none()
@@ -121,7 +122,8 @@ impl ChunkSources {
     /// Fetches a missing chunk from a peer, and stores it locally if possible.
     async fn fetch_from_peers(&self, hash: ContentHash) -> Option<Bytes> {
         let chunk = self.peers.fetch_one(hash).await?;
-        let (store, bytes) = (self.store.clone(), chunk.bytes.clone());
+        let store = self.store.clone();
+        let bytes = chunk.bytes.clone();
         let store_chunk = move || {
             store
                 .check_store_space(MIN_FREE_BYTES_TO_STORE)
@@ -284,7 +286,8 @@ impl FileReader {
         let mut position = 0;
         let mut chunk_ranges = Vec::new();
         for chunk in &self.inner.chunks {
-            let (start, next) = (position, position + u64::from(chunk.bytes));
+            let start = position;
+            let next = position + u64::from(chunk.bytes);
             position = next;
             if next > offset && start < end {
                 let offset_in_chunk =
@@ -296,7 +299,8 @@ impl FileReader {
                 });
             }
         }
-        let (reader, peer_reader) = (Arc::clone(&self.inner), Arc::clone(&self.inner));
+        let reader = Arc::clone(&self.inner);
+        let peer_reader = Arc::clone(&self.inner);
         stream::iter(batch_ranges(chunk_ranges))
             .then(move |group| {
                 let inner = Arc::clone(&reader);

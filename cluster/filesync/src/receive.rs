@@ -64,7 +64,9 @@ impl FileSync {
     ) -> Result<(), ReceiveError> {
         let failed = || FileSyncError::system("store an upload in", destination);
         let mut file = tokio::fs::File::create(destination).await.map_err(failed())?;
-        let (mut received, mut checked_at, mut pace) = (0, 0, SyncPacer::default());
+        let mut received = 0;
+        let mut checked_at = 0;
+        let mut pace = SyncPacer::default();
         while let Some(piece) = body.next().await {
             let piece = piece.map_err(|error| ReceiveError::Interrupted(error.to_string()))?;
             received += piece.len() as u64;

@@ -123,7 +123,8 @@ impl Reconciler {
     async fn reconcile_loop(&mut self, shutdown: &Shutdown, backoff: &mut Backoff) -> Result<(), FileSyncError> {
         let mut tree = self.open().await?;
         let started = Instant::now();
-        let (mut state, mut arrived) = (self.consensus.state(), self.fetcher.arrived());
+        let mut state = self.consensus.state();
+        let mut arrived = self.fetcher.arrived();
         loop {
             let mut retry = None;
             let last_pass = Instant::now();
@@ -217,7 +218,9 @@ impl Reconciler {
     }
 
     async fn open(&self) -> Result<TreeState, FileSyncError> {
-        let (root, state_paths, store) = (self.root.clone(), self.state_paths.clone(), self.store.clone());
+        let root = self.root.clone();
+        let state_paths = self.state_paths.clone();
+        let store = self.store.clone();
         let saved_version: u64 = std::fs::read_to_string(&self.applied_version_file)
             .ok()
             .and_then(|text| text.trim().parse().ok())
@@ -286,11 +289,9 @@ impl Reconciler {
         let Some(applier) = tree.applier.take() else {
             return Err(FileSyncError::Interrupted);
         };
-        let (materialized, publishing, root) = (
-            std::mem::take(&mut tree.materialized),
-            tree.publishing.clone(),
-            self.root.clone(),
-        );
+        let materialized = std::mem::take(&mut tree.materialized);
+        let publishing = tree.publishing.clone();
+        let root = self.root.clone();
         let target_manifest = manifest.clone();
         let mut pass = run_blocking(move || {
             Ok(reconcile_once(
@@ -567,7 +568,8 @@ impl Reconciler {
             tree.changed_while_publishing
                 .extend(tree.publishing.get(path).cloned().into_iter().chain(below));
         }
-        let (materialized, root) = (tree.materialized.clone(), self.root.clone());
+        let materialized = tree.materialized.clone();
+        let root = self.root.clone();
         let (edits, applier) = run_blocking(move || {
             let edits = root.check().and_then(|()| edits(&applier, &materialized, due_paths));
             Ok((edits, applier))
@@ -596,7 +598,8 @@ impl Reconciler {
         }
         if !edits.is_empty() {
             tree.publishing.extend(edits.iter().map(|edit| edit.path().clone()));
-            let (publisher, commands) = (self.publisher.clone(), self.command_sender.clone());
+            let publisher = self.publisher.clone();
+            let commands = self.command_sender.clone();
             self.tasks.spawn("local file changes", async move {
                 let published = publisher.publish(disk, edits).await;
                 // The send fails if the node is stopping and the reconciler has exited.
@@ -611,7 +614,8 @@ impl Reconciler {
 /// Drops the edits of paths that are being published, which are checked again afterwards. Also defers the deletion of a
 /// directory while a path inside it is being published.
 fn defer_busy_edits(tree: &mut TreeState, edits: &mut Vec<Edit>, now: Duration) {
-    let (publishing, debouncer) = (&tree.publishing, &mut tree.debouncer);
+    let publishing = &tree.publishing;
+    let debouncer = &mut tree.debouncer;
     edits.retain(|edit| {
         let path = edit.path();
         if publishing.contains(path) {
@@ -634,8 +638,11 @@ fn reconcile_once(
     root: &Root,
 ) -> PassResult {
     let mut pass = (Vec::new(), Vec::new(), Vec::new(), 0, None);
-    let (needed_chunks, edited, waiting, missing, error) =
-        (&mut pass.0, &mut pass.1, &mut pass.2, &mut pass.3, &mut pass.4);
+    let needed_chunks = &mut pass.0;
+    let edited = &mut pass.1;
+    let waiting = &mut pass.2;
+    let missing = &mut pass.3;
+    let error = &mut pass.4;
     if let Err(root_error) = root.check() {
         *error = Some(root_error);
     } else {

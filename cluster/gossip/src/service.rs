@@ -94,7 +94,8 @@ impl Gossip {
             "gossip datagrams",
             receive_datagrams(Arc::clone(&shared), tasks.shutdown()),
         );
-        let (resolving, shutdown) = (resolve_names(Arc::clone(&shared)), tasks.shutdown());
+        let resolving = resolve_names(Arc::clone(&shared));
+        let shutdown = tasks.shutdown();
         tasks.spawn_event_loop(
             "gossip name resolution",
             async move { shutdown.run_until(resolving).await },

@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn heartbeat_decrypts_only_with_member_keys() {
-        let (ours, theirs) = (keys(), keys());
+        let ours = keys();
+        let theirs = keys();
         let heartbeat = Heartbeat {
             from: NodeId(1),
             to: NodeId(2),

@@ -68,7 +68,8 @@ impl CoordinatorTask {
     }
 
     pub(crate) async fn run(mut self, shutdown: Shutdown) {
-        let (mut leadership, mut state) = (self.consensus.leadership(), self.consensus.state());
+        let mut leadership = self.consensus.leadership();
+        let mut state = self.consensus.state();
         let mut local = self.drivers.local.observation_changes();
         while !shutdown.is_requested() {
             let (is_leader, leader) = {
@@ -138,7 +139,8 @@ impl CoordinatorTask {
     }
 
     fn long_poll(&self, id: NodeId) -> LongPoll {
-        let (drivers, known) = (self.drivers.clone(), self.tracker.last_observation(id).cloned());
+        let drivers = self.drivers.clone();
+        let known = self.tracker.last_observation(id).cloned();
         // The first failure may only be a closed connection. An immediate retry shows whether it was.
         let pause = (self.tracker.failures(id) > 1).then_some(DEGRADED_INTERVAL);
         let started = self.started;

@@ -182,8 +182,10 @@ async fn accept(
         if client.set_nodelay(true).is_err() {
             continue;
         }
-        let (acceptor, connector) = (acceptor.clone(), connector.clone());
-        let (clients, shutdown) = (clients.clone(), shutdown.clone());
+        let acceptor = acceptor.clone();
+        let connector = connector.clone();
+        let clients = clients.clone();
+        let shutdown = shutdown.clone();
         tasks.spawn("external database connection", async move {
             // A client that disconnects is not an error.
             let _left = shutdown

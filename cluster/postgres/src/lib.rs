@@ -239,8 +239,10 @@ impl Database {
     /// report through [`Self::quiesced`] when their in-flight work has finished.
     pub fn write_pause(&self, tasks: &Tasks) -> watch::Receiver<bool> {
         let (sender, write_pause) = watch::channel(false);
-        let (driver, shutdown) = (self.driver.clone(), tasks.shutdown());
-        let (mut state, mut requested_pause) = (self.consensus.state(), self.driver.requested_pause());
+        let driver = self.driver.clone();
+        let shutdown = tasks.shutdown();
+        let mut state = self.consensus.state();
+        let mut requested_pause = self.driver.requested_pause();
         tasks.spawn_event_loop("planned switchover", async move {
             loop {
                 state.mark_unchanged();

@@ -188,7 +188,8 @@ impl Parameters {
     /// server was started with.
     pub fn pending(&self, running: &BTreeMap<String, u64>) -> Vec<PendingParameter> {
         let differs = |(parameter, default): (&'static Parameter, u64)| {
-            let (desired, running) = (self.desired(parameter, default), *running.get(parameter.name)?);
+            let desired = self.desired(parameter, default);
+            let running = *running.get(parameter.name)?;
             (desired != running).then(|| PendingParameter {
                 name: parameter.name.to_owned(),
                 wanted: desired,

@@ -70,7 +70,8 @@ impl ClusterEventFeed {
 
     /// Watches the cluster and publishes events until shutdown.
     pub(crate) async fn run(self, consensus: Consensus) {
-        let (mut state, mut leadership) = (consensus.state(), consensus.leadership());
+        let mut state = consensus.state();
+        let mut leadership = consensus.leadership();
         let mut previous_state = Arc::clone(&state.borrow_and_update());
         // The first events describe the current leader and voters.
         let mut previous_leadership = Leadership::default();

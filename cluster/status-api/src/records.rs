@@ -85,7 +85,8 @@ async fn history_stream(
             .json_data(event)
             .unwrap_or_default()
     };
-    let (shutdown, mut leadership) = (api.shutdown.clone(), api.consensus.leadership());
+    let shutdown = api.shutdown.clone();
+    let mut leadership = api.consensus.leadership();
     // A node without a quorum learns of no events. Ending the stream lets the client resume on another node.
     let ended = async move {
         let cut_off = async {

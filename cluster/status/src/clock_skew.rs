@@ -17,10 +17,8 @@ impl ClockReading {
     /// Returns the smallest offset from the local clock that is consistent with the reading. The exact offset is
     /// unknown, because the node read its clock at an unknown point during the round trip.
     fn min_offset(&self) -> SignedDuration {
-        let (lower_bound, upper_bound) = (
-            self.remote_time.duration_since(self.received_at),
-            self.remote_time.duration_since(self.sent_at),
-        );
+        let lower_bound = self.remote_time.duration_since(self.received_at);
+        let upper_bound = self.remote_time.duration_since(self.sent_at);
         if lower_bound > SignedDuration::ZERO {
             lower_bound
         } else {
@@ -49,10 +47,8 @@ pub fn skews(readings: &[Option<ClockReading>]) -> Vec<Option<SignedDuration>> {
 
 /// Describes the skew for the status output.
 pub fn describe(skew: SignedDuration) -> String {
-    let (seconds, direction) = (
-        skew.abs().as_secs_f64(),
-        if skew.is_positive() { "ahead of" } else { "behind" },
-    );
+    let seconds = skew.abs().as_secs_f64();
+    let direction = if skew.is_positive() { "ahead of" } else { "behind" };
     format!("its clock is {seconds:.1} s {direction} the other nodes' clocks: synchronize all nodes with NTP")
 }
 

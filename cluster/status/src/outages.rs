@@ -151,7 +151,8 @@ fn recorded_days(state: &ClusterState) -> Vec<Date> {
 /// Merges two neighbouring entries. It prefers those that are both planned or both unplanned.
 fn merge_closest(entries: &mut Vec<Outage>) {
     let distance = |index: &usize| {
-        let (earlier, later) = (&entries[index - 1], &entries[*index]);
+        let earlier = &entries[index - 1];
+        let later = &entries[*index];
         (
             earlier.planned != later.planned,
             later.end.duration_since(earlier.start),

@@ -143,7 +143,8 @@ impl Content {
     }
 
     fn crash(&mut self, lose_all: bool, random: &mut dyn FnMut(u64) -> u64) {
-        let (old, new) = (self.durable.len(), self.bytes.len());
+        let old = self.durable.len();
+        let new = self.bytes.len();
         let length = if lose_all || old == new {
             old
         } else {

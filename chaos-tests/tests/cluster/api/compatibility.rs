@@ -33,10 +33,8 @@ async fn put_archive(api: &Api, path: &str, body: &str) -> (u16, Value) {
 async fn asynchronous_uploads_report_through_their_execution() {
     let test = TestCluster::standalone().await;
     let api = test.api(1);
-    let (valid, invalid) = (
-        "node_templates: {a: {type: cloudify.nodes.Root}}",
-        "node_templates: {a: {type: Unknown}}",
-    );
+    let valid = "node_templates: {a: {type: cloudify.nodes.Root}}";
+    let invalid = "node_templates: {a: {type: Unknown}}";
 
     let (status, rejected) = put_archive(&api, "b?async_upload=true", invalid).await;
     assert_eq!((status, &rejected["state"]), (201, &json!("invalid")), "{rejected}");

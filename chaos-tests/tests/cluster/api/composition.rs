@@ -192,7 +192,8 @@ async fn scaling_creates_and_deletes_children() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelling_and_resuming_a_parent_reaches_its_child() {
     let test = TestCluster::shared().await;
-    let (api, gate) = (test.api(1), test.dir().join("gate"));
+    let api = test.api(1);
+    let gate = test.dir().join("gate");
     let execution = start_gated(&api, &gate).await;
     let control = format!("POST /executions/{}", execution["id"].as_str().unwrap());
     wait_for("the parent to wait", TIMEOUT, || async {

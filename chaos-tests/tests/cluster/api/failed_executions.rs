@@ -83,7 +83,8 @@ async fn scale_aborts_an_unfinished_modification_and_checks_the_named_instances(
         )
         .await;
     assert!(api.log(&aborting).await.contains("deleting"));
-    let (web, other) = (api.instances("d", "web").await, api.instances("d", "other").await);
+    let web = api.instances("d", "web").await;
+    let other = api.instances("d", "other").await;
     assert_eq!((web.len(), other.len(), &other[1]["state"]), (1, 2, &json!("started")));
 
     let scale_in = |key: &str, ids: Value| json!({"scalable_entity_name": "other", "delta": -1, key: ids});

@@ -242,11 +242,10 @@ async fn check_tokens(test: &TestCluster) {
         let body = json!({"description": "for the file server", "expiration_date": "+1h"});
         call(client, "POST", "/api/v3.1/tokens", body).await.unwrap()
     };
-    let (admin_token, guest_token) = (create_token(&test.client(1)).await, create_token(&as_guest).await);
-    let (tenant_file, global_file) = (
-        "tenant-resources/default_tenant/a%20b.txt",
-        "global-resources/large.bin",
-    );
+    let admin_token = create_token(&test.client(1)).await;
+    let guest_token = create_token(&as_guest).await;
+    let tenant_file = "tenant-resources/default_tenant/a%20b.txt";
+    let global_file = "global-resources/large.bin";
     assert_eq!(on_all(tenant_file, &admin_token), [200; 3]);
     assert_eq!(on_all(tenant_file, &guest_token), [403; 3], "no role in the tenant");
     assert_eq!(on_all(global_file, &guest_token), [200; 3]);

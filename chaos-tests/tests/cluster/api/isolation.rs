@@ -83,7 +83,8 @@ async fn accounts_alone_keep_tenants_apart() {
     }
     let config = json!({"operations": {"separate": false}});
     let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
-    let (red, blue) = (create_tenant(&test, "red").await, create_tenant(&test, "blue").await);
+    let red = create_tenant(&test, "red").await;
+    let blue = create_tenant(&test, "blue").await;
     let data_dir = test.cluster.layout().node(1).data_dir();
 
     let plugin = install_plugin(&blue, "private", "pass", "def run(**_): pass").await;
@@ -97,7 +98,8 @@ async fn accounts_alone_keep_tenants_apart() {
         .await;
     let home = data_dir.join("operations/deployments/blue/victim");
     let pid = std::fs::read_to_string(home.join("pid")).unwrap().trim().to_owned();
-    let (state, protected) = (home.join("state"), test.dir().join("protected"));
+    let state = home.join("state");
+    let protected = test.dir().join("protected");
     std::fs::write(&protected, "intact\n").unwrap();
 
     // Everything that exists so far belongs to the manager or to the other tenant.
@@ -162,9 +164,11 @@ async fn accounts_alone_keep_tenants_apart() {
 async fn a_tenant_cannot_take_all_slots_or_fill_the_log() {
     let config = json!({"operations": {"tenant_log": 1}, "workflows": {"concurrent_operations": 2}});
     let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
-    let (red, blue) = (create_tenant(&test, "red").await, create_tenant(&test, "blue").await);
+    let red = create_tenant(&test, "red").await;
+    let blue = create_tenant(&test, "blue").await;
     let operations = test.cluster.layout().node(1).data_dir().join("operations");
-    let (mut sleepers, go) = (Vec::new(), test.dir().join("go"));
+    let mut sleepers = Vec::new();
+    let go = test.dir().join("go");
     for name in ["one", "two"] {
         let script = format!(
             "touch started; until [ -e {} ]; do sleep 0.1; done; seq 20000",

@@ -181,7 +181,8 @@ async fn scripts_can_use_the_entire_ctx_api() {
         let mut items = instances["items"].as_array().unwrap().iter();
         items.find(|instance| instance["node_id"] == node).unwrap()["runtime_properties"].clone()
     };
-    let (base, top) = (properties("base"), properties("top"));
+    let base = properties("base");
+    let top = properties("top");
     for (name, expected) in [
         ("greeting", "hello"),
         ("resource", "for {{name}}"),

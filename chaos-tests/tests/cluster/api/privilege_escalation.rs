@@ -87,7 +87,8 @@ fn python(code: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_stay_out_of_logs_runtime_properties_and_evaluations() {
     let test = TestCluster::standalone().await;
-    let (admin, operator) = (test.client(1), create_user(&test, "olga", "operations").await);
+    let admin = test.client(1);
+    let operator = create_user(&test, "olga", "operations").await;
     deploy(&admin).await;
     let instance = get(&admin, "node-instances").await["items"][0].take();
     let path = format!("node-instances/{}", instance["id"].as_str().unwrap());
@@ -154,11 +155,10 @@ raise Exception('got ' + client.secrets.get('private').value)";
 #[tokio::test(flavor = "multi_thread")]
 async fn executions_run_only_with_their_users_current_permissions() {
     let test = TestCluster::standalone().await;
-    let (admin, mary) = (test.client(1), create_user(&test, "mary", "manager").await);
-    let (operator, viewer) = (
-        create_user(&test, "olga", "operations").await,
-        create_user(&test, "vic", "viewer").await,
-    );
+    let admin = test.client(1);
+    let mary = create_user(&test, "mary", "manager").await;
+    let operator = create_user(&test, "olga", "operations").await;
+    let viewer = create_user(&test, "vic", "viewer").await;
     deploy(&admin).await;
     let schedule = "execution-schedules/nightly?deployment_id=app";
     let schedule_body = json!({"workflow_id": "scripted", "since": "2100-01-01T00:00:00.000Z", "recurrence": "1 day"});
@@ -229,7 +229,8 @@ async fn a_console_session_needs_a_current_password_and_a_lockout_hits_one_clien
     let config = json!({"trusted_proxies": ["127.0.0.1"]});
     let test = TestCluster::in_process_with(1, config.as_object().unwrap().clone()).await;
     create_user(&test, "vic", "viewer").await;
-    let (node, jar) = (test.cluster.node(1), test.dir().join("cookies").display().to_string());
+    let node = test.cluster.node(1);
+    let jar = test.dir().join("cookies").display().to_string();
     let status = |path: &str, options: &[&str]| {
         let mut curl = Command::new("curl");
         curl.args([
@@ -248,10 +249,8 @@ async fn a_console_session_needs_a_current_password_and_a_lockout_hits_one_clien
         String::from_utf8(output.stdout).unwrap()
     };
     let log_in = |from: &str, password: &str| {
-        let (header, form) = (
-            format!("X-Forwarded-For: {from}"),
-            format!("username=vic&password={password}"),
-        );
+        let header = format!("X-Forwarded-For: {from}");
+        let form = format!("username=vic&password={password}");
         status("login", &["-H", &header, "-d", &form, "-c", &jar])
     };
     for attempt in 0..4 {

@@ -9,7 +9,8 @@ use serde_json::json;
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_several_concurrent_uploads_of_a_snapshot_keeps_its_archive() {
     let test = TestCluster::standalone().await;
-    let (api, client) = (test.api(1), test.client(1));
+    let api = test.api(1);
+    let client = test.client(1);
     api.succeed(&api.send("PUT /snapshots/first", json!({})).await["id"])
         .await;
     let request = async |method, id: &str, body| {
@@ -32,7 +33,9 @@ async fn one_of_several_concurrent_uploads_of_a_snapshot_keeps_its_archive() {
 async fn snapshot_upload_finishes_after_its_client_disconnects() {
     const TIMEOUT: Duration = Duration::from_secs(60);
     let test = TestCluster::standalone().await;
-    let (api, client, database) = (test.api(1), test.client(1), test.database(1));
+    let api = test.api(1);
+    let client = test.client(1);
+    let database = test.database(1);
     api.succeed(&api.send("PUT /snapshots/first", json!({})).await["id"])
         .await;
     let download = client.call_raw("GET", "/api/v3.1/snapshots/first/archive", Bytes::new(), TIMEOUT);

@@ -180,7 +180,8 @@ async fn unusual_values_never_cause_a_server_error() {
     let test = TestCluster::standalone().await;
     let api = test.api(1);
     let ids = create_resources(&api).await;
-    let (mut failures, mut sent) = (Vec::new(), 0);
+    let mut failures = Vec::new();
+    let mut sent = 0;
     // The examples that create resources come first, so that later requests get past the lookup.
     for method in ["PUT", "POST", "PATCH", "GET", "DELETE"] {
         for (path, methods) in conclave_rest::openapi()["paths"].as_object().unwrap() {

@@ -114,7 +114,8 @@ async fn an_updated_deployment_equals_a_new_one() {
     let test = TestCluster::shared().await;
     let api = test.api(1);
     for step in 0..=UPDATES {
-        let (id, body) = (format!("v{step}"), blueprint(&mut random));
+        let id = format!("v{step}");
+        let body = blueprint(&mut random);
         api.upload(&id, &body, &[("op.sh", "#!/bin/sh"), ("workflow.py", "")])
             .await;
         let target = json!({"blueprint_id": id, "inputs": {"port": random.random_range(80..82)}});
@@ -123,7 +124,8 @@ async fn an_updated_deployment_equals_a_new_one() {
         if step > 0 {
             let update = api.send("PUT /deployment-updates/v0/update/initiate", target).await;
             api.succeed(&update["execution_id"]).await;
-            let (updated, new) = (observe(&api, "v0").await, observe(&api, &id).await);
+            let updated = observe(&api, "v0").await;
+            let new = observe(&api, &id).await;
             for (updated, new) in updated.iter().zip(&new) {
                 assert!(updated == new, "seed {seed}, update {step}:\n{updated}\n{new}");
             }

@@ -122,7 +122,8 @@ async fn deployment_update_is_applied_or_rolled_back() {
 
 /// If the cluster has several nodes, one of them is killed along the way.
 pub(crate) async fn check_updates(test: TestCluster) {
-    let (client, dir) = (test.client(1), test.dir().join("files"));
+    let client = test.client(1);
+    let dir = test.dir().join("files");
     std::fs::create_dir(&dir).unwrap();
     let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o777);
     std::fs::set_permissions(&dir, permissions).unwrap();

@@ -42,7 +42,8 @@ impl Browser {
     /// Runs Playwright code, which can use `page` and receives `values` as `a` and `b`.
     #[track_caller]
     pub(crate) fn run(&self, code: &str, values: &[&str]) -> Value {
-        let (mut driver, mut line) = (self.0.lock(), String::new());
+        let mut driver = self.0.lock();
+        let mut line = String::new();
         writeln!(driver.stdin.as_mut().unwrap(), "{}", json!([code, values])).unwrap();
         BufReader::new(driver.stdout.as_mut().unwrap())
             .read_line(&mut line)

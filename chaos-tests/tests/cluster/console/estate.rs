@@ -74,7 +74,8 @@ impl Estate {
     }
 
     pub(crate) async fn on(test: TestCluster) -> Self {
-        let (api, browser) = (test.api(1), Browser::start());
+        let api = test.api(1);
+        let browser = Browser::start();
         api.upload("shop-2.4", SHOP, FILES).await;
         let estate = Self { api, browser, test };
         let admin = estate.test.cluster.admin();

@@ -43,7 +43,8 @@ fn pack_example(dir: &Path, name: &str, change: impl Fn(String) -> String) -> St
 #[tokio::test(flavor = "multi_thread")]
 async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
     let test = TestCluster::in_process(1).await;
-    let (client, admin) = (test.client(1), test.cluster.admin());
+    let client = test.client(1);
+    let admin = test.cluster.admin();
     let browser = Browser::start();
     let base = test.cluster.node(1).rest;
     let url = |page: &str| format!("{base}{TENANT}{page}");

@@ -90,7 +90,8 @@ async fn pages_show_the_true_health_of_deployments() {
             .await;
         format!("/executions/{}", found[0])
     };
-    let (failed, retrying) = (execution("staging").await, execution("apac").await);
+    let failed = execution("staging").await;
+    let retrying = execution("apac").await;
     for (name, page, selector, text) in [
         ("overview", "", ".needs", "Configuration drift on 3 of 11 instances"),
         (

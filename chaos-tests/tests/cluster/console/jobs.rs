@@ -245,7 +245,8 @@ async fn blueprint_is_uploaded_from_a_file_and_a_url_and_its_source_is_shown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_tokens_users_and_groups_are_managed() {
     let estate = Estate::start().await;
-    let (api, browser) = (&estate.api, &estate.browser);
+    let api = &estate.api;
+    let browser = &estate.browser;
     let submit = |link: &str, fields: &[(&str, &str)]| {
         browser.click(&format!("a.button:text('{link}')"));
         for (name, value) in fields {

@@ -33,7 +33,8 @@ impl Browser {
     /// Follows every link that the current user is offered, and returns the pages visited. Links that differ only in a
     /// filter count as one page.
     fn crawl(&self) -> BTreeSet<String> {
-        let (mut seen, mut next) = (BTreeSet::new(), vec![TENANT.to_owned()]);
+        let mut seen = BTreeSet::new();
+        let mut next = vec![TENANT.to_owned()];
         while let Some(page) = next.pop() {
             if !seen.insert(page.clone()) {
                 continue;
@@ -62,7 +63,8 @@ async fn every_page_is_accessible_in_every_variant() {
 /// get the accessibility checks on one page in `sample_interval`.
 async fn check_pages(sample_interval: usize) {
     let test = TestCluster::in_process(1).await;
-    let (client, admin) = (test.client(1), test.cluster.admin());
+    let client = test.client(1);
+    let admin = test.cluster.admin();
     let example = package_dir().join("../docs/examples/hello-world");
     let inputs = json!({"work_dir": test.dir().join("page")});
     run_demo(&client, &example, inputs, &Quiet).await.unwrap();

@@ -239,7 +239,8 @@ async fn doctor_and_support_bundle_work_without_quorum() {
 #[test]
 fn init_rejects_an_unusable_configuration_and_creates_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, data) = (dir.path().join("node.yaml"), dir.path().join("data"));
+    let file = dir.path().join("node.yaml");
+    let data = dir.path().join("data");
     for (settings, expected) in [
         ("node: {name: a, address: 192.0.2.1}", "set node.listen"),
         (

@@ -136,7 +136,8 @@ async fn debian_package_installs_a_working_node() {
     assert!(unit.lines().any(|line| line == "KillMode=process"));
     let start = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/")).unwrap();
     let (installed, arguments) = start.split_once(' ').unwrap();
-    let (installed, data) = (root.join(installed), dir.path().join("data"));
+    let installed = root.join(installed);
+    let data = dir.path().join("data");
     let config = root.join("etc/conclave/node.yaml");
     let conclave = |arguments: &str| {
         let mut command = Command::new(&installed);
@@ -229,7 +230,8 @@ async fn debian_package_installs_a_working_node() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs a Debian: deploy/test --extended"]
 async fn the_image_has_everything_a_node_needs() {
-    let (_addresses, dir) = (AddressLock::wait().await, create_temp_dir());
+    let _addresses = AddressLock::wait().await;
+    let dir = create_temp_dir();
     unpack_package(dir.path());
     let printed = run_ok(
         Command::new("bash")
@@ -242,7 +244,8 @@ async fn the_image_has_everything_a_node_needs() {
 
 /// Starts HAProxy with the example configuration from the documentation, adapted to the test's addresses.
 fn start_balancer(test: &TestCluster) -> TestServer {
-    let (site, ca) = (test.dir().join("site.pem"), test.cluster.ca_file());
+    let site = test.dir().join("site.pem");
+    let ca = test.cluster.ca_file();
     let site_ca = CertificateAuthority::create("site").unwrap();
     let (key, request) = new_key_and_request("site").unwrap();
     let certificate = site_ca.sign(&request, "site", 1, "site", BALANCER_ADDRESS).unwrap();
@@ -275,10 +278,8 @@ fn start_balancer(test: &TestCluster) -> TestServer {
 async fn a_load_balancer_hides_the_loss_of_a_node() {
     let test = TestCluster::minimal(3).await;
     let _balancer = start_balancer(&test);
-    let (address, ca) = (
-        format!("https://{BALANCER_ADDRESS}:443"),
-        test.dir().join("site-ca.pem"),
-    );
+    let address = format!("https://{BALANCER_ADDRESS}:443");
+    let ca = test.dir().join("site-ca.pem");
     let client = RestClient::new(&address, &address, &ca, test.cluster.admin()).unwrap();
     let write = async |name: &str| call(&client, "POST", &format!("/api/v3.1/tenants/{name}"), json!(null)).await;
     wait_for("a write through the load balancer", TIMEOUT, || async {

@@ -24,8 +24,11 @@ fn shell(dir: &Path, script: &str) -> Result<String, String> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Vault: deploy/test --extended integrations"]
 async fn vault_with_its_own_ca_keeps_its_token_alive() {
-    let (test, port) = (TestCluster::in_process(1).await, free_port());
-    let (api, dir, url) = (test.api(1), test.dir(), format!("https://127.0.0.1:{port}"));
+    let test = TestCluster::in_process(1).await;
+    let port = free_port();
+    let api = test.api(1);
+    let dir = test.dir();
+    let url = format!("https://127.0.0.1:{port}");
     let mut command = Command::new("vault");
     command.args([
         "server",
@@ -93,7 +96,8 @@ const PROVISION: &str =
 #[ignore = "needs Samba: deploy/test --extended integrations"]
 async fn active_directory_counts_primary_and_ranged_groups() {
     let test = TestCluster::in_process(1).await;
-    let (api, dir) = (test.api(1), test.dir());
+    let api = test.api(1);
+    let dir = test.dir();
     shell(dir, PROVISION).unwrap();
     let mut command = Command::new("/usr/sbin/samba");
     command.args([

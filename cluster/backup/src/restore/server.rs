@@ -273,7 +273,9 @@ async fn adopt_database(
         coalesce(pg_last_wal_replay_lsn(), pg_current_wal_lsn())::text,
         (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000000)::bigint";
     let row = client.query_one(sql, &[]).await.map_err(query)?;
-    let (timeline, reached, last): (i32, &str, Option<i64>) = (row.get(0), row.get(1), row.get(2));
+    let timeline: i32 = row.get(0);
+    let reached: &str = row.get(1);
+    let last: Option<i64> = row.get(2);
     let restored = RestoredDatabase {
         data: data.to_owned(),
         timeline: u32::try_from(timeline).unwrap_or(0),
@@ -285,7 +287,8 @@ async fn adopt_database(
         last_commit: last.and_then(|micros| jiff::Timestamp::from_microsecond(micros).ok()),
     };
     for (role, password) in &options.passwords {
-        let (role, password) = (role.replace('"', "\"\""), password.replace('\'', "''"));
+        let role = role.replace('"', "\"\"");
+        let password = password.replace('\'', "''");
         let sql = format!("ALTER ROLE \"{role}\" PASSWORD '{password}'");
         let altering = client.batch_execute(&sql).await;
         altering.map_err(BackupError::query("set the passwords of the restored database"))?;

@@ -49,7 +49,8 @@ impl StateArchiver {
         backups: watch::Receiver<BackupStatus>,
         tasks: &Tasks,
     ) -> Self {
-        let (flush_target, status) = (watch::Sender::new(Lsn(0)), watch::Sender::default());
+        let flush_target = watch::Sender::new(Lsn(0));
+        let status = watch::Sender::default();
         let archiver = Self {
             flush_target: flush_target.clone(),
             status: status.subscribe(),
@@ -151,7 +152,8 @@ impl StateArchiverTask {
             .query_one(sql, &[])
             .await
             .map_err(BackupError::query("inspect the WAL"))?;
-        let (system_id, timeline): (String, i32) = (row.get(0), row.get(1));
+        let system_id: String = row.get(0);
+        let timeline: i32 = row.get(1);
         let queue = watch::Sender::default();
         let mut backlog = Backlog {
             queue: queue.clone(),
@@ -206,7 +208,8 @@ impl StateArchiverTask {
         samples: &mut Vec<Sample>,
     ) -> Result<(), BackupError> {
         let interval = self.options.interval.min(MAX_WRITE_INTERVAL);
-        let (mut written_at, mut retried_at) = (None::<Instant>, Instant::now());
+        let mut written_at = None::<Instant>;
+        let mut retried_at = Instant::now();
         let mut checked_at = Instant::now();
         let mut queue = backlog.queue.subscribe();
         while self.target.repository().await? == writer.repository {
@@ -214,7 +217,8 @@ impl StateArchiverTask {
                 let queue = queue.borrow_and_update();
                 (!queue.samples.is_empty(), queue.complete_until)
             };
-            let (flush_target, archived) = (*self.flush_target.borrow(), self.status.borrow().details.archived_until);
+            let flush_target = *self.flush_target.borrow();
+            let archived = self.status.borrow().details.archived_until;
             let is_flush_requested =
                 flush_target > archived && sampled.is_some_and(|sampled| sampled.lsn >= flush_target);
             let is_due = has_samples && written_at.is_none_or(|at| at.elapsed() >= interval);

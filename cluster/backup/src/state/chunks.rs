@@ -36,7 +36,8 @@ pub(super) async fn walk(
         .into_iter()
         .map(|(content, is_list)| (content, is_list, content))
         .collect();
-    let (mut running, mut incomplete) = (FuturesUnordered::new(), HashSet::new());
+    let mut running = FuturesUnordered::new();
+    let mut incomplete = HashSet::new();
     loop {
         while running.len() < CONCURRENCY
             && let Some((hash, is_list, content)) = queue.pop()

@@ -101,10 +101,8 @@ pub(super) async fn prune(
     system_id: &str,
     first_kept: &RecordName,
 ) -> Result<(), BackupError> {
-    let (mut names, limit) = (
-        objects(repository, system_id).await?,
-        object(system_id, first_kept.order()),
-    );
+    let mut names = objects(repository, system_id).await?;
+    let limit = object(system_id, first_kept.order());
     names.pop();
     for name in names.iter().filter(|name| **name < limit) {
         repository.remove(name).await?;

@@ -175,13 +175,11 @@ impl BackupRepository {
         name: &RecordName,
         changes: Vec<Change>,
     ) -> Result<(), BackupError> {
-        let (object, record) = (
-            name.object(system_id),
-            Record {
-                version: VERSION,
-                changes,
-            },
-        );
+        let object = name.object(system_id);
+        let record = Record {
+            version: VERSION,
+            changes,
+        };
         let packed =
             run_blocking(move || gzip(&rmp_serde::to_vec_named(&record).map_err(std::io::Error::other)?)).await;
         self.put_immutable(&object, packed.map_err(BackupError::file("encode", &object))?.into())

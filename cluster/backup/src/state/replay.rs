@@ -89,7 +89,8 @@ impl Snapshot {
     /// Returns the commands that bring a cluster state to these files and keys. Replaced files are kept as previous
     /// versions.
     pub fn commands(&self, current: &ClusterState) -> Vec<Command> {
-        let (live, expected) = (current.files().live(), Expected::Anything);
+        let live = current.files().live();
+        let expected = Expected::Anything;
         let removed = live.keys().filter(|path| !self.files.contains_key(path));
         let mut steps: Vec<Step> = removed
             .map(|root| Step::Remove {
@@ -99,7 +100,8 @@ impl Snapshot {
             .collect();
         for (path, entry) in &self.files {
             if live.get(path).is_none_or(|live| live.entry != *entry) {
-                let (path, entry) = (path.clone(), entry.clone());
+                let path = path.clone();
+                let entry = entry.clone();
                 steps.push(Step::Put { path, entry, expected });
             }
         }
@@ -154,7 +156,8 @@ mod tests {
 
     fn any_command() -> impl Strategy<Value = Command> {
         ("[ab](/[ab]){0,2}", 0..6_u8).prop_map(|(name, kind)| {
-            let (path, expected) = (FilePath::new(&name).unwrap(), Expected::Anything);
+            let path = FilePath::new(&name).unwrap();
+            let expected = Expected::Anything;
             let put = |entry| Step::Put {
                 path: path.clone(),
                 entry,
@@ -193,7 +196,8 @@ mod tests {
             commands in prop::collection::vec(any_command(), 1..20),
             lsn in 0..200_u64,
         ) {
-            let (mut states, mut snapshot) = (vec![ClusterState::default()], Snapshot::default());
+            let mut states = vec![ClusterState::default()];
+            let mut snapshot = Snapshot::default();
             for (number, command) in (0..).zip(commands) {
                 let mut next = states[number as usize].clone();
                 run(&mut next, number + 1, command);

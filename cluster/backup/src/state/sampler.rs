@@ -94,7 +94,8 @@ pub(super) async fn run(
     queue: &watch::Sender<Queue>,
     mut flush_target: watch::Receiver<Lsn>,
 ) -> Result<Infallible, BackupError> {
-    let (mut local, mut last) = (consensus.state(), None::<(Position, Arc<ClusterState>)>);
+    let mut local = consensus.state();
+    let mut last = None::<(Position, Arc<ClusterState>)>;
     loop {
         let before = position(database).await?;
         let state = match consensus.linearizable().await {
@@ -108,7 +109,8 @@ pub(super) async fn run(
         let mut sample = None;
         if last.as_ref().is_none_or(|(_, last)| differ(last, &state)) {
             let after = last.as_ref().map_or(before, |(position, _)| *position);
-            let (until, state) = (position(database).await?, Arc::clone(&state));
+            let until = position(database).await?;
+            let state = Arc::clone(&state);
             sample = Some(Sample { after, until, state });
         }
         queue.send_modify(|queue| {

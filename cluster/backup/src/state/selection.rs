@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn selection_spans_last_full_record_to_first_record_after_restore_point() {
-        let (all, history) = ("1:10F 1:20 1:30F 1:40 1:50 1:60", History::parse(1, ""));
+        let all = "1:10F 1:20 1:30F 1:40 1:50 1:60";
+        let history = History::parse(1, "");
         let at = |lsn, time| selected(all, &history, lsn, time);
         assert_eq!(at(5, None), None);
         assert_eq!(at(15, None), Some(("1:10 1:20".into(), true)));

@@ -183,7 +183,8 @@ impl<'a> Writer<'a> {
     ///
     /// Only the writer may do this, because it relies on its cached list of the chunks in the repository.
     pub(super) async fn prune(&mut self, oldest: &Manifest) -> Result<(), BackupError> {
-        let (repository, system_id) = (&self.repository, self.system_id);
+        let repository = &self.repository;
+        let system_id = self.system_id;
         repository.claim(system_id, &(self.options.owner)()).await?;
         let records = repository.records(system_id).await?;
         let end = RestorePoint {

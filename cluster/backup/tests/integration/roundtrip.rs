@@ -47,7 +47,8 @@ async fn insert_row(client: &Client, n: i32) -> (Lsn, jiff::Timestamp) {
     client.execute("INSERT INTO t VALUES ($1)", &[&n]).await.unwrap();
     let sql = "SELECT pg_current_wal_insert_lsn()::text, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
     let row = client.query_one(sql, &[]).await.unwrap();
-    let (lsn, micros): (&str, i64) = (row.get(0), row.get(1));
+    let lsn: &str = row.get(0);
+    let micros: i64 = row.get(1);
     (lsn.parse().unwrap(), jiff::Timestamp::from_microsecond(micros).unwrap())
 }
 

@@ -78,7 +78,9 @@ impl ConsulState {
     }
 
     fn run_txn(&mut self, index: u64, operations: &[KvOp]) -> Result<Vec<TxnRow>, Vec<TxnError>> {
-        let (mut rows, mut errors, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut errors = Vec::new();
+        let mut bytes = 0;
         for (operation, op) in operations.iter().enumerate() {
             let output = self.apply_op(index, op).and_then(|output| {
                 if let OpOutput::Read(entries) = &output {

@@ -254,7 +254,8 @@ impl Services {
             let name = old.spec.name.clone();
             self.remove_instance(index, &name, node, &spec.id);
         }
-        let (id, name): (Arc<str>, Arc<str>) = (Arc::from(spec.id.as_str()), Arc::from(spec.name.as_str()));
+        let id: Arc<str> = Arc::from(spec.id.as_str());
+        let name: Arc<str> = Arc::from(spec.name.as_str());
         let service = Service {
             spec,
             create_index: old.map_or(index, |old| old.create_index),

@@ -219,7 +219,8 @@ fn lineage_follows_timeline_history() {
 #[test]
 fn lineage_spans_uncommitted_promotion() {
     let mut state = bootstrapped();
-    let (failover, switch_lsn) = (ChangeKind::Failover, None);
+    let failover = ChangeKind::Failover;
+    let switch_lsn = None;
     for command in [
         DatabaseCommand::Claim {
             epoch: 2,

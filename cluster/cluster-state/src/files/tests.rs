@@ -259,7 +259,8 @@ fn tree_with_conflicting_entries_is_rejected() {
 
 #[test]
 fn large_set_is_staged_in_parts() {
-    let (mut manifest, set) = (Manifest::default(), StagedSetId(uuid::Uuid::from_u128(7)));
+    let mut manifest = Manifest::default();
+    let set = StagedSetId(uuid::Uuid::from_u128(7));
     let stage = |part, steps| FilesCommand::Stage { set, part, steps };
     let extend = |at: &str| Step::ExtendTree {
         root: path("b"),
@@ -426,7 +427,8 @@ proptest! {
     fn manifest_matches_reference_model(
         changes in prop::collection::vec(prop::collection::vec(any_step(), 1..4), 0..20),
     ) {
-        let (mut manifest, mut model) = (Manifest::default(), Model::default());
+        let mut manifest = Manifest::default();
+        let mut model = Model::default();
         let mut history: BTreeMap<FilePath, Vec<Entry>> = BTreeMap::new();
         for (index, steps) in (1u64..).zip(changes) {
             let before = manifest.clone();

@@ -77,13 +77,16 @@ pub(crate) async fn bench_queries(cluster: &Cluster, count: usize, trials: usize
         token: token(&identity),
     };
     client.send("PUT", KEY, "first".into()).await?;
-    let (mut writes, mut wakes, mut last) = (Vec::new(), Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut wakes = Vec::new();
+    let mut last = Vec::new();
     for trial in 0..trials {
         let path = format!("{KEY}?index={}&wait=100s", client.index().await?);
         let mut waiting = tokio::task::JoinSet::new();
         while waiting.len() < count {
             for _ in 0..CONNECT_BATCH_SIZE.min(count - waiting.len()) {
-                let (client, path) = (client.clone(), path.clone());
+                let client = client.clone();
+                let path = path.clone();
                 waiting.spawn(async move {
                     let response = client.send("GET", &path, String::new()).await;
                     response.map(|_| Instant::now())

@@ -121,7 +121,8 @@ impl Drop for Node {
 
 impl Cluster {
     pub(crate) async fn start(root: &Path, size: usize) -> anyhow::Result<Self> {
-        let (dir, port) = (root.join("1"), free_port());
+        let dir = root.join("1");
+        let port = free_port();
         bootstrap_cluster(&BootstrapOptions {
             data_dir: dir.clone(),
             node_name: "node1".into(),
@@ -146,7 +147,8 @@ impl Cluster {
     /// Joins one more node to the cluster and returns its ID.
     pub(crate) async fn add_node(&mut self, root: &Path) -> anyhow::Result<u64> {
         let number = self.nodes.len() as u64 + 1;
-        let (dir, port) = (root.join(number.to_string()), free_port());
+        let dir = root.join(number.to_string());
+        let port = free_port();
         let first = &self.nodes[&1];
         let admin = first.admin()?;
         let deadline = Instant::now() + Duration::from_secs(20);

@@ -78,7 +78,9 @@ pub(crate) async fn bench_leader_freeze(cluster: &Cluster, trials: usize) -> any
 /// Transfers leadership while clients write through every node. Reports the longest write latency and the number of
 /// failed writes.
 pub(crate) async fn bench_leader_transfer(cluster: &Cluster, trials: usize) -> anyhow::Result<Value> {
-    let (mut pauses, mut calls, mut missed) = (Vec::new(), Vec::new(), 0);
+    let mut pauses = Vec::new();
+    let mut calls = Vec::new();
+    let mut missed = 0;
     let failed = Arc::new(AtomicUsize::new(0));
     for _ in 0..trials {
         let leader = cluster.leader().await?;
@@ -87,7 +89,9 @@ pub(crate) async fn bench_leader_transfer(cluster: &Cluster, trials: usize) -> a
         let mut writers = Vec::new();
         for (number, node) in &cluster.nodes {
             let client = GrpcClient(node.admin()?);
-            let (stop, failed, number) = (Arc::clone(&stop), Arc::clone(&failed), *number);
+            let stop = Arc::clone(&stop);
+            let failed = Arc::clone(&failed);
+            let number = *number;
             writers.push(tokio::spawn(async move {
                 let mut longest = 0.0_f64;
                 while !stop.load(Ordering::Relaxed) {
@@ -189,7 +193,8 @@ pub(crate) async fn soak(cluster: &Cluster, options: &Options, root: &Path) -> a
         }));
     }
     if !options.busy {
-        let (stopping, file) = (Arc::clone(&stop), root.join("disk-load"));
+        let stopping = Arc::clone(&stop);
+        let file = root.join("disk-load");
         threads.push(std::thread::spawn(move || {
             use std::io::Write;
             let block = vec![7; 4 << 20];

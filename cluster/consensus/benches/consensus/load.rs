@@ -116,7 +116,9 @@ impl Load {
             .map(|(number, client)| {
                 let value = value.clone();
                 tokio::spawn(async move {
-                    let (mut times, mut failed, mut key_index) = (Vec::new(), 0, 0);
+                    let mut times = Vec::new();
+                    let mut failed = 0;
+                    let mut key_index = 0;
                     while Instant::now() < end {
                         key_index = (key_index + 1) % 16;
                         let sent_at = Instant::now();
@@ -133,7 +135,8 @@ impl Load {
                 })
             })
             .collect();
-        let (mut all, mut failures) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut failures = 0;
         for task in running {
             let (times, failed) = task.await?;
             all.extend(times);

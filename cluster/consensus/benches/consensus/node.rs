@@ -163,7 +163,8 @@ async fn fill(consensus: &Consensus, files: usize, keys: usize) -> anyhow::Resul
             entries,
             expected: Expected::Anything,
         };
-        let (set, steps) = (None, vec![replace]);
+        let set = None;
+        let steps = vec![replace];
         consensus
             .propose(Command::Files(FilesCommand::Change { set, steps }))
             .await?;

@@ -57,11 +57,9 @@ impl Report {
                 values.sort_by(f64::total_cmp);
                 values
             };
-            let (rate, p50, p99) = (
-                sorted(|put| put.result.per_second),
-                sorted(|put| put.result.p50),
-                sorted(|put| put.result.p99),
-            );
+            let rate = sorted(|put| put.result.per_second);
+            let p50 = sorted(|put| put.result.p50);
+            let p99 = sorted(|put| put.result.p99);
             let median = |values: &[f64]| values[values.len() / 2];
             let last = puts.len() - 1;
             println!(

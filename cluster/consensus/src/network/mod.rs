@@ -208,7 +208,8 @@ impl RaftNetworkV2<Group> for GrpcLink {
         S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
     {
         let client = self.client().cloned();
-        let (log, stats) = (self.log.clone(), self.stats.clone());
+        let log = self.log.clone();
+        let stats = self.stats.clone();
         if self.class == TrafficClass::Heartbeat {
             let heartbeat_stream = &mut self.heartbeats;
             return Box::pin(async move { Ok(heartbeats::stream(heartbeat_stream, client?, input, stats)) });

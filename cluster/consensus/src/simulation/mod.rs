@@ -166,7 +166,8 @@ mod tests {
     #[test]
     fn same_seed_produces_same_trace() {
         for seed in 1..=env_number("CONCLAVE_TWICE").unwrap_or(5) {
-            let (first, second) = (run_seed(seed, false), run_seed(seed, false));
+            let first = run_seed(seed, false);
+            let second = run_seed(seed, false);
             assert_eq!(first.trace, second.trace, "seed {seed} produced two different traces");
         }
     }

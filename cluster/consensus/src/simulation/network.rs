@@ -173,7 +173,9 @@ impl RaftNetworkV2<Group> for SimLink {
     where
         S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
     {
-        let (world, me, to) = (self.network.world.clone(), self.network.me, self.target);
+        let world = self.network.world.clone();
+        let me = self.network.me;
+        let to = self.target;
         let log = self.network.log.clone();
         let (input, stuck) = until_stuck(input, move |previous| log.has_purged_after(previous));
         Box::pin(async move {
@@ -182,7 +184,8 @@ impl RaftNetworkV2<Group> for SimLink {
             let (member, receiver) = world.target(to).ok_or_else(|| unreachable("refused"))?;
             let (requests, arriving) = mpsc::channel(64);
             let sent = Arc::new(AtomicU64::new(0));
-            let (counter, sender_world) = (Arc::clone(&sent), world.clone());
+            let counter = Arc::clone(&sent);
+            let sender_world = world.clone();
             let (open, closed) = oneshot::channel::<()>();
             let mut input = input.take_until(closed);
             // Requests are delivered in order, as on a real connection. A lost request breaks the connection.
@@ -203,8 +206,10 @@ impl RaftNetworkV2<Group> for SimLink {
             let state = Some((responses, 0_u64, open));
             let leader_contact = member.leader_contact.clone();
             let stream = futures::stream::unfold(state, move |state| {
-                let (world, sent, leader_contact, stuck) =
-                    (world.clone(), Arc::clone(&sent), leader_contact.clone(), stuck.clone());
+                let world = world.clone();
+                let sent = Arc::clone(&sent);
+                let leader_contact = leader_contact.clone();
+                let stuck = stuck.clone();
                 async move {
                     let (mut responses, response_count, open) = state?;
                     let response = loop {

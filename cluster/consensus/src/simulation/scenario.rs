@@ -296,7 +296,8 @@ fn restart_after(world: &World, node: u64, after: Duration) {
 }
 
 async fn inject_fault(world: &World) {
-    let (one, other) = (random_node(world), random_node(world));
+    let one = random_node(world);
+    let other = random_node(world);
     match random_below(15) {
         0..=2 => {
             node::crash(world, one);
@@ -406,7 +407,8 @@ fn replace_node(world: &World) {
     let Some((_, member)) = world.members().into_iter().next() else {
         return;
     };
-    let (world, name) = (world.clone(), format!("later-{}", random_below(1_000_000)));
+    let world = world.clone();
+    let name = format!("later-{}", random_below(1_000_000));
     tokio::spawn(async move {
         let Ok(id) = register(&member, &name).await else { return };
         world.log(|| format!("node {id} joins"));

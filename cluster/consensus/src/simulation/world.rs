@@ -38,7 +38,9 @@ pub(crate) fn applied(entry: &Entry) {
         EntryPayload::Normal(proposal) => proposal.0.hash(&mut hasher),
         EntryPayload::Membership(membership) => format!("{membership:?}").hash(&mut hasher),
     }
-    let (index, term, content) = (entry.log_id.index, entry.log_id.leader_id.term, hasher.finish());
+    let index = entry.log_id.index;
+    let term = entry.log_id.leader_id.term;
+    let content = hasher.finish();
     SEEN.with_borrow_mut(|observations| {
         (index, term, content).hash(&mut observations.trace);
         if let EntryPayload::Normal(_) = entry.payload {

@@ -37,7 +37,8 @@ impl Node {
             .build()
             .unwrap();
         let identity = NodeIdentity::load(&identity_dir(&dir)).unwrap();
-        let (options_dir, host) = (dir.clone(), address.to_owned());
+        let options_dir = dir.clone();
+        let host = address.to_owned();
         let (consensus, tasks) = runtime.block_on(async move {
             let tasks = Tasks::new("node");
             let tls = ServerTls::for_peers_and_joiners(&identity).unwrap();
@@ -112,7 +113,8 @@ fn ports(peer: u16) -> NodePorts {
 }
 
 fn bootstrap_node(root: &std::path::Path) -> Node {
-    let (dir, port) = (root.join("node1"), free_port());
+    let dir = root.join("node1");
+    let port = free_port();
     let options = BootstrapOptions {
         data_dir: dir.clone(),
         node_name: "node1".into(),
@@ -133,7 +135,8 @@ fn bootstrap_node(root: &std::path::Path) -> Node {
 }
 
 fn join_node(root: &std::path::Path, member: &Node, name: &str, token: &str) -> Result<Node, ConsensusError> {
-    let (dir, port) = (root.join(format!("{name}-{}", free_port())), free_port());
+    let dir = root.join(format!("{name}-{}", free_port()));
+    let port = free_port();
     let options = JoinOptions {
         data_dir: dir.clone(),
         node_name: name.into(),
@@ -183,7 +186,8 @@ fn cluster_survives_leader_failure_and_old_leader_rejoins() {
         state.nodes().get(&NodeId(1)).is_some_and(|node| !node.alive)
     });
 
-    let (dir, port) = (one.dir.clone(), one.port);
+    let dir = one.dir.clone();
+    let port = one.port;
     drop(one);
     let one = Node::start(dir, "127.0.0.1", port);
     wait_until("the killed node's catch-up", || {
@@ -198,10 +202,8 @@ fn cluster_survives_leader_failure_and_old_leader_rejoins() {
             .is_some_and(|node| node.alive)
     });
     let settled = || {
-        let (first, second) = (
-            one.consensus.state().borrow().clone(),
-            three.consensus.state().borrow().clone(),
-        );
+        let first = one.consensus.state().borrow().clone();
+        let second = three.consensus.state().borrow().clone();
         first == second
     };
     wait_until("equal states", settled);
@@ -391,7 +393,8 @@ fn duplicate_name_or_address_is_rejected_without_using_the_token() {
     assert_eq!(try_join("node2", free_port()).unwrap(), 2, "the token was not spent");
 
     // Two nodes join concurrently with the same address, each with its own token.
-    let (port, peer) = (free_port(), format!("127.0.0.1:{}", one.port));
+    let port = free_port();
+    let peer = format!("127.0.0.1:{}", one.port);
     let tokens = [one.token(Duration::from_secs(60)), one.token(Duration::from_secs(60))];
     let options = ["node3", "node4"]
         .into_iter()
@@ -433,7 +436,8 @@ fn removed_nodes_keys_are_rejected_after_key_rotation() {
     let root = tempfile::tempdir().unwrap();
     let one = bootstrap_node(root.path());
     let join = |name: &str| join_node(root.path(), &one, name, &one.token(Duration::from_secs(60))).unwrap();
-    let (mut two, three) = (join("node2"), join("node3"));
+    let mut two = join("node2");
+    let three = join("node3");
     // The fourth node joins only after this, because the nodes that catch up first become the voters.
     wait_until("three voters", || voters(&one) == [1, 2, 3]);
     let removed = join("node4");
@@ -460,7 +464,8 @@ fn removed_nodes_keys_are_rejected_after_key_rotation() {
         is_accepted(&forged_identity),
         "the old keys stay valid because node 2 needs them to rejoin"
     );
-    let (dir, port) = (two.dir.clone(), two.port);
+    let dir = two.dir.clone();
+    let port = two.port;
     drop(two);
     let two = Node::start(dir, "127.0.0.1", port);
     wait_until("key rotation on the restarted node", || has(&two, 2));
@@ -469,7 +474,8 @@ fn removed_nodes_keys_are_rejected_after_key_rotation() {
 
     // The remaining nodes can still write, restart and admit new nodes.
     three.put("after").unwrap();
-    let (dir, port) = (three.dir.clone(), three.port);
+    let dir = three.dir.clone();
+    let port = three.port;
     drop(three);
     let three = Node::start(dir, "127.0.0.1", port);
     let five = join_node(root.path(), &two, "node5", &one.token(Duration::from_secs(60))).unwrap();
@@ -518,7 +524,8 @@ fn removed_node_and_foreign_node_are_rejected() {
         let mut identity = NodeIdentity::load(&identity_dir(dir)).unwrap();
         // The client calls node1 with the identity stored in `dir`.
         let target = NodeIdentity::load(&identity_dir(&one.dir)).unwrap();
-        let (ca, key) = (&target.ca_bundle.pem(), &identity.cluster_key);
+        let ca = &target.ca_bundle.pem();
+        let key = &identity.cluster_key;
         identity.member_keys = MemberKeys::first(&identity.credentials, ca, key).unwrap();
         one.block_on(async move {
             let connector = conclave_net::PeerConnector::new(&identity).unwrap();

@@ -88,7 +88,8 @@ impl Switch {
     /// Creates the namespace for member `number` and connects it to the switch.
     fn connect_member(&self, number: u8) -> Namespace {
         let member = Namespace::new();
-        let (port, thread) = (format!("port{number}"), member.thread);
+        let port = format!("port{number}");
+        let thread = member.thread;
         let switch = &self.namespace;
         switch.ip(&format!("link add {port} type veth peer name net netns {thread}"));
         switch.ip(&format!("link set {port} master switch up"));
@@ -166,7 +167,8 @@ impl Member {
     }
 
     fn put(&self, key: &str) {
-        let (consensus, key) = (self.consensus.clone(), key.to_owned());
+        let consensus = self.consensus.clone();
+        let key = key.to_owned();
         let command = Command::PutSetting {
             key,
             value: true.into(),
@@ -189,7 +191,8 @@ impl Member {
         } else {
             hardware_address(other.number)
         };
-        let (target, ip) = (address(other.number), &self.namespace);
+        let target = address(other.number);
+        let ip = &self.namespace;
         ip.ip(&format!("neighbour replace {target} lladdr {to} dev net nud permanent"));
     }
 }
@@ -220,7 +223,8 @@ impl Group {
         // The lock is poisoned if the other test failed, which does not affect this test.
         let lock = TEST_LOCK.lock();
         conclave_net::install_crypto_provider();
-        let (switch, dir) = (Switch::new(), tempfile::tempdir().unwrap());
+        let switch = Switch::new();
+        let dir = tempfile::tempdir().unwrap();
         let mut members = vec![bootstrap_member(&switch, dir.path())];
         let is_bootstrapped = |members: &[Member]| members[0].consensus.state().borrow().facts().is_some();
         wait_until("the cluster bootstrap", || is_bootstrapped(&members));
@@ -326,7 +330,8 @@ fn bootstrap_member(switch: &Switch, root: &Path) -> Member {
 }
 
 fn join_member(switch: &Switch, root: &Path, first: &Member, number: u8) -> Member {
-    let (dir, namespace) = (root.join(format!("node{number}")), switch.connect_member(number));
+    let dir = root.join(format!("node{number}"));
+    let namespace = switch.connect_member(number);
     let identity = NodeIdentity::load(&identity_dir(&first.dir)).unwrap();
     let token = first.run(async move {
         let admin = AdminClient::new(identity, &address(1), PORT).unwrap();

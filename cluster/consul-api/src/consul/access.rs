@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn only_cluster_token_grants_access() {
-        let (access, state) = (AccessControl::new("c".into(), keys()), ClusterState::default());
+        let access = AccessControl::new("c".into(), keys());
+        let state = ClusterState::default();
         assert!(access.is_enforced(&state));
         assert!(access.token().parse::<uuid::Uuid>().is_ok());
         assert!(matches!(

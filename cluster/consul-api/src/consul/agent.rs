@@ -95,7 +95,8 @@ pub(super) fn agent_self(api: &Api, request: &ApiRequest) -> Result<ApiResponse,
 
 /// Returns statistics by group. All values are strings, as in Consul.
 fn stats(api: &Api, members: usize, failed: usize) -> BTreeMap<&'static str, BTreeMap<&'static str, String>> {
-    let (facts, state) = (api.consensus.raft_status(), api.state());
+    let facts = api.consensus.raft_status();
+    let state = api.state();
     let leadership = api.consensus.leadership().borrow().clone();
     let leader = leadership.leader.and_then(|id| state.nodes().get(&id));
     let voters = facts.members.values().filter(|member| member.voter).count();

@@ -78,7 +78,8 @@ pub(super) async fn update(api: &Api, request: &ApiRequest) -> Result<ApiRespons
 /// Records the result of a TTL check. The result is written to the Raft log only if it changed. Unless it is critical,
 /// the TTL is also renewed on the leader.
 async fn report(api: &Api, request: &ApiRequest, status: CheckStatus, output: String) -> Result<ApiResponse, ApiError> {
-    let (node, id) = (api.node_name(), request.path_suffix.as_str());
+    let node = api.node_name();
+    let id = request.path_suffix.as_str();
     // The read must be linearizable, because the TTL may have expired since the result that this node has.
     api.barrier.wait().await?;
     let state = api.state();

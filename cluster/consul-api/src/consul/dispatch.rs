@@ -61,11 +61,12 @@ async fn api_response(
     request: Request,
     path_suffix: &str,
 ) -> Result<Response, ApiError> {
-    let (request_peer, query) = (peer(&request).cloned(), {
+    let request_peer = peer(&request).cloned();
+    let query = {
         let (parts, body) = request.into_parts();
         let query = parse_query(&parts)?;
         (Request::from_parts(parts, body), query)
-    });
+    };
     let (request, query) = query;
     let authorized = api
         .access

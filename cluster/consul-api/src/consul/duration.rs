@@ -51,8 +51,11 @@ pub(super) fn format_duration(duration: Duration) -> String {
     if millis < 1000 {
         return format!("{millis}ms");
     }
-    let (seconds, fraction) = (millis / 1000, millis % 1000);
-    let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let seconds = millis / 1000;
+    let fraction = millis % 1000;
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
+    let seconds = seconds % 60;
     let mut text = String::new();
     if hours > 0 {
         text += &format!("{hours}h");

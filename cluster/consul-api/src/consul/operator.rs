@@ -33,7 +33,8 @@ fn address(node: &NodeRecord) -> String {
 }
 
 fn servers(api: &Api) -> Vec<Value> {
-    let (facts, state) = (api.consensus.raft_status(), api.state());
+    let facts = api.consensus.raft_status();
+    let state = api.state();
     let leader = api.leader();
     let members = facts
         .members
@@ -75,7 +76,8 @@ pub(super) async fn configuration(api: &Api, request: &ApiRequest) -> Result<Api
 /// Finds a member by its address or by its ID, which can be a Consul UUID or a node number.
 fn find_member(api: &Api, request: &ApiRequest) -> Result<NodeRecord, ApiError> {
     let state = api.state();
-    let (id, requested_address) = (request.value("id"), request.value("address"));
+    let id = request.value("id");
+    let requested_address = request.value("address");
     let (kind, text) = match (id, requested_address) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
@@ -141,14 +143,16 @@ pub(super) async fn transfer_leader(api: &Api, request: &ApiRequest) -> Result<A
 /// Reports the health of each server from this node's Raft metrics. Only the leader knows the replication progress of
 /// the others.
 pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let (facts, state) = (api.consensus.raft_status(), api.state());
+    let facts = api.consensus.raft_status();
+    let state = api.state();
     let leader = api.leader();
     if leader.is_none() {
         return Err(ApiError::NoLeader);
     }
     let last = facts.last_log_index.unwrap_or(0);
     let mut server_rows = Vec::new();
-    let (mut healthy_voters, mut voters) = (0_usize, 0_usize);
+    let mut healthy_voters = 0_usize;
+    let mut voters = 0_usize;
     for (id, member) in &facts.members {
         let Some(node) = state.nodes().get(id) else { continue };
         let is_leader = leader == Some(*id);

@@ -122,10 +122,8 @@ fn ttl(api: &Api, text: &str) -> Result<Option<Ttl>, ApiError> {
         return Ok(None);
     }
     if ttl < api.session_ttl_min || ttl > MAX_TTL {
-        let (min, max) = (
-            duration::format_duration(api.session_ttl_min),
-            duration::format_duration(MAX_TTL),
-        );
+        let min = duration::format_duration(api.session_ttl_min);
+        let max = duration::format_duration(MAX_TTL);
         let nanos = ttl.as_nanos();
         return Err(ApiError::Failed(format!(
             "Invalid Session TTL '{nanos}', must be between [{min}={max}]"

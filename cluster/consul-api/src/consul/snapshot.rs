@@ -183,7 +183,9 @@ fn pack(state: &ConsulState, max_bytes: usize) -> Result<Bytes, std::io::Error> 
 }
 
 fn unpack(archive: &[u8], max_bytes: usize) -> Result<Vec<KvWrite>, InvalidArchive> {
-    let (mut meta, mut body, mut sums) = (None, None, None);
+    let mut meta = None;
+    let mut body = None;
+    let mut sums = None;
     let mut unpacked = Vec::new();
     let mut limited = GzDecoder::new(archive).take(max_bytes as u64 + 1);
     if limited.read_to_end(&mut unpacked)? > max_bytes {
@@ -203,10 +205,8 @@ fn unpack(archive: &[u8], max_bytes: usize) -> Result<Vec<KvWrite>, InvalidArchi
             _ => {}
         }
     }
-    let (meta, body) = (
-        meta.ok_or(InvalidArchive::Missing(META))?,
-        body.ok_or(InvalidArchive::Missing(STATE))?,
-    );
+    let meta = meta.ok_or(InvalidArchive::Missing(META))?;
+    let body = body.ok_or(InvalidArchive::Missing(STATE))?;
     let sums = sums.ok_or(InvalidArchive::Missing(SUMS))?;
     for (name, content) in [(META, &meta), (STATE, &body)] {
         let expected = format!("{}  {name}", hex(&Sha256::digest(content)));

@@ -17,7 +17,8 @@ pub(super) fn leader(api: &Api, request: &ApiRequest) -> Result<ApiResponse, Api
 
 /// Returns the addresses of the voters.
 pub(super) fn peers(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let (facts, state) = (api.consensus.raft_status(), api.state());
+    let facts = api.consensus.raft_status();
+    let state = api.state();
     let voters = facts.members.iter().filter(|(_, member)| member.voter);
     let addresses = voters.filter_map(|(id, _)| state.nodes().get(id));
     let addresses: Vec<_> = addresses

@@ -28,7 +28,8 @@ pub(super) async fn put(api: &Api, request: &ApiRequest) -> Result<ApiResponse, 
     if list.len() > MAX_OPERATIONS {
         return Err(ApiError::TxnTooLong(list.len(), MAX_OPERATIONS));
     }
-    let (mut operations, mut errors) = (Vec::new(), Vec::new());
+    let mut operations = Vec::new();
+    let mut errors = Vec::new();
     for (operation, entry) in list.iter().enumerate() {
         match parse(entry)? {
             Ok(parsed) => operations.push(parsed),

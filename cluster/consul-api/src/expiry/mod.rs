@@ -91,7 +91,8 @@ impl ExpiryManager {
             return None;
         }
         // The state is read under the lock, so that the timers are never synchronized with an older state.
-        let (state, now) = (Arc::clone(&self.consensus.state().borrow()), self.now());
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let now = self.now();
         if guard
             .as_ref()
             .is_none_or(|leader_timers| leader_timers.term != leadership.term)
@@ -113,7 +114,8 @@ impl ExpiryManager {
     }
 
     pub(crate) async fn run(self, shutdown: Shutdown) {
-        let (mut state, mut leadership) = (self.consensus.state(), self.consensus.leadership());
+        let mut state = self.consensus.state();
+        let mut leadership = self.consensus.leadership();
         while !shutdown.is_requested() {
             state.mark_unchanged();
             leadership.mark_unchanged();
@@ -167,7 +169,9 @@ impl ExpiryManager {
 
 /// Returns the commands for the expired timers, each with the timers that it covers.
 fn commands(state: &ConsulState, expired: &[Timer]) -> Vec<(Vec<Timer>, ConsulCommand)> {
-    let (mut sessions, mut delays, mut commands) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    let mut sessions = BTreeMap::new();
+    let mut delays = BTreeMap::new();
+    let mut commands = Vec::new();
     for timer in expired {
         match timer {
             Timer::Session(id) => {

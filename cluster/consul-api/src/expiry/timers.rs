@@ -124,7 +124,8 @@ impl Timers {
     fn sync_checks(&mut self, now: MonotonicTime, old: Option<&Arc<CatalogNode>>, new: Option<&Arc<CatalogNode>>) {
         let Some(node) = new.or(old) else { return };
         let checks = |node: Option<&Arc<CatalogNode>>| node.map(|node| node.checks.clone()).unwrap_or_default();
-        let (before, after) = (checks(old), checks(new));
+        let before = checks(old);
+        let after = checks(new);
         for change in before.diff(&after) {
             let (before, after) = match change {
                 DiffItem::Add(_, check) => (None, Some(check)),

@@ -17,7 +17,8 @@ struct ConsulMetrics<'a> {
 
 impl Metrics {
     fn consul_metrics<'a>(&'a self, consensus: &'a Consensus, sessions: usize) -> ConsulMetrics<'a> {
-        let (facts, state) = (consensus.raft_status(), consensus.state());
+        let facts = consensus.raft_status();
+        let state = consensus.state();
         let nodes = state.borrow().nodes().clone();
         let alive = nodes.values().filter(|node| node.alive).count();
         let voters = facts.members.values().filter(|member| member.voter).count();
@@ -109,7 +110,8 @@ impl Metrics {
         let samples: Vec<_> = timings
             .iter()
             .map(|(name, timings)| {
-                let (count, millis) = (timings.count(), millis(timings));
+                let count = timings.count();
+                let millis = millis(timings);
                 let mean = if count > 0 { millis / count as f64 } else { 0.0 };
                 json!({
                     "Name": dotted(name), "Count": count, "Rate": 0, "Sum": millis, "Min": 0, "Max": mean, "Mean": mean,

@@ -130,14 +130,16 @@ impl Topics {
             let key: &std::sync::Arc<str> = changed_key(&change);
             self.wake_key(key);
         }
-        let (before, after) = (old.sessions(), new.sessions());
+        let before = old.sessions();
+        let after = new.sessions();
         for change in before.entries().diff(after.entries()) {
             self.wake_other(&Topic::Session(*changed_key(&change)));
         }
         if before.index() != after.index() {
             self.wake_other(&Topic::Sessions);
         }
-        let (before, after) = (old.services(), new.services());
+        let before = old.services();
+        let after = new.services();
         for change in before.by_name().diff(after.by_name()) {
             self.wake_other(&Topic::Service(changed_key(&change).to_string()));
         }

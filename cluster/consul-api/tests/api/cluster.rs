@@ -61,7 +61,8 @@ async fn every_node_serves_requests_and_cluster_survives_leader_loss() {
     assert!(survivor.write(&format!("/v1/kv/leader?acquire={session}"), "me").await);
     let index = survivor.get("/v1/kv/leader").await.index();
     let watching = {
-        let (client, path) = (survivor.clone(), format!("/v1/kv/leader?index={index}&wait=30s"));
+        let client = survivor.clone();
+        let path = format!("/v1/kv/leader?index={index}&wait=30s");
         tokio::runtime::Handle::current().spawn(async move { client.get(&path).await })
     };
     for _ in 0..3 {
@@ -167,10 +168,8 @@ async fn events_and_metrics_reflect_cluster_activity() {
     for path in ["/metrics", "/v1/agent/metrics?format=prometheus"] {
         let page = client.get(path).await.text();
         for name in ["consul_raft_leader_dispatchLog", "consul_raft_fsm_apply"] {
-            let (count, sum) = (
-                metric_value(&page, &format!("{name}_count")),
-                metric_value(&page, &format!("{name}_sum")),
-            );
+            let count = metric_value(&page, &format!("{name}_count"));
+            let sum = metric_value(&page, &format!("{name}_sum"));
             assert!(count >= 1.0 && sum > 0.0, "{path}: {name} {count} {sum}");
         }
         for name in ["appendEntries_rpc", "heartbeat"] {

@@ -62,7 +62,8 @@ async fn services_are_registered_found_and_deregistered() {
     assert_eq!(checks, [json!("serfHealth"), json!("service:web/1")]);
     assert_eq!(client.get("/v1/agent/health/service/id/web%2F1").await.status, 503);
     let waiting = {
-        let (client, index) = (client.clone(), health.index());
+        let client = client.clone();
+        let index = health.index();
         tokio::runtime::Handle::current().spawn(async move {
             client
                 .get(&format!("/v1/health/service/web?passing&index={index}&wait=20s"))
@@ -424,7 +425,8 @@ async fn critical_services_are_deregistered_after_leader_change() {
         .copied()
         .find(|node| cluster.nodes[*node].is_leader())
         .unwrap();
-    let (node, client) = (&cluster.nodes[next], cluster.nodes[next].client());
+    let node = &cluster.nodes[next];
+    let client = cluster.nodes[next].client();
     // This is what the first leader would have proposed if it had only been paused.
     let late = node
         .consensus

@@ -191,7 +191,8 @@ impl Cluster {
 }
 
 fn bootstrap_node(root: &Path) -> Node {
-    let (dir, listeners) = (root.join("node1"), Listeners::bind());
+    let dir = root.join("node1");
+    let listeners = Listeners::bind();
     bootstrap_cluster(&BootstrapOptions {
         data_dir: dir.clone(),
         node_name: "node1".into(),
@@ -204,7 +205,8 @@ fn bootstrap_node(root: &Path) -> Node {
 }
 
 async fn join_node(root: &Path, first: &Node, number: usize) -> Node {
-    let (dir, listeners) = (root.join(format!("node{number}")), Listeners::bind());
+    let dir = root.join(format!("node{number}"));
+    let listeners = Listeners::bind();
     let identity = NodeIdentity::load(&identity_dir(&first.dir)).unwrap();
     let admin = AdminClient::new(identity, "127.0.0.1", first.peer).unwrap();
     let token = admin.create_join_token(Duration::from_secs(60)).await.unwrap();

@@ -211,7 +211,8 @@ impl FetchScheduler {
         let has_capacity = |(bytes, hashes): &(u64, Vec<ContentHash>), more: u64| {
             hashes.is_empty() || (hashes.len() < MAX_REQUEST_CHUNKS && bytes + more <= MAX_REQUEST_BYTES)
         };
-        let (mut unassigned, mut dequeued) = (Vec::new(), Vec::new());
+        let mut unassigned = Vec::new();
+        let mut dequeued = Vec::new();
         for (sequence, hash) in self.queue.iter().take(MAX_CHUNKS_PER_ROUND) {
             let Some(chunk) = self.needed.get(hash) else { continue };
             let is_eligible = |id: &NodeId| !chunk.missing_on.contains(id) && !chunk.corrupt_on.contains(id);

@@ -22,7 +22,8 @@ impl MassDeleteGuard {
             self.recent.pop_front();
         }
         let before: usize = self.recent.iter().map(|(_, count)| count).sum();
-        let (deleted, total) = (before + vanished, before + existing);
+        let deleted = before + vanished;
+        let total = before + existing;
         if deleted > ALWAYS_ALLOWED_DELETIONS && deleted * 2 > total {
             return false;
         }

@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn file_is_an_edit_only_if_it_cannot_be_an_old_version() {
-        let (mut manifest, path) = (Manifest::default(), FilePath::new("tenant-resources/a").unwrap());
+        let mut manifest = Manifest::default();
+        let path = FilePath::new("tenant-resources/a").unwrap();
         let put = |number: u8| {
             let file = FileEntry {
                 content: ContentHash([number; 32]),

@@ -318,7 +318,8 @@ impl Builder<'_> {
     /// Replaces the moves that an earlier job invalidates by removing or moving the source, or by creating something at
     /// the target. For such a move, the target is created from its chunks and the source is removed.
     fn replace_invalid_moves(&self, units: &mut BTreeMap<u64, Vec<Job>>) {
-        let (mut removed, mut created) = (BTreeSet::new(), BTreeSet::new());
+        let mut removed = BTreeSet::new();
+        let mut created = BTreeSet::new();
         let has_within = |set: &BTreeSet<FilePath>, path: &FilePath| {
             let (after, before) = path.descendant_range();
             set.contains(path) || set.range(after..before).next().is_some()

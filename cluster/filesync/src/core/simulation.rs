@@ -145,7 +145,8 @@ impl World {
     }
 
     fn change(&mut self) {
-        let (expected, directory) = (Expected::Anything, Entry::Directory { mode: 0o755 });
+        let expected = Expected::Anything;
+        let directory = Entry::Directory { mode: 0o755 };
         let steps = match self.rng.below(8) {
             0..=2 => {
                 let root = self.random_atomic_root();
@@ -185,7 +186,8 @@ impl World {
                 expected,
             }],
             _ => {
-                let (first, second) = (self.file(), self.file());
+                let first = self.file();
+                let second = self.file();
                 let put = |path, entry| Step::Put { path, entry, expected };
                 vec![
                     put(self.random_plain_path(), first),
@@ -232,7 +234,9 @@ impl World {
         for (at, live) in plan.unchanged {
             node.materialized.insert(at, live);
         }
-        let (mut needed_chunks, mut done, mut complete) = (Vec::new(), 0, true);
+        let mut needed_chunks = Vec::new();
+        let mut done = 0;
+        let mut complete = true;
         for unit in plan.units {
             let needed_files: Vec<&FileEntry> = unit.jobs.iter().flat_map(Job::needed_files).collect();
             let chunks = &self.nodes[number].chunks;

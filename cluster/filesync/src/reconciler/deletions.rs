@@ -17,7 +17,8 @@ pub(super) async fn may_replicate_deletions(
     deleted: Vec<FilePath>,
     now: Duration,
 ) -> Result<bool, FileSyncError> {
-    let (count, all) = (deleted.len(), count_editable_files(&tree.materialized));
+    let count = deleted.len();
+    let all = count_editable_files(&tree.materialized);
     if tree.delete_guard.allows(now, count, all) {
         return Ok(true);
     }

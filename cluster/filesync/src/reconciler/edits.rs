@@ -16,7 +16,8 @@ pub(super) fn edits(
     materialized: &MaterializedTree,
     due_paths: Vec<FilePath>,
 ) -> Result<(Vec<Edit>, Vec<FilePath>), FileSyncError> {
-    let (mut edits, mut deferred) = (BTreeMap::new(), Vec::new());
+    let mut edits = BTreeMap::new();
+    let mut deferred = Vec::new();
     let due_set: BTreeSet<FilePath> = due_paths.iter().cloned().collect();
     for path in due_paths {
         if !is_editable(&path) || edits.contains_key(&path) {

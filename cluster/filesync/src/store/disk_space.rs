@@ -27,6 +27,7 @@ pub(crate) fn is_same_disk(one: &Path, other: &Path) -> Result<bool, FileSyncErr
         Err(Errno::NOENT) => Ok(None),
         Err(error) => Err(FileSyncError::system("inspect", dir)(error.into())),
     };
-    let (one, other) = (disk(one)?, disk(other)?);
+    let one = disk(one)?;
+    let other = disk(other)?;
     Ok(one.is_none() || other.is_none() || one == other)
 }

@@ -366,7 +366,8 @@ impl ChunkStore {
             let index = self.lock();
             sweepable(index.iter().map(|(hash, indexed)| (*hash, usage(indexed))), live, grace)
         };
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for hash in candidates {
             // The lock is taken once per chunk, so that other callers wait for at most one removal.
             let mut index = self.lock();
@@ -454,7 +455,8 @@ mod tests {
     fn open_recovers_incoming_chunks_after_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         drop(ChunkStore::open(dir.path(), 0).unwrap());
-        let (complete, torn) = (chunk("whole"), chunk("torn"));
+        let complete = chunk("whole");
+        let torn = chunk("torn");
         let incoming = dir.path().join("incoming");
         std::fs::write(incoming.join(format!("{}.7", complete.hash)), &complete.bytes).unwrap();
         std::fs::write(incoming.join(format!("{}.8", torn.hash)), b"to").unwrap();

@@ -43,7 +43,8 @@ impl BackgroundFetcher {
     pub(crate) fn start(store: &ChunkStore, peers: &Peers, tasks: &Tasks) -> Self {
         let (inputs, receiver) = mpsc::channel(INPUT_QUEUE_CAPACITY);
         let (sender, arrived) = watch::channel(0);
-        let (backlog, failure) = (Arc::default(), Arc::default());
+        let backlog = Arc::default();
+        let failure = Arc::default();
         let driver = Driver {
             store: store.clone(),
             peers: peers.clone(),
@@ -92,7 +93,8 @@ async fn run(
     backlog: Arc<Mutex<(usize, u64)>>,
     shutdown: Shutdown,
 ) {
-    let (started, mut scheduler) = (Instant::now(), FetchScheduler::default());
+    let started = Instant::now();
+    let mut scheduler = FetchScheduler::default();
     loop {
         let wake = scheduler.wake_at().map(|at| started + at);
         let idle = scheduler.backlog().0 == 0;
@@ -135,7 +137,9 @@ impl Driver {
         fields(peer = %request.peer, chunks = request.hashes.len())
     )]
     async fn request(self: Arc<Self>, request: ChunkRequest) {
-        let (mut batch, mut bytes, mut stored) = (Vec::new(), 0, true);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut stored = true;
         // A peer may have pushed some of the chunks in the meantime.
         let missing = self.store.missing(request.hashes.iter().copied());
         for hash in request.hashes.iter().filter(|hash| !missing.contains(hash)) {
@@ -147,7 +151,8 @@ impl Driver {
             return;
         }
         // Checking the space first avoids repeatedly downloading chunks that cannot be stored while the disk is full.
-        let (store, expected) = (self.store.clone(), request.bytes);
+        let store = self.store.clone();
+        let expected = request.bytes;
         if let Err(error) = run_blocking(move || store.check_store_space(expected)).await {
             self.set_failure(Some(error.to_string()));
             let _stopping = self.inputs.send(FetchEvent::Failed(request.id)).await;
@@ -190,10 +195,8 @@ impl Driver {
         if chunks.is_empty() {
             return true;
         }
-        let (store, hashes) = (
-            self.store.clone(),
-            chunks.iter().map(|chunk| chunk.hash).collect::<Vec<_>>(),
-        );
+        let store = self.store.clone();
+        let hashes = chunks.iter().map(|chunk| chunk.hash).collect::<Vec<_>>();
         let stored = run_blocking(move || store.put(&chunks)).await;
         self.set_failure(stored.as_ref().err().map(ToString::to_string));
         if stored.is_err() {

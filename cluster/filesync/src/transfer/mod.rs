@@ -35,7 +35,8 @@ fn hash_to_proto(hash: &ContentHash) -> Bytes {
 
 /// Packs chunks into messages, combining small ones.
 fn messages<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> Vec<proto::Chunks> {
-    let (mut messages, mut bytes) = (vec![proto::Chunks::default()], 0);
+    let mut messages = vec![proto::Chunks::default()];
+    let mut bytes = 0;
     for chunk in chunks {
         if bytes > 0 && bytes + chunk.bytes.len() > MESSAGE_BYTES {
             messages.push(proto::Chunks::default());

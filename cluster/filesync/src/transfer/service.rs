@@ -88,9 +88,11 @@ impl Contents for ChunkService {
         self.tasks.spawn("chunks for a peer", async move {
             let mut hashes = hashes.into_iter();
             loop {
-                let (store, mut rest) = (store.clone(), hashes);
+                let store = store.clone();
+                let mut rest = hashes;
                 let read = run_blocking(move || {
-                    let (mut chunks, mut bytes) = (Vec::new(), 0);
+                    let mut chunks = Vec::new();
+                    let mut bytes = 0;
                     while bytes < MESSAGE_BYTES
                         && let Some(hash) = rest.next()
                     {
@@ -119,7 +121,9 @@ impl Contents for ChunkService {
     async fn give(&self, request: Request<Streaming<Chunks>>) -> Result<Response<GiveReply>, Status> {
         self.members.check(&request)?;
         let mut incoming = request.into_inner();
-        let (mut batch, mut bytes, mut stored) = (Vec::new(), 0, 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut stored = 0;
         while let Some(message) = incoming.message().await? {
             for chunk in message.chunks {
                 bytes += chunk.data.len();

@@ -190,7 +190,8 @@ impl Applier {
 
     /// Returns the files and links at and below a path that differ from what this node wrote there.
     fn local_edits(&self, root: &FilePath) -> io::Result<Vec<FilePath>> {
-        let (mut local_edits, mut pending) = (Vec::new(), vec![root.clone()]);
+        let mut local_edits = Vec::new();
+        let mut pending = vec![root.clone()];
         while let Some(path) = pending.pop() {
             let Some(stamp) = self.disk.stamp(&path)? else { continue };
             if stamp.kind == EntryKind::Directory {
@@ -254,7 +255,9 @@ impl Applier {
                 lists.map(|list| (list.hash, list.bytes.into())).collect(),
             ));
         }
-        let (mut written, mut writeback_offset, mut paced) = (0, 0, PacedWriter::new(out));
+        let mut written = 0;
+        let mut writeback_offset = 0;
+        let mut paced = PacedWriter::new(out);
         for chunk_ref in contents.chunks {
             let bytes = self
                 .store
@@ -445,7 +448,8 @@ impl Applier {
             _ => None,
         };
         let sync_each = entries.len() <= SYNC_EACH_MAX;
-        let (mut stamps, mut modes) = (Vec::new(), Vec::new());
+        let mut stamps = Vec::new();
+        let mut modes = Vec::new();
         let mut dir: (Vec<u8>, OwnedFd) = (Vec::new(), open_beneath(top.as_fd(), b".", OFlags::RDONLY)?);
         for (path, entry) in entries {
             let Some(below) = path.as_bytes().get(root.as_bytes().len() + 1..) else {

@@ -197,7 +197,8 @@ impl Disk {
     /// Atomically moves the entry named `staged` from the staging directory to a location. Returns `true` if it
     /// replaced an entry, which is then in the staging directory under that name.
     pub(crate) fn put(&self, staged: &[u8], location: &Location) -> io::Result<bool> {
-        let (from, to) = (os(staged), os(&location.name));
+        let from = os(staged);
+        let to = os(&location.name);
         // Another process may keep creating and removing the target, so the rename is retried.
         for _ in 0..16 {
             match renameat_with(&self.staging, from, &location.dir, to, RenameFlags::EXCHANGE) {

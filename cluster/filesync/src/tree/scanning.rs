@@ -69,8 +69,11 @@ pub(crate) fn scan_at_startup(
     manifest: &Manifest,
     doubtful: &HashSet<FilePath>,
 ) -> Result<StartupScan, FileSyncError> {
-    let (mut materialized, mut stamps) = (MaterializedTree::new(), BTreeMap::new());
-    let (mut untracked, mut corrupt, mut unknown_dirs) = (Vec::new(), Vec::new(), Vec::new());
+    let mut materialized = MaterializedTree::new();
+    let mut stamps = BTreeMap::new();
+    let mut untracked = Vec::new();
+    let mut corrupt = Vec::new();
+    let mut unknown_dirs = Vec::new();
     let mut stale = BTreeSet::new();
     walk(disk, None, |path, stamp| {
         let live = manifest.get(path);
@@ -180,7 +183,8 @@ pub(crate) fn scan(
     top: Option<&FilePath>,
     stamps: &BTreeMap<FilePath, Stamp>,
 ) -> Result<Scan, FileSyncError> {
-    let (mut result, mut seen) = (Scan::default(), BTreeSet::new());
+    let mut result = Scan::default();
+    let mut seen = BTreeSet::new();
     walk(disk, top, |path, stamp| {
         result.paths += 1;
         seen.insert(path.clone());

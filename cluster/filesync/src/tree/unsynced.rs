@@ -114,7 +114,8 @@ fn parse_log(text: &[u8], boot_id: &[u8]) -> LeftoverFiles {
     let mut leftover = LeftoverFiles::default();
     let mut rest = text;
     while let Some(end) = rest.windows(TERMINATOR.len()).position(|bytes| bytes == TERMINATOR) {
-        let (record, after) = (&rest[..end], &rest[end + TERMINATOR.len()..]);
+        let record = &rest[..end];
+        let after = &rest[end + TERMINATOR.len()..];
         rest = after;
         let mut parts = record.rsplit(|byte| *byte == SEPARATOR);
         let (Some(path), Some(record_boot_id)) = (parts.next(), parts.next()) else {
@@ -171,7 +172,8 @@ mod tests {
 
     #[test]
     fn truncated_record_is_ignored() {
-        let (one, two) = (b"boot\0plugins/one\0\0", b"boot\0plugins/two\0\0");
+        let one = b"boot\0plugins/one\0\0";
+        let two = b"boot\0plugins/two\0\0";
         for length in 0..two.len() {
             let truncated = [one.as_slice(), &two[..length]].concat();
             assert_eq!(

@@ -40,15 +40,18 @@ fn node_with_full_disk_rejects_writes_serves_reads_and_catches_up() {
     let cluster = Cluster::with_small_disks(3, &[("node3", "size=420m")]);
     // A stream is stored in concurrent batches of 8 MiB. Neither batch of `large` fits into the 2 MiB that are left
     // below.
-    let (first, large) = (random_bytes(20 << 20, 1), random_bytes(12 << 20, 2));
+    let first = random_bytes(20 << 20, 1);
+    let large = random_bytes(12 << 20, 2);
     cluster.nodes[0].put("plugins/first", &first);
     cluster.wait_until_converged();
-    let (node, other) = (&cluster.nodes[2], &cluster.nodes[0]);
+    let node = &cluster.nodes[2];
+    let other = &cluster.nodes[0];
     wait("all chunks", || node.status().chunks == other.status().chunks);
     let ballast = cluster.disk().fill_up_to(RESERVE + 2 * MIB);
 
     // Every kind of write is rejected before any data is written.
-    let (chunks, version) = (node.status().chunks, node.version());
+    let chunks = node.status().chunks;
+    let version = node.version();
     let dir = cluster.dir.path().join("folder");
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("large"), &large).unwrap();
@@ -118,8 +121,10 @@ fn tree_on_full_disk_keeps_old_version_until_new_one_fits() {
         return;
     }
     let cluster = Cluster::with_small_disks(3, &[("node3/resources", "size=290m,nr_inodes=200")]);
-    let (node, other) = (&cluster.nodes[2], &cluster.nodes[0]);
-    let (old, new) = (random_bytes(MIB as usize, 1), random_bytes(40 << 20, 2));
+    let node = &cluster.nodes[2];
+    let other = &cluster.nodes[0];
+    let old = random_bytes(MIB as usize, 1);
+    let new = random_bytes(40 << 20, 2);
     other.put("plugins/file", &old);
     cluster.wait_until_converged();
     other.put("plugins/file", &new);

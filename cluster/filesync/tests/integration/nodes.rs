@@ -440,7 +440,8 @@ fn restarted_and_new_nodes_catch_up() {
     cluster.nodes[0].put("tenant-resources/kind", "a file");
     cluster.wait_until_converged();
     cluster.nodes[2].kill();
-    let (writer, large) = (&cluster.nodes[0], random_bytes(30 << 20, 5));
+    let writer = &cluster.nodes[0];
+    let large = random_bytes(30 << 20, 5);
     writer.block_on(writer.files().remove("tenant-resources/gone")).unwrap();
     writer.block_on(writer.files().remove("tenant-resources/kind")).unwrap();
     writer.put("tenant-resources/kind/inside", "a folder");
@@ -607,11 +608,10 @@ fn dirs_renamed_right_after_creation_are_replicated() {
     cluster.wait_until_converged();
     let editable_dir = |number: usize| cluster.nodes[number].at("tenant-resources");
     for round in 0..12u64 {
-        let (at, name) = (round as usize % 3, format!("set{round}"));
-        let (created, renamed) = (
-            editable_dir(at).join(&name),
-            editable_dir(at).join(format!("{name}-renamed")),
-        );
+        let at = round as usize % 3;
+        let name = format!("set{round}");
+        let created = editable_dir(at).join(&name);
+        let renamed = editable_dir(at).join(format!("{name}-renamed"));
         fs::create_dir_all(created.join("in/side")).unwrap();
         fs::write(created.join("in/side/file"), &name).unwrap();
         fs::write(created.join("top"), &name).unwrap();
@@ -654,9 +654,11 @@ fn local_edit_stays_in_place_while_it_is_published() {
     for round in 0..12 {
         // The two followers learn of their own change from the leader, after it was committed.
         let node = &cluster.nodes[round % 3];
-        let (outside, target) = (cluster.dir.path().join("outside"), node.at("tenant-resources/edited"));
+        let outside = cluster.dir.path().join("outside");
+        let target = node.at("tenant-resources/edited");
         fs::write(&outside, format!("round {round}")).unwrap();
-        let (original_inode, before) = (fs::metadata(&outside).unwrap().ino(), node.version());
+        let original_inode = fs::metadata(&outside).unwrap().ino();
+        let before = node.version();
         fs::rename(&outside, &target).unwrap();
         wait("publication of the edit", || {
             let inode = fs::metadata(&target).ok().map(|metadata| metadata.ino());
@@ -694,7 +696,8 @@ fn slowly_written_file_is_published_once_and_growing_file_ends_complete() {
     let slow = node.at("tenant-resources/new/slow");
     fs::create_dir(slow.parent().unwrap()).unwrap();
     let mut writer = fs::File::create(&slow).unwrap();
-    let (bytes, grown) = (random_bytes(2 << 20, 11), random_bytes(4 << 20, 12));
+    let bytes = random_bytes(2 << 20, 11);
+    let grown = random_bytes(4 << 20, 12);
     for (piece, grows) in bytes.chunks(64 << 10).zip(grown.chunks(128 << 10)) {
         writer.write_all(piece).unwrap();
         // The file is closed after every append. A partial version that is read while it grows must not become the

@@ -145,7 +145,8 @@ fn check_room(data: &Path) -> Result<(), DatabaseError> {
     let free = disk.blocks_available() * disk.fragment_size();
     let needed = size_of_files(&data.join("base")) + SPARE_BYTES;
     if free < needed {
-        let (needed, free) = (needed >> 20, free >> 20);
+        let needed = needed >> 20;
+        let free = free >> 20;
         let reason = format!("the copy needs {needed} MiB, but the disk has only {free} MiB free");
         return Err(DatabaseError::Unexpected(reason));
     }

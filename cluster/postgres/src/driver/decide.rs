@@ -577,7 +577,8 @@ mod tests {
 
     #[test]
     fn rewind_is_skipped_once_wal_is_on_source_timeline() {
-        let (database, mut state) = (database(), DriverState::default());
+        let database = database();
+        let mut state = DriverState::default();
         let shutdown_state = |as_primary, timeline| Some(ShutdownState { as_primary, timeline });
         let alone = DriverView {
             shutdown_state: shutdown_state(true, 1),
@@ -618,7 +619,8 @@ mod tests {
 
     #[test]
     fn standby_is_recloned_only_after_max_start_attempts() {
-        let (database, mut state) = (database(), DriverState::default());
+        let database = database();
+        let mut state = DriverState::default();
         let down = DriverView {
             shutdown_state: Some(ShutdownState {
                 as_primary: false,
@@ -637,7 +639,8 @@ mod tests {
 
     #[test]
     fn wal_on_upstream_timeline_is_never_rewound() {
-        let (database, mut state) = (database(), DriverState::default());
+        let database = database();
+        let mut state = DriverState::default();
         let server = ServerState {
             in_recovery: true,
             lsn: Lsn(150),
@@ -663,7 +666,8 @@ mod tests {
     /// Runs the driver every 100 ms for a minute, and returns the time at which it first clones. `standby` maps the
     /// number of the iteration to whether the server is streaming, and to its replayed position.
     fn time_of_clone(standby: impl Fn(u64) -> (bool, u64)) -> Option<Duration> {
-        let (database, mut state) = (database(), DriverState::default());
+        let database = database();
+        let mut state = DriverState::default();
         (0..600).find_map(|iteration| {
             let (receiving, replayed) = standby(iteration);
             let server = ServerState {
@@ -717,7 +721,8 @@ mod tests {
     /// Like [`time_of_clone`], for a server that accepts no connections. `standby` maps the number of the iteration to
     /// whether the server says that it is starting, and to its number of WAL requests.
     fn time_of_clone_without_connection(standby: impl Fn(u64) -> (bool, u64)) -> Option<Duration> {
-        let (database, mut state) = (database(), DriverState::default());
+        let database = database();
+        let mut state = DriverState::default();
         (0..600).find_map(|iteration| {
             let (starting, wal_requests) = standby(iteration);
             let mut view = DriverView {

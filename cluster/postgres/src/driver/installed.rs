@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn newer_installed_version_is_reported_but_not_used() {
-        let (root, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let root = tempfile::tempdir().unwrap();
+        let data = tempfile::tempdir().unwrap();
         let bin = |version: u32| root.path().join(format!("{version}/bin"));
         assert!(InstalledVersions::find_in(root.path(), None).is_err());
         for (version, program) in [(9, "postgres"), (15, "postgres"), (17, "postgres"), (18, "psql")] {

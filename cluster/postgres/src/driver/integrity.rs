@@ -181,7 +181,8 @@ async fn scan(shared: &Shared, before: &Record, shutdown: &Shutdown) -> Result<(
 async fn find_damage(data: &Path, shutdown: &Shutdown) -> Result<Option<DamagedPage>, DatabaseError> {
     let files = allow_blocking(async { relation_files(data) }).await;
     for file in files.map_err(DatabaseError::file("list", data))? {
-        let (path, cancelled) = (file.clone(), shutdown.clone());
+        let path = file.clone();
+        let cancelled = shutdown.clone();
         let verifying = tokio::task::spawn_blocking(move || verify_file(&path, || cancelled.is_requested()));
         let joined = shutdown.run_until(progress::allow(FILE_TIMEOUT, verifying)).await;
         let joined = joined.ok_or(DatabaseError::Unexpected("the manager is stopping".into()))?;

@@ -144,8 +144,10 @@ mod tests {
 
     #[test]
     fn a_link_is_not_accepted_as_the_socket_directory() {
-        let (shared, account) = (tempfile::tempdir().unwrap(), Account::for_children("nobody").unwrap());
-        let (sockets, link) = (shared.path().join("sockets"), shared.path().join("link"));
+        let shared = tempfile::tempdir().unwrap();
+        let account = Account::for_children("nobody").unwrap();
+        let sockets = shared.path().join("sockets");
+        let link = shared.path().join("link");
         for _ in 0..2 {
             create_in_shared_dir(&sockets, &account).unwrap();
         }

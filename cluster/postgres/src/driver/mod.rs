@@ -264,8 +264,10 @@ impl Driver {
 
     /// Returns the observation as soon as it differs from `known`, or after `timeout`.
     pub(crate) async fn observation_after(&self, known: &Observation, timeout: Duration) -> Observation {
-        let (mut observation_changes, mut requested_pause) = (self.observation_changes(), self.requested_pause());
-        let (mut quiesced, mut state) = (self.shared.quiesced.subscribe(), self.shared.state.clone());
+        let mut observation_changes = self.observation_changes();
+        let mut requested_pause = self.requested_pause();
+        let mut quiesced = self.shared.quiesced.subscribe();
+        let mut state = self.shared.state.clone();
         let wait_for_change = async {
             loop {
                 observation_changes.mark_unchanged();

@@ -142,7 +142,8 @@ impl Programs {
 
     /// Replaces the data directory, and keeps the old one under the name `kept`.
     pub(crate) fn replace_data_dir_keeping(&self, staging: &Path, kept: &str) -> Result<(), DatabaseError> {
-        let (data, old) = (&self.layout.data, self.layout.base.join(kept));
+        let data = &self.layout.data;
+        let old = self.layout.base.join(kept);
         if old.exists() {
             std::fs::remove_dir_all(&old).map_err(DatabaseError::file("remove", &old))?;
         }

@@ -279,7 +279,8 @@ mod tests {
             acknowledging in proptest::collection::btree_set(2..8u64, 0..7),
         ) {
             let with_me = |ids: &BTreeSet<u64>| ids.iter().copied().chain([1]).map(NodeId).collect::<BTreeSet<_>>();
-            let (cohort, leaving) = (with_me(&cohort), with_me(&leaving));
+            let cohort = with_me(&cohort);
+            let leaving = with_me(&leaving);
             let name = |id: NodeId| Some(format!("n{id}"));
             let names = |ids: &BTreeSet<u64>| ids.iter().map(|id| format!("n{id}")).collect::<BTreeSet<_>>();
             let way = SyncQuorum::compute(NodeId(1), &cohort, Some(&leaving), &names(&connected), name);

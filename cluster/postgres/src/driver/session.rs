@@ -213,7 +213,8 @@ impl Session {
             .query_one(sql, &[])
             .await
             .map_err(DatabaseError::query("query the upstream server"))?;
-        let (timeline, control_timeline): (Option<i32>, i32) = (row.get(0), row.get(1));
+        let timeline: Option<i32> = row.get(0);
+        let control_timeline: i32 = row.get(1);
         if timeline.is_some_and(|timeline| control_timeline < timeline) {
             self.checkpoint().await?;
         }
@@ -377,10 +378,13 @@ impl Session {
         let sql = "SELECT name, setting, pending_restart, name = ANY($1) FROM pg_settings
             WHERE name = ANY($1) OR pending_restart ORDER BY name";
         let rows = quickly("read the parameters", self.client.query(sql, &[&names])).await?;
-        let (mut running, mut pending) = (BTreeMap::new(), Vec::new());
+        let mut running = BTreeMap::new();
+        let mut pending = Vec::new();
         for row in rows {
-            let (name, setting, pending_restart, requested): (String, &str, bool, bool) =
-                (row.get(0), row.get(1), row.get(2), row.get(3));
+            let name: String = row.get(0);
+            let setting: &str = row.get(1);
+            let pending_restart: bool = row.get(2);
+            let requested: bool = row.get(3);
             match setting.parse() {
                 Ok(number) if requested => {
                     running.insert(name, number);

@@ -499,7 +499,8 @@ impl DriverTask {
             return self.upgrade(epoch, timeline, version, quorum).await;
         }
         // Rewinding from this node requires a checkpoint on the new timeline.
-        let (layout, password) = (self.programs.layout.clone(), self.programs.password.clone());
+        let layout = self.programs.layout.clone();
+        let password = self.programs.password.clone();
         Tasks::new("database driver").spawn("checkpoint after promotion", async move {
             tokio::time::sleep(CHECKPOINT_DELAY).await;
             if let Ok((session, connection_closed)) = Session::connect(&layout, password.expose(), "postgres").await {

@@ -35,7 +35,8 @@ impl Timelines<'_> {
     fn segment(&self, timeline: u32, at: Lsn) -> PathBuf {
         let number = at.0 / SEGMENT_BYTES;
         let per_file = (1 << 32) / SEGMENT_BYTES;
-        let (high, low) = (number / per_file, number % per_file);
+        let high = number / per_file;
+        let low = number % per_file;
         self.wal.join(format!("{timeline:08X}{high:08X}{low:08X}"))
     }
 
@@ -113,10 +114,8 @@ impl Timelines<'_> {
     /// the transfer is interrupted, recovery reads the partial segment instead of the parent's complete one and cannot
     /// continue. The cluster would then lose acknowledged WAL.
     fn remove_partial_segment(&self, timeline: u32, branch_point: &BranchPoint) -> Result<(), DatabaseError> {
-        let (new, old) = (
-            self.segment(timeline, branch_point.at),
-            self.segment(branch_point.parent, branch_point.at),
-        );
+        let new = self.segment(timeline, branch_point.at);
+        let old = self.segment(branch_point.parent, branch_point.at);
         if !new.exists() || !old.exists() {
             return Ok(());
         }
@@ -154,7 +153,8 @@ fn is_partial(new: &[u8], old: &[u8], switch: Lsn) -> bool {
         };
         segment.chunks(PAGE_BYTES).enumerate().take_while(is_written).count()
     };
-    let (have, needed) = (pages(new), within.div_ceil(PAGE_BYTES));
+    let have = pages(new);
+    let needed = within.div_ceil(PAGE_BYTES);
     if have < needed {
         return pages(old) > have;
     }

@@ -27,7 +27,8 @@ where
     server.write_all(&startup_message).await?;
     server.flush().await?;
     loop {
-        let (kind, mut payload) = (server.read_u8().await?, body(server).await?);
+        let kind = server.read_u8().await?;
+        let mut payload = body(server).await?;
         if let Some(names) = payload.strip_prefix(&SASL).filter(|_| kind == b'R') {
             let unbound = names
                 .split_inclusive(|byte| *byte == 0)

@@ -140,7 +140,8 @@ fn start_relay(context: &ListenerContext, listener: TcpListener, tls: ServerTls,
     let context = context.clone();
     let shutdown = tasks.shutdown();
     accept_peers(tasks, "database relay", listener, tls, move |stream, peer| {
-        let (context, shutdown) = (context.clone(), shutdown.clone());
+        let context = context.clone();
+        let shutdown = shutdown.clone();
         async move {
             if let Err(reason) = relay(&context, stream, &peer, &shutdown).await {
                 tracing::debug!(peer = peer.node_id, reason, "relay connection refused");
@@ -207,7 +208,8 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         return Ok(());
     }
     let _entered = context.clients.register();
-    let (client, closing) = ((&mut peer, ProtocolState::default()), Some(context.driver.closing()));
+    let client = (&mut peer, ProtocolState::default());
+    let closing = Some(context.driver.closing());
     let termination = forward_client(client, &mut local, &context.clients, closing, closed, shutdown).await;
     drop((local, admitted));
     if let Some(reason) = termination {
@@ -231,14 +233,17 @@ fn start_upstream(
     // Only the server's account can access the directory, so the socket itself needs no restriction.
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o777))
         .map_err(DatabaseError::file("open", socket))?;
-    let (context, connections, shutdown) = (context.clone(), tasks.clone(), tasks.shutdown());
+    let context = context.clone();
+    let connections = tasks.clone();
+    let shutdown = tasks.shutdown();
     tasks.spawn_event_loop("database upstream", async move {
         while let Some(accepted) = shutdown.run_until(listener.accept()).await {
             let Ok((stream, _)) = accepted else { continue };
             if from_server {
                 context.driver.record_wal_request();
             }
-            let (context, shutdown) = (context.clone(), shutdown.clone());
+            let context = context.clone();
+            let shutdown = shutdown.clone();
             connections.spawn("upstream connection", async move {
                 upstream(&context, stream, from_server, &shutdown).await;
             });
@@ -287,7 +292,8 @@ async fn retry_connect_upstream(context: &ListenerContext, gates: &mut watch::Re
 
 fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
     let (route, routes) = watch::channel(Route::default());
-    let (consensus, shutdown) = (context.consensus.clone(), tasks.shutdown());
+    let consensus = context.consensus.clone();
+    let shutdown = tasks.shutdown();
     tasks.spawn_event_loop("database route", update_route(consensus, route, shutdown.clone()));
     let connections = tasks.clone();
     tasks.spawn_event_loop("database proxy", async move {
@@ -296,7 +302,9 @@ fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
             if stream.set_nodelay(true).is_err() {
                 continue;
             }
-            let (context, routes, shutdown) = (context.clone(), routes.clone(), shutdown.clone());
+            let context = context.clone();
+            let routes = routes.clone();
+            let shutdown = shutdown.clone();
             connections.spawn("proxy connection", async move {
                 proxy(&context, stream, routes, &shutdown).await;
             });
@@ -335,14 +343,16 @@ impl QuorumContact {
 /// A Raft election is shorter than the lease, so it disconnects no clients. A lease that is too long can only cause
 /// stale reads, because writes to a deposed primary are never acknowledged.
 async fn update_route(consensus: Consensus, route: watch::Sender<Route>, shutdown: Shutdown) {
-    let (mut state, mut leadership) = (consensus.state(), consensus.leadership());
+    let mut state = consensus.state();
+    let mut leadership = consensus.leadership();
     let mut contact = QuorumContact::new(Instant::now());
     loop {
         let has_quorum = leadership.borrow_and_update().has_quorum;
         let database = state.borrow_and_update().database().clone();
         let without_contact = contact.time_without_contact(has_quorum, Instant::now());
         let remaining = |limit: Duration| limit.saturating_sub(without_contact);
-        let (lease, until_isolated) = (remaining(ROUTE_LEASE.get()), remaining(ISOLATION_TIMEOUT.get()));
+        let lease = remaining(ROUTE_LEASE.get());
+        let until_isolated = remaining(ISOLATION_TIMEOUT.get());
         let paused = is_switchover_in_progress(&database);
         let config = database.replication_config.filter(|_| !lease.is_zero());
         let next = Route {
@@ -445,7 +455,8 @@ async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
         };
         tokio::select! { () = deposed => {}, () = gate_closed => {} }
     };
-    let (connection, closing) = ((&mut *client, ProtocolState::default()), Some(context.driver.closing()));
+    let connection = (&mut *client, ProtocolState::default());
+    let closing = Some(context.driver.closing());
     let termination = forward_client(connection, &mut local, &context.clients, closing, closed, shutdown).await;
     drop((local, admitted));
     if let Some(reason) = termination {

@@ -81,7 +81,10 @@ fn build_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     } else {
         AF_INET6
     };
-    let (sequence_and_sender, all_states, any_interface, no_cookie) = ([0; 8], [0xff; 4], [0; 4], [0xff; 8]);
+    let sequence_and_sender = [0; 8];
+    let all_states = [0xff; 4];
+    let any_interface = [0; 4];
+    let no_cookie = [0xff; 8];
     let fields: [&[u8]; 12] = [
         &REQUEST_BYTES.to_ne_bytes(),
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),

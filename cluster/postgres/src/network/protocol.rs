@@ -215,7 +215,8 @@ impl ProtocolState {
                     bytes = &bytes[1..];
                     if *filled == head.len() {
                         let [a, b, c, d, e, f, g, h] = *head;
-                        let (length, code) = (u32::from_be_bytes([a, b, c, d]), u32::from_be_bytes([e, f, g, h]));
+                        let length = u32::from_be_bytes([a, b, c, d]);
+                        let code = u32::from_be_bytes([e, f, g, h]);
                         self.startup = match code {
                             ENCRYPTION_TLS | ENCRYPTION_GSSAPI if length == 8 => {
                                 self.pending_encryption_requests += 1;
@@ -262,7 +263,8 @@ impl ProtocolState {
         if self.startup == StartupState::Other {
             return chunk;
         }
-        let (notice, mut notice_start) = (&mut self.notice, None);
+        let notice = &mut self.notice;
+        let mut notice_start = None;
         let valid = self.server_frames.read(&bytes[skipped..], |part| match part {
             MessagePart::Head(b'N', at) => {
                 notice.clear();

@@ -58,7 +58,8 @@ enum InitialMessage {
 
 impl InitialMessage {
     async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
-        let (length, code) = (stream.read_u32().await?, stream.read_u32().await?);
+        let length = stream.read_u32().await?;
+        let code = stream.read_u32().await?;
         match code {
             ENCRYPTION_TLS if length == 8 => Ok(Self::Tls),
             ENCRYPTION_GSSAPI if length == 8 => Ok(Self::Gssapi),

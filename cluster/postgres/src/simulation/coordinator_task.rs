@@ -87,7 +87,8 @@ impl World {
     }
 
     fn decide_and_act(&mut self, id: NodeId, state: &DatabaseState) {
-        let (now, clock) = (self.now, self.clock());
+        let now = self.now;
+        let clock = self.clock();
         let changing = self.faults_enabled && self.rng.once_in(30);
         let tracker = &mut self.node(id).coordinator.tracker;
         let age = tracker.change_age_ms(clock, state.change.as_ref());

@@ -134,7 +134,8 @@ impl World {
     /// Returns whether the WAL receiver on `to` is still attached to that incarnation of the server: both gates are
     /// open and the server is running.
     fn is_attached(&self, from: NodeId, incarnation: u64, to: NodeId) -> bool {
-        let (source, sink) = (self.peek(from), self.peek(to));
+        let source = self.peek(from);
+        let sink = self.peek(to);
         source.incarnation == incarnation
             && source.server.is_running()
             && source.gates.replication
@@ -143,9 +144,12 @@ impl World {
 
     fn recover(&mut self, id: NodeId, alive: bool) {
         let now = self.now;
-        let (steps, slowly) = (self.rng.below(6) as u32, self.rng.once_in(4));
-        let (closes, reconnects) = (self.rng.once_in(3), self.rng.once_in(8));
-        let (wal, node) = (&self.wal, &mut self.nodes[id.0 as usize - 1]);
+        let steps = self.rng.below(6) as u32;
+        let slowly = self.rng.once_in(4);
+        let closes = self.rng.once_in(3);
+        let reconnects = self.rng.once_in(8);
+        let wal = &self.wal;
+        let node = &mut self.nodes[id.0 as usize - 1];
         let (Some(data), Server::Recovery(recovery)) = (&mut node.data, &mut node.server) else {
             return;
         };
@@ -197,7 +201,8 @@ impl World {
             }
             _ => return,
         };
-        let (wal, node) = (&self.wal, &mut self.nodes[id.0 as usize - 1]);
+        let wal = &self.wal;
+        let node = &mut self.nodes[id.0 as usize - 1];
         let (Some(data), Server::Primary(primary)) = (&mut node.data, &mut node.server) else {
             return;
         };
@@ -268,11 +273,9 @@ impl World {
             .wal
             .timeline_end(upstream_data.flushed, timeline)
             .is_some_and(|end| self.wal.lsn(data.end) <= self.wal.lsn(end));
-        let (incarnation, is_prefix, end) = (
-            source.incarnation,
-            self.wal.contains(upstream_data.flushed, data.end),
-            data.end,
-        );
+        let incarnation = source.incarnation;
+        let is_prefix = self.wal.contains(upstream_data.flushed, data.end);
+        let end = data.end;
         if !compatible || !self.rng.once_in(8) {
             return;
         }
@@ -306,7 +309,9 @@ impl World {
     }
 
     fn receive(&mut self, id: NodeId) {
-        let (ships, takes, tears) = (self.rng.below(5) as u32, self.rng.below(5) as u32, self.rng.once_in(6));
+        let ships = self.rng.below(5) as u32;
+        let takes = self.rng.below(5) as u32;
+        let tears = self.rng.once_in(6);
         let flushes = self.rng.once_in(if self.peek(id).disk_slow { 60 } else { 2 });
         let Server::Recovery(recovery) = &self.peek(id).server else {
             return;
@@ -325,7 +330,8 @@ impl World {
         if self.peek(id).disk_full || self.peek(id).is_disk_hung() {
             return;
         }
-        let (wal, node) = (&self.wal, &mut self.nodes[id.0 as usize - 1]);
+        let wal = &self.wal;
+        let node = &mut self.nodes[id.0 as usize - 1];
         let (Some(data), Server::Recovery(recovery)) = (&mut node.data, &mut node.server) else {
             return;
         };
@@ -340,7 +346,9 @@ impl World {
         if data.control_timeline < wal.timeline(data.end) && tears {
             data.control_timeline = wal.timeline(data.end);
         }
-        let (to, incarnation, at) = (receiver.from, receiver.incarnation, wal.lsn(data.flushed));
+        let to = receiver.from;
+        let incarnation = receiver.incarnation;
+        let at = wal.lsn(data.flushed);
         if flowing {
             self.send(Message::Flushed {
                 from: id,
@@ -364,7 +372,8 @@ impl World {
         let Some(config) = &state.replication_config else {
             return;
         };
-        let (primary, reads) = (config.primary, self.rng.once_in(3));
+        let primary = config.primary;
+        let reads = self.rng.once_in(3);
         let primary_state = self.raft.state(self.peek(primary).applied);
         let open = self.peek(primary).gates.serving.is_some() && config.epoch >= primary_state.primary_since(primary);
         if !self.reaches_database(client, primary) || !open {
@@ -384,7 +393,9 @@ impl World {
         if now < server.ready {
             return;
         }
-        let (visible, end, timeline) = (server.visible, data.end, server.timeline);
+        let visible = server.visible;
+        let end = data.end;
+        let timeline = server.timeline;
         if let Some((epoch, _)) = latest.filter(|(_, node)| *node == primary) {
             self.checks.on_client_served(&self.wal, primary, epoch, end);
         }

@@ -395,7 +395,8 @@ impl World {
     }
 
     fn finish_rewind(&mut self, id: NodeId, copy: CopyJob) {
-        let (source, target) = (self.source(id, copy), self.peek(id).data.clone());
+        let source = self.source(id, copy);
+        let target = self.peek(id).data.clone();
         let (Some(source), Some(target)) = (source, target) else {
             note!(self, "{id}: the rewind failed");
             self.count("rewind failed");
@@ -445,11 +446,9 @@ impl World {
             };
             return;
         }
-        let (configured, effective, effective_at) = (
-            recovery.configured.clone(),
-            recovery.effective.clone(),
-            recovery.effective_at,
-        );
+        let configured = recovery.configured.clone();
+        let effective = recovery.effective.clone();
+        let effective_at = recovery.effective_at;
         // PostgreSQL picks the number after the highest timeline that it knows.
         let timeline = timeline.max(self.wal.timeline(data.end) + 1);
         let first_record = self.wal.append(data.end, timeline);

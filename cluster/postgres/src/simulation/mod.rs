@@ -60,7 +60,8 @@ fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
             .fail(format!("the cluster did not bootstrap: {}", world.summary()));
     }
     world.faults_enabled = true;
-    let (end, fault_odds) = (world.now + FAULT_PHASE_MS, world.rng.between(8, 60));
+    let end = world.now + FAULT_PHASE_MS;
+    let fault_odds = world.rng.between(8, 60);
     while world.now < end && world.checks.violation.is_none() {
         world.inject_scheduled_fault();
         if world.rng.once_in(fault_odds) {

@@ -38,7 +38,8 @@ impl World {
     /// Returns whether the coordinator would fail over if no standby received WAL and all were `lag` bytes behind.
     fn fails_over_with_stalled_standbys(&self, lag: u64) -> bool {
         let observe = |id: NodeId| {
-            let (mut last, is_primary) = (self.peek(id).observation.clone(), id == self.primary());
+            let mut last = self.peek(id).observation.clone();
+            let is_primary = id == self.primary();
             last.streaming = false;
             last.lsn.0 += if is_primary { lag } else { 0 };
             let observation = NodeObservation {
@@ -118,7 +119,8 @@ fn avoided_nodes_do_not_stay_primary() {
 #[test]
 fn paused_cluster_fails_over_only_after_it_is_resumed() {
     for_each_cluster(|world, seed| {
-        let (lost, epoch) = (world.primary(), world.raft.latest().last_epoch);
+        let lost = world.primary();
+        let epoch = world.raft.latest().last_epoch;
         world.policy.is_paused = true;
         world.node(lost).cut_power();
         world.run_for(HEALING_MS);

@@ -49,7 +49,8 @@ fn acknowledged_commits_survive_random_faults() {
         return;
     }
     let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut acknowledged, mut violations) = (0, Vec::new());
+    let mut acknowledged = 0;
+    let mut violations = Vec::new();
     let seeds = env_number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS);
     for seed in 0..seeds {
         let outcome = run(seed, None, false);
@@ -125,7 +126,8 @@ fn regression_seeds_pass() {
 #[test]
 fn same_seed_produces_same_trace() {
     for seed in 0..20 {
-        let (first, second) = (run(seed, None, true), run(seed, None, true));
+        let first = run(seed, None, true);
+        let second = run(seed, None, true);
         assert!(!first.trace.is_empty());
         assert_eq!(first.trace, second.trace, "seed {seed}");
         assert_eq!(

@@ -69,7 +69,8 @@ impl Wal {
     /// Returns the longest common prefix of `log` and `other`.
     pub(super) fn common_prefix(&self, log: Record, other: Record) -> Record {
         let depth = self.entry(log).depth.min(self.entry(other).depth);
-        let (mut a, mut b) = (self.truncate_to(log, depth), self.truncate_to(other, depth));
+        let mut a = self.truncate_to(log, depth);
+        let mut b = self.truncate_to(other, depth);
         while a != b {
             (a, b) = (self.entry(a).parent, self.entry(b).parent);
         }

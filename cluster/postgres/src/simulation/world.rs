@@ -372,7 +372,8 @@ impl World {
         if !self.has_majority(leader) || !self.connected(id, leader) {
             return;
         }
-        let (applied, end) = (self.peek(id).applied, self.raft.last_index());
+        let applied = self.peek(id).applied;
+        let end = self.raft.last_index();
         let odds = if self.faults_enabled { 8 } else { 2 };
         if applied < end && self.rng.once_in(odds) {
             let more = self.rng.between(1, (end - applied) as u64) as usize;

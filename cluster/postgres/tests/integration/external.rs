@@ -99,7 +99,8 @@ async fn external_database_is_proxied_and_monitored() {
     let dir = tempfile::tempdir().unwrap();
     let postgres = TestPostgres::start().await;
     let ca_file = enable_tls(&postgres, dir.path()).await;
-    let (tasks, identity) = (Tasks::new("test"), identity(dir.path()));
+    let tasks = Tasks::new("test");
+    let identity = identity(dir.path());
     let (database, port) = start_external(&postgres, &identity, Some(&ca_file), &tasks).await;
     let status = wait_for_status(&database, "the first health check", |status| status.cause.is_none());
     assert!(

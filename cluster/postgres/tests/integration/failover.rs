@@ -30,7 +30,8 @@ fn failover_keeps_acknowledged_commits_and_old_primary_rejoins() {
         n += 1;
     }
 
-    let (dir, ports) = (one.dir.clone(), one.ports);
+    let dir = one.dir.clone();
+    let ports = one.ports;
     drop(one);
     let one = Node::start(dir, ports);
     wait("the old primary to stream", || one.is_streaming());
@@ -63,7 +64,8 @@ fn failover_keeps_acknowledged_commits_and_old_primary_rejoins() {
         }
     }
     let restart = |node: &mut Node| {
-        let (dir, ports) = (node.dir.clone(), node.ports);
+        let dir = node.dir.clone();
+        let ports = node.ports;
         *node = Node::start(dir, ports);
     };
     for node in [&mut one, &mut two, &mut three] {

@@ -72,16 +72,15 @@ impl Node {
             .build()
             .unwrap();
         let identity = NodeIdentity::load(&identity_dir(&dir)).unwrap();
-        let (data_dir, manager_password) = (dir.clone(), password(&identity));
+        let data_dir = dir.clone();
+        let manager_password = password(&identity);
         let (consensus, database) = runtime.block_on(async move {
             let tasks = Tasks::new("node");
             let tls = ServerTls::for_peers_and_joiners(&identity).unwrap();
             let on = |port: u16| format!("127.0.0.1:{port}").parse().unwrap();
             let listener = bind(on(ports.peer)).await.unwrap();
-            let (proxy, relay) = (
-                bind(on(ports.proxy)).await.unwrap(),
-                bind(on(ports.relay)).await.unwrap(),
-            );
+            let proxy = bind(on(ports.proxy)).await.unwrap();
+            let relay = bind(on(ports.relay)).await.unwrap();
             let options = StartOptions {
                 data_dir: data_dir.clone(),
                 identity: identity.clone(),
@@ -224,7 +223,8 @@ fn name(number: usize) -> String {
 }
 
 fn bootstrap_node(root: &Path) -> Node {
-    let (dir, ports) = (root.join(name(1)), Ports::free());
+    let dir = root.join(name(1));
+    let ports = Ports::free();
     let options = BootstrapOptions {
         data_dir: dir.clone(),
         node_name: name(1),
@@ -237,7 +237,8 @@ fn bootstrap_node(root: &Path) -> Node {
 }
 
 fn join_node(root: &Path, member: &Node, number: usize) -> Node {
-    let (dir, ports) = (root.join(name(number)), Ports::free());
+    let dir = root.join(name(number));
+    let ports = Ports::free();
     let identity = NodeIdentity::load(&identity_dir(&member.dir)).unwrap();
     let joining = async {
         let admin = AdminClient::new(identity, "127.0.0.1", member.ports.peer)?;

@@ -168,7 +168,8 @@ mod tests {
             nodes: [("node1".into(), is_node1_alive), ("node2".into(), true)].into(),
             ..Summary::default()
         };
-        let (before, after) = (summary(1, "node1", true), summary(2, "node2", false));
+        let before = summary(1, "node1", true);
+        let after = summary(2, "node2", false);
         let expected = [
             "node2 was elected leader in term 2",
             "node1 is down",

@@ -81,7 +81,8 @@ impl Recorder<'_> {
         {
             return;
         }
-        let (mut previous, mut next_sample): (Option<Vec<Cause>>, _) = (None, Instant::now());
+        let mut previous: Option<Vec<Cause>> = None;
+        let mut next_sample: _ = Instant::now();
         loop {
             let mut sample = None;
             if Instant::now() >= next_sample {

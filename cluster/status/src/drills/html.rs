@@ -73,7 +73,8 @@ impl DrillReport {
             .get(1)
             .zip(self.latency.first())
             .map_or(0.0, |(next, first)| next.at_seconds - first.at_seconds);
-        let (mut path, mut command) = (String::new(), 'M');
+        let mut path = String::new();
+        let mut command = 'M';
         for sample in &self.latency {
             if let Some(ms) = sample.max_ms {
                 path += &format!("{command}{},{}", x(sample.at_seconds), y(ms));

@@ -112,7 +112,8 @@ pub fn single_dir(dir: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(dir).ok()?.flatten();
     let is_metadata = |name: &str| MACOS_METADATA_ENTRIES.contains(&name) || name.starts_with("._");
     let mut entries = entries.filter(|entry| !is_metadata(&entry.file_name().to_string_lossy()));
-    let (first, second) = (entries.next()?, entries.next());
+    let first = entries.next()?;
+    let second = entries.next();
     (second.is_none() && first.file_type().ok()?.is_dir()).then(|| first.path())
 }
 
@@ -262,7 +263,8 @@ impl Extractor<'_> {
         })?;
         self.bytes += copied;
         if self.bytes > available {
-            let (free, reserve) = (self.free, self.limits.reserve);
+            let free = self.free;
+            let reserve = self.limits.reserve;
             let reason = format!(
                 "the disk has {free} bytes free, of which {reserve} are reserved; free some space and try again"
             );

@@ -113,7 +113,9 @@ impl NodeConfig {
 
     /// Returns every TCP address that the node listens on, with its configuration key.
     pub fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
-        let (ports, public, loopback) = (&self.ports, self.listen_address(), self.loopback());
+        let ports = &self.ports;
+        let public = self.listen_address();
+        let loopback = self.loopback();
         let all = [
             ("ports.rest", public, Some(ports.rest)),
             ("ports.redirect", public, ports.redirect),

@@ -51,7 +51,8 @@ impl CaBundle {
     /// Returns whether the bundle starts with the certificates in `pem`, and whether more certificates follow them.
     pub fn starts_with(&self, pem: &str) -> (bool, bool) {
         let current = self.pem();
-        let (mut current, mut leading) = (certificates(&current), certificates(pem));
+        let mut current = certificates(&current);
+        let mut leading = certificates(pem);
         let is_prefix = leading.by_ref().all(|certificate| current.next() == Some(certificate));
         (is_prefix, current.next().is_some())
     }

@@ -94,7 +94,8 @@ impl PeerConnector {
     /// Fails if the address is malformed.
     pub fn channel(&self, node_id: u64, address: &str, port: u16) -> Result<Channel, NetError> {
         let name = identity_name(&self.cluster_id, node_id);
-        let (addresses, known) = (self.addresses.clone(), address.to_owned());
+        let addresses = self.addresses.clone();
+        let known = address.to_owned();
         let current = move || host_port(&addresses.current(node_id, &known), port);
         channel(&self.runtime, self.grpc.clone(), name, current)
     }
@@ -162,7 +163,9 @@ fn channel(
         .tcp_nodelay(true);
     Ok(
         endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-            let (connector, name, address) = (connector.clone(), server_name.clone(), current_address());
+            let connector = connector.clone();
+            let name = server_name.clone();
+            let address = current_address();
             async move { connect(&connector, &name, &address).await.map(TokioIo::new) }
         })),
     )

@@ -63,7 +63,8 @@ impl ConnectionLimiter {
                 .is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL)
             {
                 usage.last_warning = Some(Instant::now());
-                let (listener, all) = (self.listener, usage.total);
+                let listener = self.listener;
+                let all = usage.total;
                 tracing::warn!(
                     listener,
                     %from,

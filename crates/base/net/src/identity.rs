@@ -139,7 +139,8 @@ impl NodeIdentity {
             .map_err(|error| NetError::Certificate(format!("node.json: {error}")))?;
         let key_path = dir.join("cluster.key");
         let key = std::fs::read(&key_path).map_err(|source| NetError::File { path: key_path, source })?;
-        let (cluster_key, authorities_pem) = (ClusterKey::from_bytes(&key)?, read_file("ca.pem")?);
+        let cluster_key = ClusterKey::from_bytes(&key)?;
+        let authorities_pem = read_file("ca.pem")?;
         let is_first = !dir.join(MEMBER_KEYS_FILE).exists();
         let server_file = if is_first {
             CREDENTIALS_FILE

@@ -57,7 +57,8 @@ impl ProbeClient {
     }
 
     fn verifying_config(&self) -> Result<ClientConfig, NetError> {
-        let (pem, cached) = (self.ca_bundle.pem(), self.verifying_config.load());
+        let pem = self.ca_bundle.pem();
+        let cached = self.verifying_config.load();
         if Arc::ptr_eq(&pem, &cached.0) {
             return Ok(cached.1.clone());
         }

@@ -50,7 +50,8 @@ pub fn serve(tasks: &Tasks, name: &'static str, listener: TcpListener, tls: Serv
     let shutdown = tasks.shutdown();
     tasks.spawn_event_loop(name, async move {
         accept(listener, tls, name, shutdown, |established| {
-            let (router, shutdown) = (router.clone(), connections.shutdown());
+            let router = router.clone();
+            let shutdown = connections.shutdown();
             connections.spawn("http connection", serve_connection(established, router, shutdown));
         })
         .await;
@@ -102,7 +103,8 @@ async fn accept(
     let (sender, mut established) = tokio::sync::mpsc::channel(64);
     let handshakes = Tasks::new(name);
     // The limits are separate, so a client that holds all client permits cannot lock out a peer at the same address.
-    let (handshake_limiter, client_limiter) = (ConnectionLimiter::new(name), ConnectionLimiter::new(name));
+    let handshake_limiter = ConnectionLimiter::new(name);
+    let client_limiter = ConnectionLimiter::new(name);
     loop {
         tokio::select! {
             () = shutdown.requested() => break,
@@ -111,7 +113,9 @@ async fn accept(
                     // A socket that listens on all addresses reports IPv4 clients as IPv6 addresses.
                     let from = SocketAddr::new(from.ip().to_canonical(), from.port());
                     let Some(permit) = handshake_limiter.try_acquire(from.ip()) else { continue };
-                    let (tls, sender, client_limiter) = (tls.clone(), sender.clone(), client_limiter.clone());
+                    let tls = tls.clone();
+                    let sender = sender.clone();
+                    let client_limiter = client_limiter.clone();
                     handshakes.spawn("tls handshake", async move {
                         let _handshake_permit = permit;
                         if let Some(done) = handshake(&tls, stream, from, name, &client_limiter).await {

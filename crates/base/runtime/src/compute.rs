@@ -72,10 +72,12 @@ mod tests {
 
     #[tokio::test]
     async fn concurrency_is_limited_by_permits() {
-        let (running, max_running) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let running = Arc::new(AtomicUsize::new(0));
+        let max_running = Arc::new(AtomicUsize::new(0));
         let permits = COMPUTE_PERMITS.available_permits();
         let jobs = (0..permits * 3).map(|_| {
-            let (running, max_running) = (Arc::clone(&running), Arc::clone(&max_running));
+            let running = Arc::clone(&running);
+            let max_running = Arc::clone(&max_running);
             compute(move || {
                 max_running.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 std::thread::sleep(std::time::Duration::from_millis(5));

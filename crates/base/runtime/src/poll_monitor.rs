@@ -110,7 +110,8 @@ impl ThreadMonitor {
         let starved = cpu_wait.saturating_sub(self.cpu_wait.0);
         self.cpu_wait = (cpu_wait, now);
         self.last_report = Some(now);
-        let (runtime_kind, slow_polls) = (self.runtime_kind.name(), SlowPolls::for_runtime(self.runtime_kind));
+        let runtime_kind = self.runtime_kind.name();
+        let slow_polls = SlowPolls::for_runtime(self.runtime_kind);
         let blocked = elapsed.saturating_sub(starved);
         if blocked > SLOW_POLL_THRESHOLD {
             slow_polls.blocked.fetch_add(1, Ordering::Relaxed);

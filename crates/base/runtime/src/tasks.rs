@@ -182,7 +182,8 @@ impl Tasks {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let (failure, shutdown) = (self.inner.failure.clone(), self.shutdown());
+        let failure = self.inner.failure.clone();
+        let shutdown = self.shutdown();
         let work = Box::pin(work);
         self.spawn(name, async move {
             let outcome = std::panic::AssertUnwindSafe(work).catch_unwind().await;

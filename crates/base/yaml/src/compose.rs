@@ -210,7 +210,8 @@ impl<'t, 'l> Composer<'t, 'l> {
                 Ok(Node::new(Kind::Null, self.scanner.position_of(mark)))
             }
             Some(Anchor::Complete(node, size)) => {
-                let (node, size) = (node.clone(), *size);
+                let node = node.clone();
+                let size = *size;
                 self.nodes = self.nodes.saturating_add(size);
                 self.alias_nodes = self.alias_nodes.saturating_add(size);
                 if self.alias_nodes > self.limits.alias_nodes || self.nodes > self.limits.nodes {

@@ -182,7 +182,8 @@ impl<'t> Constructor<'t> {
     }
 
     fn apply_merges(&mut self, entries: Vec<(Node, Node)>) -> Vec<(Node, Node)> {
-        let (mut inherited, mut own) = (Vec::new(), Vec::new());
+        let mut inherited = Vec::new();
+        let mut own = Vec::new();
         for (key, value) in entries {
             if key.as_str() != Some("\0<<") {
                 own.push((key, value));

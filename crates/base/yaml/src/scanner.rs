@@ -222,7 +222,8 @@ impl<'t> Scanner<'t> {
 
     /// Discards possible keys that are on an earlier line or exceed the length limit.
     fn drop_stale_keys(&mut self) -> Result<(), YamlError> {
-        let (line, index) = (self.cursor.line(), self.cursor.index());
+        let line = self.cursor.line();
+        let index = self.cursor.index();
         for level in 0..self.simple_keys.len() {
             let Some(key) = self.simple_keys[level] else { continue };
             if key.mark.line != line || index - key.mark.index > MAX_SIMPLE_KEY_BYTES {

@@ -235,7 +235,8 @@ impl ErrorReport {
         let found = self.sources.iter().zip(0..).flat_map(|(source, number)| {
             let repeated = conclave_yaml::duplicate_keys(&source.text, number, &conclave_yaml::Limits::default());
             repeated.into_iter().map(|repeated| {
-                let (key, line) = (repeated.key, repeated.first.line);
+                let key = repeated.key;
+                let line = repeated.first.line;
                 let message = format!("'{key}' is defined twice: this definition replaces the one in line {line}");
                 (
                     BlueprintError::new(ErrorClass::Format, message, ""),

@@ -23,7 +23,8 @@ impl Plan {
         if self.nodes.len() < MIN_TEMPLATES_TO_FOLD {
             return self.to_json();
         }
-        let (mut nodes, mut last) = (self.folded_nodes(), FxHashMap::default());
+        let mut nodes = self.folded_nodes();
+        let mut last = FxHashMap::default();
         let same_as_previous = Map::from_iter([(SEPARATOR, Value::Null)]);
         for node in &mut nodes {
             let before = last.insert(Arc::clone(&node.type_name), node.operations.clone());
@@ -68,7 +69,9 @@ fn fold<'a, V: Clone + PartialEq + 'a, M: FromIterator<(Text, V)>>(
     entries: impl Iterator<Item = (&'a Text, &'a V)>,
     is_empty: impl Fn(&V) -> bool,
 ) -> M {
-    let (mut kept, mut names, mut empty) = (Vec::new(), Vec::new(), None);
+    let mut kept = Vec::new();
+    let mut names = Vec::new();
+    let mut empty = None;
     for (name, value) in entries {
         if is_empty(value) && *empty.get_or_insert(value) == value {
             names.push(&**name);

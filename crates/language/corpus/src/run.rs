@@ -101,7 +101,8 @@ fn compare(actual: &Json, expected: &Json) -> Vec<String> {
 
 fn compare_all(actual: &Json, expected: &Json) -> Vec<String> {
     let list = |value: &Json| value.as_array().cloned().unwrap_or_default();
-    let (actual, expected) = (list(actual), list(expected));
+    let actual = list(actual);
+    let expected = list(expected);
     let mut mismatches = Vec::new();
     if actual.len() < expected.len() {
         mismatches.push(format!(

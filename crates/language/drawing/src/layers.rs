@@ -158,7 +158,8 @@ fn reduce_crossings(rows: &mut [Vec<Slot>], levels: &[usize], links: &[(Slot, Sl
         if let Slot::Dummy(arrow) = bottom {
             depth.insert(*arrow, level + 1);
         }
-        let (top, bottom) = (key(*top, level), key(*bottom, level + 1));
+        let top = key(*top, level);
+        let bottom = key(*bottom, level + 1);
         below.entry(top).or_default().push(bottom);
         above.entry(bottom).or_default().push(top);
     }

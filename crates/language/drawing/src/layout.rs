@@ -92,10 +92,8 @@ impl Layout {
         // Children are measured before their container.
         for id in tree.order.iter().rev().copied() {
             let label = labels.get(id).copied().unwrap_or_default();
-            let (width, height) = (
-                label.width.clamp(BOX_WIDTH_MIN, BOX_WIDTH_MAX),
-                HEADER + label.extra_height,
-            );
+            let width = label.width.clamp(BOX_WIDTH_MIN, BOX_WIDTH_MAX);
+            let height = HEADER + label.extra_height;
             if tree.children[id].is_empty() && id != tree.root() {
                 sizes[id] = (width, height);
                 continue;
@@ -295,7 +293,9 @@ fn place_rows(
     let widest = unconnected.iter().map(|id| sizes[*id].0).fold(0.0, f64::max);
     let target_width = (total * 1.8).sqrt().clamp(widest, ROW_WIDTH.max(widest)).max(width);
     let mut top = if width > 0.0 { top + LAYER_GAP } else { top };
-    let (mut left, mut height, mut used) = (PADDING, 0.0_f64, 0.0_f64);
+    let mut left = PADDING;
+    let mut height = 0.0_f64;
+    let mut used = 0.0_f64;
     for id in unconnected {
         let (own_width, own_height) = sizes[*id];
         if left > PADDING && (is_column || left + own_width > PADDING + target_width) {

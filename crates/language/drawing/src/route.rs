@@ -31,7 +31,8 @@ pub(crate) fn paths(tree: &Tree, layout: &Layout) -> Vec<String> {
         .iter()
         .zip(&layout.points)
         .map(|(arrow, points)| {
-            let (source, target) = (layout.boxes[arrow.source], layout.boxes[arrow.target]);
+            let source = layout.boxes[arrow.source];
+            let target = layout.boxes[arrow.target];
             if layout.is_horizontal
                 && tree
                     .siblings(*arrow)
@@ -142,7 +143,8 @@ fn control_point(end: &Endpoint, distance: f64) -> (f64, f64) {
 /// Builds a Bézier curve between the two endpoints, through the given waypoints.
 fn path(ends: &[Endpoint; 2], points: &[(f64, f64)]) -> String {
     let mut d = String::new();
-    let (start, finish) = (ends[0].at, ends[1].at);
+    let start = ends[0].at;
+    let finish = ends[1].at;
     let _ = write!(d, "M{:.1} {:.1}", start.0, start.1);
     let mut current = start;
     let control_distance = |from: (f64, f64), to: (f64, f64)| {

@@ -204,10 +204,8 @@ pub(crate) fn write(plan: &Plan, tree: &Tree, layout: &Layout) -> String {
         }
     }
     for (arrow, path) in tree.arrows.iter().zip(route::paths(tree, layout)) {
-        let (source, target) = (
-            &plan.nodes[arrow.source],
-            &plan.nodes[arrow.target.min(tree.nodes.saturating_sub(1))],
-        );
+        let source = &plan.nodes[arrow.source];
+        let target = &plan.nodes[arrow.target.min(tree.nodes.saturating_sub(1))];
         let Some(relationship) = source.relationships.get(arrow.position) else {
             continue;
         };

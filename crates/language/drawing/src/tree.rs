@@ -115,7 +115,8 @@ impl Tree {
     /// Returns the lowest common ancestor of the arrow's ends, and its children that contain the source and the target.
     /// Returns `None` if one end contains the other.
     pub(crate) fn siblings(&self, arrow: Arrow) -> Option<(BoxId, BoxId, BoxId)> {
-        let (mut source, mut target) = (arrow.source, arrow.target);
+        let mut source = arrow.source;
+        let mut target = arrow.target;
         let up = |id: BoxId| self.parents[id].unwrap_or(id);
         while self.depths[source] > self.depths[target] {
             source = up(source);

@@ -17,7 +17,8 @@ const BATCH_SIZE: usize = 100;
 impl AgentManager {
     pub(crate) async fn sync_accounts_loop(&self) {
         let mut status = self.options.broker.status();
-        let (mut last_pid, mut synced) = (None, None);
+        let mut last_pid = None;
+        let mut synced = None;
         while let Ok(pid) = progress::idle(status.wait_for(|status| status.state == BrokerState::Running))
             .await
             .map(|status| status.pid)
@@ -44,9 +45,8 @@ impl AgentManager {
 
     /// Runs one synchronization. `synced` holds the accounts that the broker has, if they are known.
     async fn sync_accounts(&self, synced: &mut Option<HashSet<AgentAccount>>) -> Result<(), AgentManagerError> {
-        let (broker, failed) = (&self.options.broker, |error: MessagingError| {
-            AgentManagerError::Failed(error.to_string())
-        });
+        let broker = &self.options.broker;
+        let failed = |error: MessagingError| AgentManagerError::Failed(error.to_string());
         let rows = self.options.store.agent_accounts().await?.into_iter();
         let desired: HashSet<_> = rows
             .map(|[queue, password_hash, deployment]| AgentAccount {

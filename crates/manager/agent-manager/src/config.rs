@@ -27,7 +27,8 @@ impl AgentConfig {
     /// properties.
     #[must_use]
     pub fn merge(host: &NodeWithInstance, inputs: &[Option<&Value>]) -> Self {
-        let (node, runtime) = (&host.node.properties, &host.instance.runtime_properties);
+        let node = &host.node.properties;
+        let runtime = &host.instance.runtime_properties;
         let mut fields = Map::from_iter([("ip".to_owned(), host.instance.host_ip.clone().into())]);
         fields.insert(
             "windows".into(),

@@ -367,7 +367,9 @@ impl HostOperation<'_> {
         previous_incarnation: Option<&str>,
         timeout: Duration,
     ) -> Result<(), AgentManagerError> {
-        let (name, start, mut next_warning) = (&agent.name, Instant::now(), WARNING_INTERVAL);
+        let name = &agent.name;
+        let start = Instant::now();
+        let mut next_warning = WARNING_INTERVAL;
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
         loop {
             let current =
@@ -422,10 +424,8 @@ impl HostOperation<'_> {
             Some(agent) => self.wait_until_started(agent, None, timeout).await.err(),
             None => Some(self.no_agent_error()),
         };
-        let (is_alive, reason) = (
-            error.is_none(),
-            error.map(|error| error.to_string()).unwrap_or_default(),
-        );
+        let is_alive = error.is_none();
+        let reason = error.map(|error| error.to_string()).unwrap_or_default();
         let status = json!({
             "agent_alive": is_alive, "agent_alive_error": reason, "agent_alive_crossbroker": is_alive,
             "agent_alive_crossbroker_error": reason, "timestamp": clock::now().as_second(),

@@ -63,7 +63,8 @@ impl AgentManager {
             publisher,
             routes: Mutex::default(),
         });
-        let (this, reply_tasks) = (Arc::clone(&manager), tasks.clone());
+        let this = Arc::clone(&manager);
+        let reply_tasks = tasks.clone();
         tasks.spawn_event_loop("agents", async move {
             let loops = async { tokio::join!(this.run_plugin_jobs(job_receiver), this.consume_replies(&reply_tasks)) };
             reply_tasks.shutdown().run_until(loops).await;

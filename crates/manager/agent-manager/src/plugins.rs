@@ -49,15 +49,14 @@ impl AgentManager {
     }
 
     async fn run_plugin_job(&self, PluginJob { agent, plugin, install }: PluginJob) {
-        let (id, task) = (plugin.id, if install { "install-plugin" } else { "uninstall-plugin" });
+        let id = plugin.id;
+        let task = if install { "install-plugin" } else { "uninstall-plugin" };
         let mut result = self
             .run_service_task(&agent, task, json!({"plugin": Wagon::from(plugin)}), JOB_TIMEOUT)
             .await;
         if install {
-            let (host, failure) = (
-                PluginHost::Agent(agent.name),
-                result.err().map(|error| error.to_string()),
-            );
+            let host = PluginHost::Agent(agent.name);
+            let failure = result.err().map(|error| error.to_string());
             let state = if failure.is_some() { "error" } else { "installed" };
             result = retry_on_unavailable(|| {
                 self.options

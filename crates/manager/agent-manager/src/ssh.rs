@@ -179,7 +179,8 @@ impl SshSession {
                 .data(format!("{{\n{script}\n}} </dev/null\n").as_bytes())
                 .await?;
             channel.eof().await?;
-            let (mut code, mut output) = (None, Vec::new());
+            let mut code = None;
+            let mut output = Vec::new();
             while let Some(message) = channel.wait().await {
                 match message {
                     ChannelMsg::Data { data } | ChannelMsg::ExtendedData { data, .. } => {

@@ -94,8 +94,10 @@ fn detach_command(config: &DaemonConfig) -> String {
 /// home directory.
 fn systemd_unit(config: &DaemonConfig) -> String {
     let path = |path: &Path| path.to_string_lossy().replace('%', "%%");
-    let (program, file) = (path(&config.program()), path(&config.file));
-    let (name, user) = (&config.settings.name, config.settings.user.as_deref().unwrap_or("root"));
+    let program = path(&config.program());
+    let file = path(&config.file);
+    let name = &config.settings.name;
+    let user = config.settings.user.as_deref().unwrap_or("root");
     format!(
         "[Unit]\nDescription=Conclave agent {name}\nAfter=network.target\n\
          ConditionPathExists={file}\nStartLimitIntervalSec=0\n\n\
@@ -114,10 +116,8 @@ fn init_script(config: &DaemonConfig) -> String {
         quote_path(&config.program()),
         shell_quote(&settings.name)
     ));
-    let (service, user) = (
-        &settings.service_name,
-        shell_quote(settings.user.as_deref().unwrap_or("root")),
-    );
+    let service = &settings.service_name;
+    let user = shell_quote(settings.user.as_deref().unwrap_or("root"));
     format!(
         "#!/bin/sh\n# chkconfig: 2345 90 10\n# description: Conclave agent\n\
          ### BEGIN INIT INFO\n# Provides: {service}\n\
@@ -131,7 +131,8 @@ fn init_script(config: &DaemonConfig) -> String {
 /// Returns a script that replaces the agent's line in its account's crontab. It does nothing if `cron` is not
 /// installed.
 fn crontab_script(config: &DaemonConfig, line: &str) -> String {
-    let (config_file, line) = (quote_path(&config.file), shell_quote(line));
+    let config_file = quote_path(&config.file);
+    let line = shell_quote(line);
     format!(
         "command -v crontab >/dev/null || exit 0
         lines=$(crontab -l 2>/dev/null | grep -vF {config_file} || true; printf %s {line})

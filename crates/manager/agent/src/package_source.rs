@@ -155,14 +155,12 @@ impl PackageSource for HostPackageSource {
         else {
             return Ok(false);
         };
-        let (file, destination) = (
-            if is_file {
-                destination.to_owned()
-            } else {
-                destination.with_added_extension("tar.gz")
-            },
-            destination.to_owned(),
-        );
+        let file = if is_file {
+            destination.to_owned()
+        } else {
+            destination.with_added_extension("tar.gz")
+        };
+        let destination = destination.to_owned();
         tokio::fs::write(&file, content).await.map_err(recoverable)?;
         if !is_file {
             tokio::fs::create_dir(&destination).await.map_err(recoverable)?;

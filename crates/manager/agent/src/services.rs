@@ -35,7 +35,8 @@ impl HostChannel {
         call: &OperationCall,
     ) -> (Arc<HostServices>, impl Future<Output = ()> + use<'a>) {
         let (lines, mut receiver) = mpsc::channel::<Option<TaskLogLine>>(MAX_QUEUED_LINES);
-        let (token, context) = (call.token.clone(), &call.context);
+        let token = call.token.clone();
+        let context = &call.context;
         let file = agent
             .config
             .agent_dir

@@ -113,7 +113,8 @@ pub(crate) async fn run(config: DaemonConfig) -> Result<(), AgentError> {
         link.close().await;
     }
     agent.tasks.stop(STOP_TIMEOUT).await;
-    let (config, program) = (&agent.config, agent.config.program());
+    let config = &agent.config;
+    let program = agent.config.program();
     match exit.unwrap_or(ExitReason::Stop) {
         ExitReason::Stop => Ok(()),
         ExitReason::Uninstall => daemon::remove(config).await,
@@ -154,7 +155,9 @@ fn os_name() -> String {
 
 impl Agent {
     fn new(config: DaemonConfig) -> Result<Self, AgentError> {
-        let (settings, cluster, tasks) = (&config.settings, &config.cluster, Tasks::new("agent"));
+        let settings = &config.settings;
+        let cluster = &config.cluster;
+        let tasks = Tasks::new("agent");
         let api = ApiAccess::new(
             ordered_hosts(&config, cluster),
             cluster.rest_port,
@@ -308,7 +311,8 @@ impl Agent {
             Duration::from_millis(100),
             Duration::from_secs(settings.heartbeat.min(30).into()),
         );
-        let (mut brokers, mut failures) = (self.brokers.subscribe(), 0_u64);
+        let mut brokers = self.brokers.subscribe();
+        let mut failures = 0_u64;
         while let Ok(addresses) = brokers
             .wait_for(|addresses| !addresses.is_empty())
             .await

@@ -106,7 +106,8 @@ impl Authenticator {
             Credentials::None => Err(AuthError::Unauthorized("no authentication info provided")),
             Credentials::Malformed => Err(AuthError::Unauthorized("Invalid token structure")),
             Credentials::Execution(token) => {
-                let (store, hash) = (self.store.clone(), secret_hash(token.expose()));
+                let store = self.store.clone();
+                let hash = secret_hash(token.expose());
                 let lookup_key = hash.clone();
                 let find = move || async move { store.execution_token_find(&lookup_key).await };
                 let found = self.execution_lookups.run(&hash, find).await?;
@@ -117,7 +118,8 @@ impl Authenticator {
                 })
             }
             Credentials::Token { id, secret } => {
-                let (store, lookup_key) = (self.store.clone(), id.clone());
+                let store = self.store.clone();
+                let lookup_key = id.clone();
                 let find = move || async move { store.token_find(&lookup_key).await };
                 let found = self.token_lookups.run(id, find).await?;
                 let token = found.ok_or(AuthError::Unauthorized("token is not valid"))?;
@@ -165,7 +167,8 @@ impl Authenticator {
             AuthError::Unauthorized("Authentication failed for this user: wrong credentials or locked account");
         // This is read first, because the bootstrap may finish after the lookup has found no user.
         let is_starting = self.is_bootstrapped.as_ref().is_some_and(|is_done| !*is_done.borrow());
-        let (store, lookup_key) = (self.store.clone(), username.to_owned());
+        let store = self.store.clone();
+        let lookup_key = username.to_owned();
         let find = move || async move { store.user_find(&lookup_key).await };
         let mut user = self.user_lookups.run(username, find).await?;
         let attempt = LoginAttempt::new(user.as_ref(), username, password, from);
@@ -221,7 +224,8 @@ impl Authenticator {
             this.record_login(&attempt, Some(id), result).await?;
             Ok(result)
         };
-        let (shutdown, timeout) = (self.tasks.shutdown(), self.store.timeout());
+        let shutdown = self.tasks.shutdown();
+        let timeout = self.store.timeout();
         let login = async move { shutdown.run_until(tokio::time::timeout(timeout, login)).await };
         match self.tasks.spawn("password check", login).join().await {
             Ok(Some(Ok(result))) => result,
@@ -296,7 +300,9 @@ impl Authenticator {
         if !self.recently_used_tokens.entry_by_ref(id).or_default().is_fresh() {
             return;
         }
-        let (store, id, shutdown) = (self.store.clone(), id.to_owned(), self.tasks.shutdown());
+        let store = self.store.clone();
+        let id = id.to_owned();
+        let shutdown = self.tasks.shutdown();
         self.tasks.spawn("token usage update", async move {
             if let Some(Err(error)) = shutdown.run_until(store.token_used(&id)).await {
                 tracing::debug!(%error, id, "failed to record the use of a token");

@@ -207,7 +207,8 @@ pub(crate) async fn read_body(body: Body) -> Result<bytes::Bytes, ApiError> {
 
 /// Sends a request to `router`, and converts an error status to an error.
 pub(crate) async fn request(router: &Router, request: Request<Body>) -> Result<axum::response::Response, ApiError> {
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     let Ok(response) = router.clone().oneshot(request).await;
     let status = response.status();
     if status.is_success() || status == StatusCode::NOT_MODIFIED {

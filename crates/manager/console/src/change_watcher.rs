@@ -28,9 +28,11 @@ pub(crate) struct ChangeWatcher {
 impl ChangeWatcher {
     pub(crate) fn watch(store: Store, cluster: ClusterStatusCache, tasks: &Tasks) -> Self {
         let (sender, _) = watch::channel((0, 0));
-        let (publisher, shutdown) = (sender.clone(), tasks.shutdown());
+        let publisher = sender.clone();
+        let shutdown = tasks.shutdown();
         tasks.spawn("changes for the console", async move {
-            let (mut latest, mut polls) = ((0, 0), 0);
+            let mut latest = (0, 0);
+            let mut polls = 0;
             while shutdown.sleep(POLL_INTERVAL).await {
                 if publisher.receiver_count() == 0 {
                     continue;

@@ -45,7 +45,8 @@ mod tests {
     #[test]
     fn failover_token_expires_and_is_bound_to_one_cluster() {
         let tokens = FailoverTokens(EncryptionKey::from_bytes(&[7; 32]).unwrap());
-        let (token, now) = (HeaderValue::from_static("ctok-a-b"), Timestamp::UNIX_EPOCH);
+        let token = HeaderValue::from_static("ctok-a-b");
+        let now = Timestamp::UNIX_EPOCH;
         let failover_token = tokens.issue(&token, now).unwrap();
         assert_eq!(
             tokens.verify(&failover_token, now + SignedDuration::from_secs(299)),

@@ -117,7 +117,8 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
     );
     // Errors are ignored here, because an incomplete top bar is better than no page.
     let tenants = tenants.unwrap_or_default();
-    let (permissions, cluster) = (permissions.ok(), cluster.as_deref());
+    let permissions = permissions.ok();
+    let cluster = cluster.as_deref();
     let username = permissions.map_or("", |permissions| &permissions.username);
     let aria_current = |tab: Tab| (page.tab == Some(tab)).then_some("page");
     let html = html! {

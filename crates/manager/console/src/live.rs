@@ -151,10 +151,8 @@ async fn long_poll(visitor: Arc<Visitor>, current_version: String, render: Rende
         .into_iter()
         .filter_map(|(name, value)| Some((name, value?)));
     let failover_headers: HeaderMap = failover_headers.collect();
-    let (stop, availability) = (
-        visitor.console.changes.stop.clone(),
-        visitor.console.write_availability.clone(),
-    );
+    let stop = visitor.console.changes.stop.clone();
+    let availability = visitor.console.write_availability.clone();
     let next_body = async move {
         if current_version == STATIC_VERSION {
             tokio::time::sleep(LONG_POLL_TIMEOUT).await;

@@ -20,7 +20,8 @@ impl Permissions {
             api.get::<User>("/user", &[("_get_data", "true")]),
             api.get::<Config>("/config", &[("scope", "authorization")])
         );
-        let (user, config) = (user?, config?);
+        let user = user?;
+        let config = config?;
         let mut roles: Vec<_> = user.group_system_roles.into_keys().chain([user.role]).collect();
         if let CountOr::Data(mut tenants) = user.tenants {
             roles.extend(tenants.remove(tenant).into_iter().flat_map(|granted| granted.roles));

@@ -39,7 +39,8 @@ impl RenderBudget {
         } else {
             Some(self.idle_queue.lock().await)
         };
-        let (mut spent_until, mut work) = (self.spent_until.lock().await, Box::pin(work));
+        let mut spent_until = self.spent_until.lock().await;
+        let mut work = Box::pin(work);
         tokio::time::sleep(spent_until.saturating_duration_since(Instant::now() + BURST_ALLOWANCE)).await;
         let started = Instant::now();
         let result = tokio::time::timeout(MAX_TIME_SLICE, &mut work).await;
@@ -62,7 +63,8 @@ mod tests {
 
     #[tokio::test]
     async fn active_page_waits_for_at_most_one_idle_page() {
-        let (budget, order) = (RenderBudget::new(), RefCell::new(Vec::new()));
+        let budget = RenderBudget::new();
+        let order = RefCell::new(Vec::new());
         let page = async |number| {
             tokio::task::yield_now().await;
             order.borrow_mut().push(number);

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn messages_stay_parked_until_known_or_expired() {
-        let (now, mut parking) = (Instant::now(), ParkingQueue::new(10));
+        let now = Instant::now();
+        let mut parking = ParkingQueue::new(10);
         assert_eq!(parking.next_lookup(), None);
         assert!(parking.park(now, execution(1), "a").is_none());
         assert!(parking.park(now, execution(2), "b").is_none());
@@ -131,7 +132,8 @@ mod tests {
 
     #[test]
     fn full_queue_evicts_the_oldest_message() {
-        let (now, mut parking) = (Instant::now(), ParkingQueue::new(1));
+        let now = Instant::now();
+        let mut parking = ParkingQueue::new(1);
         assert!(parking.park(now, execution(1), "a").is_none());
         assert_eq!(parking.park(now, execution(2), "b"), Some((execution(1), "a")));
         assert_eq!(parking.len(), 1);

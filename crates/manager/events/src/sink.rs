@@ -135,7 +135,8 @@ impl Writer {
 }
 
 async fn write_loop(writer: Writer, mut lines: mpsc::Receiver<EventRecord>, counts: Arc<Counts>, shutdown: Shutdown) {
-    let (mut batch, mut dropped) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut dropped = 0;
     progress::record_success();
     while let Some(1..) = shutdown
         .run_until(progress::idle(lines.recv_many(&mut batch, MAX_BATCH_SIZE)))

@@ -198,7 +198,8 @@ async fn lines_are_stored_once_and_in_order() {
     assert_eq!(pipeline.status().rejected, 1);
 
     // Of two unknown executions, one appears in time and the other never does.
-    let (late, never) = (ExecutionId(Uuid::new_v4()), ExecutionId(Uuid::new_v4()));
+    let late = ExecutionId(Uuid::new_v4());
+    let never = ExecutionId(Uuid::new_v4());
     assert!(
         publisher
             .publish(&[external_event(late, "late"), external_event(never, "never")])

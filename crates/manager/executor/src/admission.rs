@@ -171,7 +171,9 @@ mod tests {
 
     #[test]
     fn executions_are_served_round_robin_and_leave_slots_free() {
-        let (mut queue, a, b) = (FairQueue::new(4), ("tenant", 'a'), ("tenant", 'b'));
+        let mut queue = FairQueue::new(4);
+        let a = ("tenant", 'a');
+        let b = ("tenant", 'b');
         (0..10).for_each(|n| queue.enqueue(a, n));
         let first: Vec<_> = std::iter::from_fn(|| queue.admit_next()).collect();
         assert_eq!(first, [(a, 0), (a, 1), (a, 2)], "a quarter of the slots stays free");

@@ -98,7 +98,8 @@ impl Attempt {
             task: None,
             is_lost: false,
         };
-        let (shutdown, mut is_running) = (inner.tasks.shutdown(), supervision.is_running.subscribe());
+        let shutdown = inner.tasks.shutdown();
+        let mut is_running = supervision.is_running.subscribe();
         inner.tasks.spawn("operation", async move {
             let left_to_worker = async {
                 shutdown.requested().await;
@@ -115,7 +116,8 @@ impl Attempt {
 
 impl Supervision {
     async fn run(mut self, requester: Requester, permit: Permit) {
-        let (attempt, cancel) = (self.attempt.clone(), self.cancel.clone());
+        let attempt = self.attempt.clone();
+        let cancel = self.cancel.clone();
         // The lease counts from the request, because this manager may be paused before it reads the response.
         let leased_at = Instant::now();
         let leasing = self.create_lease(&requester);
@@ -163,7 +165,8 @@ impl Supervision {
 
     async fn create_lease(&self, requester: &Requester) -> Result<bool, StoreError> {
         let attempt = &self.attempt;
-        let (store, token_hash) = (attempt.executor.store(), secret_hash(attempt.token.expose()));
+        let store = attempt.executor.store();
+        let token_hash = secret_hash(attempt.token.expose());
         if let Requester::Peer(offer) = requester {
             return retry_on_unavailable(|| store.lease_take(offer, &token_hash)).await;
         }
@@ -197,8 +200,10 @@ impl Supervision {
             task,
             is_lost,
         } = self;
-        let (options, token_hash) = (&attempt.executor.inner.options, [secret_hash(attempt.token.expose())]);
-        let (context, services) = (call.context.clone(), attempt.services());
+        let options = &attempt.executor.inner.options;
+        let token_hash = [secret_hash(attempt.token.expose())];
+        let context = call.context.clone();
+        let services = attempt.services();
         let lease = options
             .workdirs
             .hold(attempt.executor.task_lease(token_hash[0].clone()));
@@ -240,7 +245,8 @@ impl Executor {
             Err(error) => return tracing::error!(%error, "failed to open the directories of a running operation"),
         };
         let unfinished = inner.without_permit.enter();
-        let (executor, shutdown) = (self.clone(), inner.tasks.shutdown());
+        let executor = self.clone();
+        let shutdown = inner.tasks.shutdown();
         inner.tasks.spawn("inherited operation", async move {
             if let Some(Err(error)) = shutdown
                 .run_until(Box::pin(executor.supervise_inherited(task, directories)))
@@ -269,7 +275,8 @@ impl Executor {
             operation = %row.offer.id,
             "continuing an operation of the management worker"
         );
-        let (services, never) = (attempt.services(), Shutdown::never());
+        let services = attempt.services();
+        let never = Shutdown::never();
         let operation = async {
             task.finish(&services, &never)
                 .await
@@ -286,7 +293,8 @@ impl Executor {
     async fn store_outcome(&self, token: &str, outcome: &Outcome) {
         let options = &self.inner.options;
         options.logs.flush().await;
-        let (token_hash, reply) = (secret_hash(token), json!(outcome).to_string());
+        let token_hash = secret_hash(token);
+        let reply = json!(outcome).to_string();
         if let Err(error) = retry_on_unavailable(|| {
             options
                 .store

@@ -55,7 +55,9 @@ impl Executor {
 
     async fn parameters(&self, request: &StartExecutionRequest) -> Result<Map<String, Value>, StartError> {
         let reader = request.deployment.reader();
-        let (tenant, deployment, workflow) = (&reader.tenant, request.deployment.id(), &request.workflow);
+        let tenant = &reader.tenant;
+        let deployment = request.deployment.id();
+        let workflow = &request.workflow;
         let current = self.store().deployment_workflows_get(tenant, deployment).await?;
         let Some(definition) = current.workflows.iter().find(|known| known.name == *workflow) else {
             let known: Vec<_> = current.workflows.iter().map(|known| known.name.as_str()).collect();
@@ -74,7 +76,8 @@ impl Executor {
             });
         }
         let declared = parameters::declared(definition);
-        let (supplied, allow_custom) = (request.parameters.clone(), request.allow_custom_parameters);
+        let supplied = request.parameters.clone();
+        let allow_custom = request.allow_custom_parameters;
         let raw = parameters::merge_with_defaults(workflow, &declared, supplied, allow_custom)?;
         let resolved = self.evaluate(reader.clone(), deployment, raw).await?;
         let secrets = resolved

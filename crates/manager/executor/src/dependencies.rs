@@ -11,7 +11,8 @@ impl Run {
     /// Evaluates the targets with what the execution has left behind. A target that cannot be evaluated yet keeps
     /// its value. Returns the reason if a target would form a cycle. That dependency is not stored.
     pub(crate) async fn resolve_dependency_targets(&self) -> Result<Option<String>, StoreError> {
-        let (store, claim) = (self.store(), &self.claim);
+        let store = self.store();
+        let claim = &self.claim;
         let computed = store.computed_dependencies(claim).await?;
         if computed.is_empty() || claim.is_dry_run {
             return Ok(None);

@@ -37,7 +37,8 @@ impl Run {
         let claim = &self.claim;
         let topology = self.topology().await?;
         let rolls_back = program.rolls_back_on_cancel(completed);
-        let (program, completed) = (program.clone(), completed.to_vec());
+        let program = program.clone();
+        let completed = completed.to_vec();
         // Planning time grows with the deployment's size, so planning must not block an async worker thread.
         let (graph, failure) = match compute(move || program.graph(&completed, &topology, &mut RandomIds)).await? {
             Ok(graph) => (graph, None),

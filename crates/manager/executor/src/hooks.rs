@@ -123,7 +123,9 @@ impl Executor {
     }
 
     async fn run_hook(&self, file: &Path, transition: Transition, id: ExecutionId) -> Result<(), BoxError> {
-        let (timestamp, store, file) = (clock::now(), self.store(), file.to_owned());
+        let timestamp = clock::now();
+        let store = self.store();
+        let file = file.to_owned();
         if store.hold_exists().await? {
             return Ok(());
         }

@@ -24,7 +24,8 @@ pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Resu
             "the workflow asks for an operation whose __cloudify_context has no task_name",
         ));
     }
-    let (instance, executor) = (text(&context["node_id"]), text(&context["executor"]));
+    let instance = text(&context["node_id"]);
+    let executor = text(&context["executor"]);
     let related = &context["related"];
     let relationship = related["node_id"].as_str().map(|other| {
         let is_target = related["is_target"] == Value::Bool(false);
@@ -187,7 +188,8 @@ mod tests {
                 json!({"task_name": "p.f", "node_id": "a_1", "related": {"node_id": "b_1", "is_target": is_target}});
             read(context, None).unwrap().relationship.unwrap()
         };
-        let (of_source, of_target) = (side(true), side(false));
+        let of_source = side(true);
+        let of_target = side(false);
         assert_eq!((of_source.source.as_str(), of_source.is_target), ("a_1", false));
         assert_eq!((of_target.source.as_str(), of_target.is_target), ("b_1", true));
     }

@@ -136,7 +136,8 @@ impl LineFilter for LogFilter {
                 }
             }
         }
-        let (mut buckets, now) = (self.buckets.lock(), Instant::now());
+        let mut buckets = self.buckets.lock();
+        let now = Instant::now();
         lines.retain_mut(|line| {
             let Some((tenant, mask)) = contexts.get(&line.execution_id) else {
                 return false;

@@ -30,7 +30,8 @@ impl Run {
         if effect == Effect::UninstallChildren {
             return self.uninstall_children().await;
         }
-        let (store, claim) = (self.store(), &self.claim);
+        let store = self.store();
+        let claim = &self.claim;
         match effect {
             Effect::StartModification => {
                 if self.retry(|| store.modification_get(claim)).await?.is_none() {
@@ -65,7 +66,8 @@ impl Run {
     }
 
     async fn new_modification(&self, program: &Program) -> Result<NewModification, StopReason> {
-        let (store, claim) = (self.store(), &self.claim);
+        let store = self.store();
+        let claim = &self.claim;
         let rows = self
             .retry(|| store.deployment_rows_get(&claim.tenant, &claim.deployment))
             .await?;
@@ -92,7 +94,8 @@ impl Executor {
         nodes: Value,
         context: Value,
     ) -> Result<Uuid, UpdateError> {
-        let (store, tenant) = (self.store(), deployment.tenant());
+        let store = self.store();
+        let tenant = deployment.tenant();
         let rows = store.deployment_rows_get(tenant, deployment.id()).await?;
         let stored = store.blueprint_plan_get(tenant, &rows.deployment.blueprint_id).await?;
         let new = plan(rows, stored, nodes, context).await?;
@@ -185,7 +188,8 @@ fn modification(
     context: Value,
 ) -> Result<NewModification, UpdateError> {
     let plan = current_plan(rows, stored)?;
-    let (instances, requested) = (plan_instances(rows)?, plan_map(&nodes));
+    let instances = plan_instances(rows)?;
+    let requested = plan_map(&nodes);
     let changes = Changes::from_values(&requested)?;
     let situation = ModificationInput {
         nodes: &plan.nodes,

@@ -121,7 +121,8 @@ impl Attempt {
             Some(Err(error)) => return Outcome::Failed(error.into()),
             Some(Ok(call)) => call,
         };
-        let (options, services) = (&inner.options, self.services());
+        let options = &inner.options;
+        let services = self.services();
         let operation = async {
             match stop
                 .run_until(Box::pin(options.agent_manager.run_lifecycle_step(

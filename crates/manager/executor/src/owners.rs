@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn unresponsive_manager_keeps_its_executions_for_the_grace_period() {
-        let (mut owners, start) = (Owners::default(), Instant::now());
+        let mut owners = Owners::default();
+        let start = Instant::now();
         let mut update = |live: &[&str], millis| {
             let live: Vec<String> = live.iter().map(ToString::to_string).collect();
             let found = owners.update(&live, start + Duration::from_millis(millis)).join(" ");

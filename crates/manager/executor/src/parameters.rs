@@ -114,10 +114,12 @@ pub(crate) fn check(
     data_types: &PlanValue,
     mut resolved: Vec<(String, ResolvedParameter)>,
 ) -> Result<Map<String, Value>, StartError> {
-    let (workflow, declared) = (definition.name.as_str(), declared(definition));
+    let workflow = definition.name.as_str();
+    let declared = declared(definition);
     let is_builtin = definition.plugin.as_deref() == Some(BUILTIN);
     let types = DataTypes::new(data_types.as_map().unwrap_or(&PlanMap::new()));
-    let (mut stored, mut errors) = (Map::new(), Vec::new());
+    let mut stored = Map::new();
+    let mut errors = Vec::new();
     let required = |schema: &Value| schema.get("required") != Some(&Value::Bool(false));
     let missing =
         |(name, schema): &(&String, &Value)| required(schema) && !resolved.iter().any(|(known, _)| known == *name);

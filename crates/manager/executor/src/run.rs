@@ -207,7 +207,8 @@ impl Run {
 
     /// Rejects an execution that seems to crash its managers, or whose creator lost access while it was waiting.
     async fn check_runnable(&self, is_orphaned: bool) -> Result<(), StopReason> {
-        let (store, claim) = (self.store(), &self.claim);
+        let store = self.store();
+        let claim = &self.claim;
         let count = || store.execution_takeover_add(claim.id, TAKEOVER_WINDOW, MAX_TAKEOVERS);
         if is_orphaned && self.retry(count).await? >= MAX_TAKEOVERS {
             return Err(StopReason::Fatal(format!(
@@ -320,7 +321,8 @@ impl Run {
     }
 
     pub(crate) fn settings(&self) -> Settings {
-        let (overrides, defaults) = (&self.claim.settings, &self.executor.inner.options.settings);
+        let overrides = &self.claim.settings;
+        let defaults = &self.executor.inner.options.settings;
         Settings {
             wait_after_fail: f64::from(self.claim.wait_after_fail),
             is_dry_run: self.claim.is_dry_run,
@@ -338,7 +340,8 @@ impl Run {
     async fn phase(&mut self, program: &Program, name: String, completed: &[Phase]) -> Result<Phase, StopReason> {
         let (id, mut graph, failure) = self.graph(program, &name, completed).await?;
         if self.claim.owner_epoch > 1 {
-            let (program, topology) = (program.clone(), self.topology().await?);
+            let program = program.clone();
+            let topology = self.topology().await?;
             graph = compute(move || {
                 program.refresh_inputs(&mut graph, &topology);
                 graph
@@ -365,10 +368,8 @@ impl Run {
         }
         // If the workflow rolls back on cancellation, cancelling only fails the current phase. The next phase starts
         // the rollback.
-        let (rolls_back_on_cancel, only_force) = (
-            program.rolls_back_on_cancel(completed),
-            program.is_rolling_back(completed),
-        );
+        let rolls_back_on_cancel = program.rolls_back_on_cancel(completed);
+        let only_force = program.is_rolling_back(completed);
         let cancelled = || "cancelled by a user".to_owned();
         if rolls_back_on_cancel && self.claim.status.is_cancelling() && engine.outcome(now_ms()).is_none() {
             self.fail_graph(id, &cancelled()).await?;
@@ -559,7 +560,8 @@ impl Run {
             }
             _ => (status, error),
         };
-        let (workflow, secrets) = (&self.claim.workflow, &self.executor.inner.options.secrets);
+        let workflow = &self.claim.workflow;
+        let secrets = &self.executor.inner.options.secrets;
         let error = self
             .retry(|| masked(self.store(), secrets, self.claim.id, error.as_deref()))
             .await?;

@@ -97,7 +97,8 @@ impl SecretMask {
     }
 
     pub(crate) async fn decrypt(secrets: &Secrets, context: &LogContext) -> Result<Option<Self>, StoreError> {
-        let (associated_data, mut values) = (associated_data(context.execution), Vec::new());
+        let associated_data = associated_data(context.execution);
+        let mut values = Vec::new();
         for encrypted in &context.encrypted_secrets {
             values.push(Text::from(
                 secrets

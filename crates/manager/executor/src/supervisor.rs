@@ -137,7 +137,8 @@ impl Executor {
         self.store().executions_promote().await?;
         let others: Vec<String> = owners.iter().filter(|name| *name != me).cloned().collect();
         for free in self.store().executions_claimable(&others).await? {
-            let (id, epoch) = (free.id, free.owner_epoch);
+            let id = free.id;
+            let epoch = free.owner_epoch;
             if self.lock_running().contains_key(&id) || !should_claim(&free, me, live) {
                 continue;
             }
@@ -149,7 +150,8 @@ impl Executor {
             tracing::info!(execution = %id, workflow = claim.workflow, epoch = claim.owner_epoch, "execution claimed");
             let changed = Arc::new(Notify::new());
             self.lock_running().insert(id, Arc::clone(&changed));
-            let (executor, stop) = (self.clone(), tasks.shutdown());
+            let executor = self.clone();
+            let stop = tasks.shutdown();
             // A span of this level is enabled under every filter that logs anything.
             let tenant = claim.tenant.as_str();
             let deployment = claim.deployment.as_str();

@@ -139,7 +139,8 @@ impl Session {
     /// Resolves with the reason when the connection or its channel is closed.
     pub(crate) fn lost(&self) -> impl Future<Output = String> + Send + 'static {
         let mut events = self.connection.events_listener();
-        let (status, channel) = (self.connection.status().clone(), self.channel.status().clone());
+        let status = self.connection.status().clone();
+        let channel = self.channel.status().clone();
         async move {
             loop {
                 tokio::select! {
@@ -189,7 +190,8 @@ pub(crate) fn for_each_broker<F: Future<Output = ()> + Send + 'static>(
     tasks: &Tasks,
     work: impl Fn(BrokerAddress, Shutdown) -> F + Send + 'static,
 ) {
-    let (owner, shutdown) = (tasks.clone(), tasks.shutdown());
+    let owner = tasks.clone();
+    let shutdown = tasks.shutdown();
     tasks.spawn("brokers", async move {
         let mut links: BTreeMap<BrokerAddress, ShutdownTrigger> = BTreeMap::new();
         loop {

@@ -46,7 +46,8 @@ impl Message {
         if let Some(account) = &self.sender {
             properties = properties.with_user_id(account.as_str().into());
         }
-        let (exchange, key) = (self.exchange.as_str(), self.routing_key.as_str());
+        let exchange = self.exchange.as_str();
+        let key = self.routing_key.as_str();
         channel
             .basic_publish(exchange.into(), key.into(), options, &self.body, properties)
             .await

@@ -198,7 +198,8 @@ async fn a_running_server_is_adopted_and_stopped_by_the_next_manager() {
 
 fn rotate_keys(broker: &TestBroker, secret: u8) {
     let identity = &broker.options().identity;
-    let (mut generations, credentials) = (identity.member_keys.generations(), &identity.credentials);
+    let mut generations = identity.member_keys.generations();
+    let credentials = &identity.credentials;
     generations.current.secret = vec![secret; 32];
     let next = MemberKeys::new(generations, credentials.certificate_pem(), credentials.key_pem());
     identity.member_keys.replace(&next.unwrap());
@@ -207,7 +208,9 @@ fn rotate_keys(broker: &TestBroker, secret: u8) {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_key_rotation_changes_the_password_without_a_restart() {
     let broker = TestBroker::start().await;
-    let (pid, tasks, old_passwords) = (broker.pid(), Tasks::new("test"), (broker.access().passwords)());
+    let pid = broker.pid();
+    let tasks = Tasks::new("test");
+    let old_passwords = (broker.access().passwords)();
     let removed = BrokerCredentials {
         passwords: Arc::new(move || old_passwords.clone()),
         ..broker.access()
@@ -228,7 +231,8 @@ async fn member_key_rotation_changes_the_password_without_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_disconnect_during_a_password_change_cause_no_restart() {
     let broker = TestBroker::start().await;
-    let (pid, tasks) = (broker.pid(), Tasks::new("test"));
+    let pid = broker.pid();
+    let tasks = Tasks::new("test");
     for secret in 1..=5 {
         let old_passwords = (broker.access().passwords)();
         let old_access = BrokerCredentials {
@@ -236,7 +240,8 @@ async fn clients_that_disconnect_during_a_password_change_cause_no_restart() {
             ..broker.access()
         };
         let staying = publisher(vec![broker.address()], old_access.clone(), &tasks).await;
-        let (leaving_tasks, mut leaving) = (Tasks::new("leaving clients"), Vec::new());
+        let leaving_tasks = Tasks::new("leaving clients");
+        let mut leaving = Vec::new();
         for _ in 0..30 {
             leaving.push(publisher(vec![broker.address()], old_access.clone(), &leaving_tasks).await);
         }

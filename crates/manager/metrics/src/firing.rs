@@ -79,7 +79,8 @@ impl Metrics {
         };
         let mut event = firing.event.clone();
         event["deployment_id"] = deployment.id.as_str().into();
-        let (mut executions, mut events) = (Vec::new(), Vec::new());
+        let mut executions = Vec::new();
+        let mut events = Vec::new();
         for trigger in &policy.triggers {
             let request = StartExecutionRequest {
                 deployment: target.clone(),

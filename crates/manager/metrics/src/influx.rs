@@ -88,7 +88,8 @@ pub(crate) struct Influx {
 
 impl Influx {
     pub(crate) fn new(options: &MetricsOptions) -> Self {
-        let (dir, key) = (options.dir.clone(), options.identity.cluster_key.clone());
+        let dir = options.dir.clone();
+        let key = options.identity.cluster_key.clone();
         Self {
             state: watch::Sender::default(),
             dir,
@@ -188,7 +189,8 @@ impl Influx {
         let name = format!("t{:.32}", self.key.derive(&format!("influxdb/database/{tenant_key}")));
         let mut prepared = self.prepared.lock().await;
         if !prepared.contains(&name) {
-            let (retention_days, password) = (self.retention_days, self.password(&name));
+            let retention_days = self.retention_days;
+            let password = self.password(&name);
             self.execute_as_admin(&format!(
                 "CREATE DATABASE {name}; \
                  ALTER RETENTION POLICY autogen ON {name} DURATION {retention_days}d SHARD DURATION 1d;

@@ -45,13 +45,12 @@ impl Metrics {
         let queue = Queue::Metrics(self.options.identity.name.clone());
         let (consumer, mut deliveries) =
             Consumer::start_on_all(self.options.brokers.clone(), access, queue, PREFETCH, tasks);
-        let (mut ticks, mut last_tick, mut cache) = (
-            tokio::time::interval(TICK_INTERVAL),
-            Instant::now(),
-            InstanceCache::new(),
-        );
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        let mut last_tick = Instant::now();
+        let mut cache = InstanceCache::new();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut previous_brokers, mut loaded) = (consumer.brokers(), 0);
+        let mut previous_brokers = consumer.brokers();
+        let mut loaded = 0;
         loop {
             let firings = tokio::select! {
                 Some(delivery) = deliveries.recv() => {
@@ -124,14 +123,16 @@ impl Metrics {
     /// Stores the points of one message and feeds them to the policies. The broker lets an agent publish only under its
     /// own deployment, so the routing key is trusted and the deployment in the message body is not.
     async fn handle_delivery(&self, delivery: &Delivery, cache: &mut InstanceCache) -> Vec<PolicyFiring> {
-        let (body, deployment) = (delivery.body.trim_ascii_start(), &delivery.routing_key);
+        let body = delivery.body.trim_ascii_start();
+        let deployment = &delivery.routing_key;
         let points: Option<Vec<Point<'_>>> = match body.first() {
             _ if body.len() > MAX_MESSAGE_BYTES => None,
             Some(b'[') => serde_json::from_slice(body).ok(),
             _ => serde_json::from_slice(body).ok().map(|point| vec![point]),
         };
         self.rejected.fetch_add(points.is_none().into(), Relaxed);
-        let (arrival, mut firings) = (clock::now().as_duration().as_secs_f64(), Vec::new());
+        let arrival = clock::now().as_duration().as_secs_f64();
+        let mut firings = Vec::new();
         for points in points
             .unwrap_or_default()
             .chunk_by(|one, other| one.node_id == other.node_id)
@@ -140,7 +141,8 @@ impl Metrics {
                 self.rejected.fetch_add(points.len() as u64, Relaxed);
                 continue;
             };
-            let (mut text, mut count) = (String::new(), 0);
+            let mut text = String::new();
+            let mut count = 0;
             for point in points {
                 let time = point
                     .time

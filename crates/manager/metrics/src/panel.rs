@@ -66,7 +66,8 @@ impl PanelQuery {
     /// Parses the parameters of `/query`. `now` is in milliseconds. Returns `None` for any query that must go to
     /// InfluxDB.
     pub(crate) fn parse(parameters: &[(String, String)], now: i64) -> Option<Self> {
-        let (mut query, mut epoch) = (None, None);
+        let mut query = None;
+        let mut epoch = None;
         for (name, value) in parameters {
             match (name.as_str(), value.as_str()) {
                 ("q", text) if query.is_none() => query = Some(QUERY_REGEX.captures(text)?),
@@ -96,7 +97,8 @@ impl PanelQuery {
 
     /// Returns each row's timestamp as a minute, with the range of minutes that the row averages.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (i64, RangeInclusive<i64>)> {
-        let (first, last) = (*self.minutes.start(), *self.minutes.end());
+        let first = *self.minutes.start();
+        let last = *self.minutes.end();
         (first.div_euclid(self.step)..=last.div_euclid(self.step))
             .map(|row| row * self.step)
             .map(move |start| (start, start.max(first)..=(start + self.step - 1).min(last)))
@@ -170,7 +172,8 @@ pub(crate) mod tests {
         let by_hand = panel(r"select mean(value) from /^a\.b\/ü$/ where time > now() - 1d group by time(5m)").unwrap();
         assert_eq!(by_hand.pattern, r"/^a\.b\/ü$/");
         assert_eq!(by_hand.minutes, CURRENT_MINUTE - 1440..=CURRENT_MINUTE);
-        let (from, to) = ((CURRENT_MINUTE - 123) * MINUTE, (CURRENT_MINUTE - 3) * MINUTE);
+        let from = (CURRENT_MINUTE - 123) * MINUTE;
+        let to = (CURRENT_MINUTE - 3) * MINUTE;
         let from_grafana = panel(&format!(
             "SELECT mean(\"value\") FROM \"autogen\"./a/ WHERE time >= {from}ms and time < {to}ms \
              GROUP BY time(1h) fill(null) ORDER BY time ASC"

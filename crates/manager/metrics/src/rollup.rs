@@ -56,7 +56,8 @@ impl Rollup {
 
     /// Returns the mean of the points in `minutes`, or `None` if there are none. The rollup must cover the range.
     pub(crate) fn mean(&self, minutes: &RangeInclusive<i64>) -> Option<f64> {
-        let (mut sum, mut count) = (0.0, 0);
+        let mut sum = 0.0;
+        let mut count = 0;
         for minute in *minutes.start()..(minutes.end().min(&self.latest.div_euclid(MINUTE)) + 1) {
             sum += self.sums[slot(minute)];
             count += self.counts[slot(minute)];
@@ -83,7 +84,9 @@ mod tests {
             ),
             ranges in prop::collection::vec((-100..1600i64, 0..1600i64), 20),
         ) {
-            let (mut rollup, mut stored, mut time) = (Rollup::since(10_000), BTreeMap::new(), 9_999 * MINUTE);
+            let mut rollup = Rollup::since(10_000);
+            let mut stored = BTreeMap::new();
+            let mut time = 9_999 * MINUTE;
             for (delta, value) in points {
                 time += delta;
                 if !rollup.add(time, value.into(), 1) {

@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn out_of_order_point_causes_reload_on_next_query() {
-        let (mut rollups, names) = (RollupCache::default(), ["a".to_owned()]);
+        let mut rollups = RollupCache::default();
+        let names = ["a".to_owned()];
         rollups.add_points("ours", [("a", 9.0, 0)].into_iter(), NOW);
         load_all(&mut rollups);
         rollups.add_points("ours", [("a", 1.0, NOW - 1), ("a", 2.0, NOW)].into_iter(), NOW);
@@ -252,7 +253,8 @@ mod tests {
 
     #[test]
     fn awaited_series_load_first() {
-        let (mut rollups, names) = (RollupCache::default(), ["b".to_owned()]);
+        let mut rollups = RollupCache::default();
+        let names = ["b".to_owned()];
         for tenant_key in ["ours", "theirs"] {
             rollups.add_points(tenant_key, [("a", 1.0, NOW), ("b", 1.0, NOW)].into_iter(), NOW);
         }

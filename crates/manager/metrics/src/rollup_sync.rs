@@ -51,11 +51,9 @@ impl Metrics {
 
     /// Adds lines that InfluxDB has stored to the rollups. Only the writer calls this.
     pub(crate) async fn update_rollups(&self, tenant_key: &str, text: Bytes) -> Result<(), RollupError> {
-        let (rollups, tenant_key, now) = (
-            Arc::clone(&self.rollups),
-            tenant_key.to_owned(),
-            clock::now().as_millisecond(),
-        );
+        let rollups = Arc::clone(&self.rollups);
+        let tenant_key = tenant_key.to_owned();
+        let now = clock::now().as_millisecond();
         Ok(compute(move || {
             rollups.blocking_lock().add_points(
                 &tenant_key,
@@ -72,7 +70,8 @@ impl Metrics {
             return Ok(false);
         };
         let current_minute = clock::now().as_millisecond() / MINUTE;
-        let (since, until) = (current_minute - ROLLUP_MINUTES + 5, current_minute + ROLLUP_MINUTES);
+        let since = current_minute - ROLLUP_MINUTES + 5;
+        let until = current_minute + ROLLUP_MINUTES;
         // Series names never contain quotes, so they need no escaping.
         let source = format!(
             "FROM \"{}\" WHERE time >= {since}m AND time < {until}m",
@@ -88,7 +87,8 @@ impl Metrics {
                 .get(&name)
                 .and_then(|rows| rows.first())
                 .map_or(i64::MAX, |(time, _)| *time);
-            let (minutes, mut rollup) = (sums.remove(&name).unwrap_or_default(), Rollup::since(since));
+            let minutes = sums.remove(&name).unwrap_or_default();
+            let mut rollup = Rollup::since(since);
             if minutes
                 .into_iter()
                 .all(|(start, sum, count)| rollup.add(last.min(start + MINUTE - 1), sum, count))
@@ -132,7 +132,8 @@ impl Metrics {
         }
         let request = Arc::new((tenant_key.to_owned(), names, panel));
         let respond = || {
-            let (rollups, request) = (Arc::clone(&self.rollups), Arc::clone(&request));
+            let rollups = Arc::clone(&self.rollups);
+            let request = Arc::clone(&request);
             compute(move || {
                 let (tenant_key, names, panel) = &*request;
                 let means = rollups.blocking_lock().means(tenant_key, names, panel, now)?;

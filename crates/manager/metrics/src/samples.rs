@@ -13,7 +13,8 @@ const JOB: (&str, &str) = ("job", "conclave");
 /// Converts a pattern to an InfluxQL regular expression literal. The result contains no inner slash or line break,
 /// whatever the user wrote.
 fn regex_literal(pattern: &str) -> String {
-    let (mut text, mut characters) = (String::from("/"), pattern.chars());
+    let mut text = String::from("/");
+    let mut characters = pattern.chars();
     while let Some(character) = characters.next() {
         let escaped = (character == '\\').then(|| characters.next().unwrap_or(character));
         match escaped.unwrap_or(character) {
@@ -82,7 +83,8 @@ impl Metrics {
     /// # Errors
     /// Fails if InfluxDB does not respond, or if the series have a million samples or more in total.
     pub async fn samples(&self, selections: &[Selection]) -> Result<Vec<Vec<Series>>, MetricsError> {
-        let (mut results, mut count) = (Vec::new(), 0);
+        let mut results = Vec::new();
+        let mut count = 0;
         for selection in selections {
             let (query, time_offset) = build_query(selection);
             let mut found = Vec::from_iter(

@@ -92,7 +92,8 @@ impl Metrics {
                     _ => "up 0".to_owned(),
                 };
                 collect_metadata(&page, &mut lock(&self.metadata));
-                let (mut text, now) = (String::new(), clock::now().as_millisecond());
+                let mut text = String::new();
+                let now = clock::now().as_millisecond();
                 let count = page
                     .lines()
                     .filter_map(|line| append_sample(&mut text, line, &node.name, now))

@@ -116,10 +116,8 @@ impl Metrics {
         let _starting = self.starts.starting();
         let version = run_probe(PROGRAM, &["version"]).await?;
         check_version(&String::from_utf8_lossy(&version.stdout))?;
-        let (dir, account) = (
-            &self.options.dir,
-            Account::for_children(&self.options.account).map_err(std::io::Error::other)?,
-        );
+        let dir = &self.options.dir;
+        let account = Account::for_children(&self.options.account).map_err(std::io::Error::other)?;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         account.chown(dir).map_err(std::io::Error::other)?;
         // InfluxDB's backup port has no authentication, so the server runs in its own network namespace where possible.

@@ -89,7 +89,8 @@ impl Metrics {
     }
 
     async fn refresh_watches(&self) -> Result<(), StoreError> {
-        let (store, me) = (&self.options.store, &self.options.identity.name);
+        let store = &self.options.store;
+        let me = &self.options.identity.name;
         let all = store.policy_deployments_list().await?;
         let live = self.options.live.borrow().clone();
         // During an election every manager keeps its current deployments.

@@ -76,7 +76,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn producer_waits_once_for_stalled_writer() {
-        let (buffer, started_at, many) = (WriteBuffer::default(), Instant::now(), "a".repeat(MAX_BYTES));
+        let buffer = WriteBuffer::default();
+        let started_at = Instant::now();
+        let many = "a".repeat(MAX_BYTES);
         assert!(buffer.add("ours", &many, 1).await);
         for _ in 0..100 {
             assert!(!buffer.add("ours", "b", 1).await);

@@ -134,7 +134,8 @@ impl Metrics {
     /// Writes lines to InfluxDB, and retries across a restart. Retrying is safe, because a point that is written twice
     /// is stored once.
     async fn write_with_retry(&self, tenant_key: &str, lines: &Bytes) -> Result<(), MetricsError> {
-        let (mut states, mut attempts) = (self.influx.state.subscribe(), 1);
+        let mut states = self.influx.state.subscribe();
+        let mut attempts = 1;
         loop {
             let settled = states.wait_for(|state| matches!(state, ServerState::Running | ServerState::NotInstalled));
             let is_running = settled.await.is_ok_and(|state| *state == ServerState::Running);

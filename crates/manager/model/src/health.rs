@@ -181,7 +181,8 @@ fn split_task(text: &str) -> Option<(&str, &str, &str)> {
 }
 
 fn describe(instance: &str, operation: &str, message: &str) -> String {
-    let (operation, cause) = (operation.rsplit('.').next().unwrap_or_default(), error_cause(message));
+    let operation = operation.rsplit('.').next().unwrap_or_default();
+    let cause = error_cause(message);
     if instance.is_empty() {
         format!("{operation} failed: {cause}")
     } else {

@@ -164,7 +164,8 @@ impl<T: Name> New<T> {
     /// # Errors
     /// Fails if the name is too long or reserved, or contains illegal characters.
     pub fn parse(name: String) -> Result<Self, InvalidInput> {
-        let (argument, max) = (T::ARGUMENT, T::MAX_LENGTH);
+        let argument = T::ARGUMENT;
+        let max = T::MAX_LENGTH;
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~".contains(c);
         let is_valid =
             name.len() <= max && name.chars().all(is_allowed) && name.starts_with(|c: char| c.is_ascii_alphanumeric());

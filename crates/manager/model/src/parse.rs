@@ -192,7 +192,8 @@ fn check_field_names(
     if json_type(schema) != Some("object") || schema.get("additionalProperties").is_some() {
         return Ok(());
     }
-    let (known, dot) = (&schema["properties"], if path.is_empty() { "" } else { "." });
+    let known = &schema["properties"];
+    let dot = if path.is_empty() { "" } else { "." };
     fields.retain(|name, value| !value.is_null() && (strictness != Strictness::Lenient || known.get(name).is_some()));
     let unknown = fields.keys().filter(|name| known.get(name).is_none());
     let unknown: Vec<_> = unknown.map(|name| format!("{path}{dot}{name}")).collect();

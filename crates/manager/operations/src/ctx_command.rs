@@ -99,7 +99,10 @@ impl Options {
     /// argument.
     fn parse(arguments: impl IntoIterator<Item = String>, url: Option<String>) -> Result<Self, CommandError> {
         let mut arguments = arguments.into_iter();
-        let (mut timeout, mut url, mut json_output, mut prefix) = (DEFAULT_TIMEOUT_SECS, url, false, String::from("@"));
+        let mut timeout = DEFAULT_TIMEOUT_SECS;
+        let mut url = url;
+        let mut json_output = false;
+        let mut prefix = String::from("@");
         let mut args = Vec::new();
         while let Some(argument) = arguments.next() {
             let (name, inline) = match argument.split_once('=') {

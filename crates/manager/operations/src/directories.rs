@@ -262,7 +262,8 @@ impl Directories {
     }
 
     fn create(&self, area: Area, name: &DirectoryName) -> io::Result<()> {
-        let (path, account) = (self.path(area, name), self.accounts.get(&name.tenant)?);
+        let path = self.path(area, name);
+        let account = self.accounts.get(&name.tenant)?;
         let owner = ignore_not_found(path.symlink_metadata())?.map(|metadata| metadata.uid());
         if owner.is_some_and(|owner| account.ids().is_none_or(|(user, _)| user == owner)) {
             return Ok(());

@@ -227,13 +227,15 @@ impl ExternalAccess {
 
     /// Returns the deployment's directory on the file server.
     fn deployment_dir(&self, call: &OperationCall) -> String {
-        let (tenant, deployment) = (&call.context.tenant, &call.context.deployment_id);
+        let tenant = &call.context.tenant;
+        let deployment = &call.context.deployment_id;
         let segment = |text: &Option<String>| encode_path(text.as_deref().unwrap_or_default());
         format!("deployments/{}/{}", segment(tenant), segment(deployment))
     }
 
     fn blueprint_dir(&self, call: &OperationCall) -> String {
-        let (tenant, blueprint) = (&call.context.blueprint_tenant, &call.context.blueprint_id);
+        let tenant = &call.context.blueprint_tenant;
+        let blueprint = &call.context.blueprint_id;
         let segment = |text: &Option<String>| encode_path(text.as_deref().unwrap_or_default());
         format!("blueprints/{}/{}", segment(tenant), segment(blueprint))
     }

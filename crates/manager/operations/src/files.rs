@@ -73,7 +73,8 @@ pub(crate) async fn run(sandbox: &Sandbox, program: &Program, input: &[u8]) -> i
         }
         Ok(())
     };
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let ((), stdout, stderr) = tokio::try_join!(
         write_input,
         read_at_most(stdout, MAX_STDOUT_BYTES),

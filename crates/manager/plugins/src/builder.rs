@@ -163,7 +163,8 @@ impl<'a> EnvironmentBuilder<'a> {
     }
 
     async fn pip(&mut self, arguments: Vec<String>, directory: Option<&Path>) -> Result<(), ProgramError> {
-        let (program, mut command_line) = (self.python(), vec!["-m".to_owned(), "pip".to_owned()]);
+        let program = self.python();
+        let mut command_line = vec!["-m".to_owned(), "pip".to_owned()];
         let common_arguments = [
             "install",
             "--no-input",
@@ -292,7 +293,8 @@ impl<'a> EnvironmentBuilder<'a> {
     /// Copies a manager's base packages, and returns whether there is a manager to ask. Their compiled modules only
     /// load in the manager's Python version, but all that the library needs have pure Python fallbacks.
     async fn copy_base_from_manager(&self, package_source: &dyn PackageSource) -> Result<bool, OperationError> {
-        let (archive, unpacked) = (self.draft.work.join("base.tar.gz"), self.draft.work.join("base"));
+        let archive = self.draft.work.join("base.tar.gz");
+        let unpacked = self.draft.work.join("base");
         if !package_source.fetch_base_packages(&archive).await? {
             return Ok(false);
         }
@@ -362,8 +364,10 @@ impl<'a> EnvironmentBuilder<'a> {
     pub(crate) async fn finish(self, readers: Option<u32>) -> Result<BuiltEnvironment, OperationError> {
         let dir = self.draft.dir.clone();
         blocking(move || Ok(take_ownership(&dir).and_then(|()| share(&dir, readers))?)).await?;
-        let (python, path) = (self.interpreter.version, self.interpreter.path.display());
-        let (total, pip_time) = (self.started.elapsed().as_secs_f64(), self.pip_time.as_secs_f64());
+        let python = self.interpreter.version;
+        let path = self.interpreter.path.display();
+        let total = self.started.elapsed().as_secs_f64();
+        let pip_time = self.pip_time.as_secs_f64();
         Ok(BuiltEnvironment {
             python: self.python(),
             summary: Some(format!(

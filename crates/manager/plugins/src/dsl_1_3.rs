@@ -68,7 +68,8 @@ fn convert_schema(schema: &mut Map<String, Value>) {
             .and_then(Value::as_str)
             .is_some_and(|name| LATER_TYPES.contains(&name))
     };
-    let (has_later_type, has_later_items) = (is_later("type"), is_later("item_type"));
+    let has_later_type = is_later("type");
+    let has_later_items = is_later("item_type");
     schema.shift_remove("item_type");
     if has_later_type {
         schema.insert("type".into(), "string".into());

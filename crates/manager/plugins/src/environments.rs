@@ -416,7 +416,8 @@ impl Inner {
             return (running.clone(), false);
         }
         let work = {
-            let (inner, key) = (Arc::clone(self), key.clone());
+            let inner = Arc::clone(self);
+            let key = key.clone();
             async move {
                 let _guard = BuildGuard(&inner, &key);
                 let stopping = || recoverable("this manager is shutting down");

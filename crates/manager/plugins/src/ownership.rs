@@ -108,7 +108,8 @@ mod tests {
     #[test]
     fn take_ownership_leaves_others_read_only_access() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
+        let root = dir.path().join("root");
+        let outside = dir.path().join("outside");
         std::fs::create_dir_all(root.join("bin")).unwrap();
         let write = |path: &Path, mode: u32| {
             std::fs::write(path, "x").unwrap();

@@ -64,15 +64,14 @@ fn parse(text: &str) -> Result<Form<'_>, String> {
     if text.len() > MAX_SOURCE_BYTES {
         return Err(format!("it has more than {MAX_SOURCE_BYTES} bytes"));
     }
-    let (mut outer, mut form) = (
-        Vec::new(),
-        Form {
-            line: 1,
-            token: "",
-            items: Vec::new(),
-        },
-    );
-    let (mut line, mut counted_to) = (1, 0);
+    let mut outer = Vec::new();
+    let mut form = Form {
+        line: 1,
+        token: "",
+        items: Vec::new(),
+    };
+    let mut line = 1;
+    let mut counted_to = 0;
     for token in TOKEN.as_ref().map_err(ToString::to_string)?.find_iter(text) {
         line += text[std::mem::replace(&mut counted_to, token.start())..token.start()]
             .matches('\n')
@@ -136,7 +135,8 @@ impl Translator<'_> {
             .trim_start_matches('#')
             .strip_prefix('"')
             .and_then(|text| text.strip_suffix('"'));
-        let (mut rest, mut filled) = (quoted.unwrap_or(form.token), String::new());
+        let mut rest = quoted.unwrap_or(form.token);
+        let mut filled = String::new();
         while let Some((before, (name, after))) = rest
             .split_once("{{")
             .and_then(|(before, rest)| Some((before, rest.split_once("}}")?)))
@@ -198,7 +198,8 @@ impl Translator<'_> {
             ("let", [bindings, body]) if bindings.items.len() % 2 == 0 => {
                 let outer = self.bindings.clone();
                 for pair in bindings.items.chunks(2) {
-                    let (before, stream) = (self.count, self.translate_stream(&pair[1])?);
+                    let before = self.count;
+                    let stream = self.translate_stream(&pair[1])?;
                     self.bindings
                         .insert(pair[0].token.to_owned(), (stream, self.count - before));
                 }

@@ -124,7 +124,8 @@ impl Engine {
     /// report.
     pub fn set_instances(&mut self, now: f64, instances: BTreeMap<String, Instance>) {
         for state in &mut self.policies {
-            let (policy, mut previous) = (&state.policy, std::mem::take(&mut state.members));
+            let policy = &state.policy;
+            let mut previous = std::mem::take(&mut state.members);
             let mut hosts = BTreeSet::new();
             for (id, instance) in instances
                 .iter()

@@ -157,7 +157,8 @@ fn parse_policy(
         _ => properties.number("interval_between_workflows", Some(300.0))?,
     };
     // Groups can be nested.
-    let (mut nodes, mut remaining) = (BTreeSet::new(), vec![group]);
+    let mut nodes = BTreeSet::new();
+    let mut remaining = vec![group];
     while let Some(next) = remaining.pop() {
         let members = plan["groups"][next]["members"]
             .as_array()
@@ -184,10 +185,8 @@ fn parse_policy(
 }
 
 fn parse_trigger(plan: &Value, name: &str, declaration: &Value) -> Result<Trigger, String> {
-    let (source, parameters) = (
-        type_source(&plan["policy_triggers"], declaration),
-        Properties(&declaration["parameters"]),
-    );
+    let source = type_source(&plan["policy_triggers"], declaration);
+    let parameters = Properties(&declaration["parameters"]);
     if built_in_name(source) != Some("execute_workflow") {
         return Err(format!(
             "trigger {name}: {source} is not supported. Set its type's source to conclave:execute_workflow, and do \

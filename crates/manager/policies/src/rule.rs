@@ -216,7 +216,8 @@ impl PolicyRule {
 impl MovingAverage {
     /// Adds a value. Returns the mean at most once per second, and only after the window has filled.
     fn add(&self, state: &mut RuleState, now: f64, host: &str, value: f64) -> Option<f64> {
-        let (buckets, second) = (state.window.entry(host.to_owned()).or_default(), now.floor());
+        let buckets = state.window.entry(host.to_owned()).or_default();
+        let second = now.floor();
         match buckets.back_mut() {
             Some([at, sum, count]) if *at == second => (*sum, *count) = (*sum + value, *count + 1.0),
             _ => buckets.push_back([second, value, 1.0]),

@@ -264,7 +264,9 @@ proptest! {
         gaps in prop::collection::vec([1_u32..60, 1_u32..60], 400),
     ) {
         let watcher = |now: u32| engine("conclave:host_failure", &json!({"service": ["cpu", "unheard"]}), now.into());
-        let (mut watchers, mut next, mut last) = ([watcher(0), watcher(0)], [0, 0], [0, 0]);
+        let mut watchers = [watcher(0), watcher(0)];
+        let mut next = [0, 0];
+        let mut last = [0, 0];
         let mut detected_at = None;
         for (now, gaps) in (0..).zip(gaps) {
             if now == failover {

@@ -160,7 +160,8 @@ impl<'read, 'series> Evaluation<'read, 'series> {
     }
 
     fn selection(&self, selector: &VectorSelector, length: i64) -> Result<Selection> {
-        let (offset, end) = (offset(selector)?, self.steps.time(self.steps.count - 1));
+        let offset = offset(selector)?;
+        let end = self.steps.time(self.steps.count - 1);
         Selection::new(selector, self.steps.start - offset - length, end - offset)
     }
 
@@ -182,7 +183,8 @@ impl<'read, 'series> Evaluation<'read, 'series> {
             }
             let mut values = Vec::with_capacity(self.steps.count);
             for (step, time) in self.steps.times().enumerate() {
-                let (after, until) = (time - offset - length, time - offset);
+                let after = time - offset - length;
+                let until = time - offset;
                 let samples = samples_between(&series.samples, after, until);
                 self.scanned_samples += samples.len();
                 if self.scanned_samples > MAX_SCANNED_SAMPLES {

@@ -89,7 +89,8 @@ pub(crate) fn sorted(vector: Vector, descending: bool) -> Result<Vector> {
 impl Evaluation<'_, '_> {
     /// Evaluates a function call. The parser has already checked the number and types of the arguments.
     pub(crate) fn call(&mut self, call: &Call) -> Result<Vector> {
-        let (name, arguments) = (call.func.name, call.args.args.as_slice());
+        let name = call.func.name;
+        let arguments = call.args.args.as_slice();
         if arguments
             .iter()
             .any(|argument| argument.value_type() == ValueType::Matrix)
@@ -140,7 +141,8 @@ impl Evaluation<'_, '_> {
     }
 
     fn histogram_quantile(&mut self, quantile: &Expr, buckets: &Expr) -> Result<Vector> {
-        let (quantiles, buckets) = (self.scalar(quantile)?, self.vector(buckets)?);
+        let quantiles = self.scalar(quantile)?;
+        let buckets = self.vector(buckets)?;
         let histograms = buckets.groups(|labels| {
             let mut labels = labels.clone();
             labels.remove(BUCKET_LABEL);

@@ -130,12 +130,14 @@ fn apply_to_vectors(left: &Vector, right: &Vector, operator: Operator, modifier:
 
 impl Evaluation<'_, '_> {
     pub(crate) fn evaluate_binary(&mut self, binary: &BinaryExpr) -> Result<Vector> {
-        let (symbol, modifier) = (binary.op.to_string(), binary.modifier.clone().unwrap_or_default());
+        let symbol = binary.op.to_string();
+        let modifier = binary.modifier.clone().unwrap_or_default();
         if modifier.fill_values.lhs.or(modifier.fill_values.rhs).is_some() {
             return unsupported("the modifier fill");
         }
         if binary.op.is_set_operator() {
-            let (left, right) = (self.vector(&binary.lhs)?, self.vector(&binary.rhs)?);
+            let left = self.vector(&binary.lhs)?;
+            let right = self.vector(&binary.rhs)?;
             return match symbol.as_str() {
                 "or" => {
                     let unmatched = filter_by_match(&right, &left, &modifier, false);
@@ -159,7 +161,8 @@ impl Evaluation<'_, '_> {
                 );
             }
         };
-        let (vector, scalar) = (self.vector(vector)?, self.scalar(scalar)?);
+        let vector = self.vector(vector)?;
+        let scalar = self.scalar(scalar)?;
         Vector::from_series(vector.into_series().into_iter().map(|line| StepSeries {
             labels: operator.labels(line.labels),
             values: map_values(&line.values, |value, step| match is_swapped {

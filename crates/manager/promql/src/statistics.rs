@@ -68,7 +68,8 @@ pub(crate) fn histogram_quantile(buckets: &mut [(f64, f64)], phi: f64) -> f64 {
     let [.., (highest, _), (f64::INFINITY, total)] = *buckets else {
         return f64::NAN;
     };
-    let (rank, mut below) = (phi * total, None);
+    let rank = phi * total;
+    let mut below = None;
     for &(bound, count) in buckets.iter() {
         match below {
             _ if total == 0.0 => break,

@@ -96,7 +96,8 @@ impl Window<'_> {
         let count = Some(self.samples.len() as f64).filter(|count| *count > 1.0)?;
         let time = |sample: &Sample| seconds(sample.0 - self.time);
         let mean = |of: &dyn Fn(&Sample) -> f64| self.samples.iter().map(of).sum::<f64>() / count;
-        let (mean_time, mean_value) = (mean(&time), mean(&|sample| sample.1));
+        let mean_time = mean(&time);
+        let mean_value = mean(&|sample| sample.1);
         let covariance = mean(&|sample| (time(sample) - mean_time) * (sample.1 - mean_value));
         let slope = covariance / mean(&|sample| (time(sample) - mean_time).powi(2));
         Some((slope, mean_value - slope * mean_time))
@@ -106,7 +107,8 @@ impl Window<'_> {
 impl Evaluation<'_, '_> {
     /// Evaluates a call that has a range vector argument.
     pub(crate) fn call_over_windows(&mut self, call: &Call) -> Result<Vector> {
-        let (name, arguments) = (call.func.name, &call.args.args);
+        let name = call.func.name;
+        let arguments = &call.args.args;
         let argument_of_type = |kind| arguments.iter().find(|argument| argument.value_type() == kind);
         let (Some(function), Some(range)) = (by_name(name), argument_of_type(ValueType::Matrix)) else {
             return unsupported(format!("the function {name}"));

@@ -38,7 +38,8 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
         .record("tenant", tenant.as_deref());
     if let Some((execution, _)) = &principal.execution {
         span.record("execution", tracing::field::display(execution));
-        let (method, path) = (&parts.method, parts.uri.path());
+        let method = &parts.method;
+        let path = parts.uri.path();
         let is_dry_run = || {
             state
                 .executor

@@ -64,7 +64,9 @@ impl BodyBudget {
                 payer,
                 bytes: 0,
             };
-            let (mut chunks, mut content, mut cost) = (body.into_data_stream(), Vec::new(), 0);
+            let mut chunks = body.into_data_stream();
+            let mut content = Vec::new();
+            let mut cost = 0;
             while let Some(chunk) = chunks.next().await {
                 let chunk =
                     chunk.map_err(|error| Error::bad_request(format!("failed to read the request body: {error}")))?;
@@ -91,7 +93,8 @@ impl BodyBudget {
 
 impl Charge<'_> {
     fn raise_to(&mut self, bytes: usize) -> Result<()> {
-        let (total, additional) = (self.budget.total, bytes - self.bytes);
+        let total = self.budget.total;
+        let additional = bytes - self.bytes;
         if bytes > total / 2 {
             return Err(too_large(format!(
                 "the request body would need more than {} MB of memory",

@@ -60,7 +60,8 @@ impl IntoResponse for Rejection {
 
 /// Converts the plain-text rejections of axum's extractors to JSON, because clients cannot parse plain text.
 pub(crate) async fn convert_to_json(response: Response) -> Response {
-    let (status, content_type) = (response.status(), response.headers().get(header::CONTENT_TYPE));
+    let status = response.status();
+    let content_type = response.headers().get(header::CONTENT_TYPE);
     if !status.is_client_error()
         || content_type.is_none_or(|content_type| !content_type.as_bytes().starts_with(b"text/plain"))
     {

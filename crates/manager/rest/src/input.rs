@@ -61,7 +61,8 @@ impl Incoming {
 
     /// Reads the body. That of an authenticated request is already in memory, unless it is a file.
     pub(crate) async fn bytes(&mut self) -> Result<Bytes> {
-        let (body, limit) = (std::mem::take(&mut self.body), self.route.body_limit);
+        let body = std::mem::take(&mut self.body);
+        let limit = self.route.body_limit;
         let failed = |error| Error::bad_request(format!("failed to read a body of at most {limit} bytes: {error}"));
         axum::body::to_bytes(body, limit)
             .await

@@ -51,7 +51,8 @@ impl<T: View> Input for Selection<T> {
     const IS_LIST: bool = true;
 
     async fn extract(request: &mut Incoming) -> Result<Self> {
-        let (session, options) = (request.session().await?, request.take_query()?);
+        let session = request.session().await?;
+        let options = request.take_query()?;
         Self::new(
             session.scope(),
             session.page_size,
@@ -188,7 +189,8 @@ impl<T: View> Selection<T> {
 
     /// Responds with typed items.
     pub(crate) async fn respond<I: Model>(&self, page: Page<I>) -> Listed<I> {
-        let (include, envelope) = (self.include::<I>()?, self.envelope(&page)?);
+        let include = self.include::<I>()?;
+        let envelope = self.envelope(&page)?;
         Ok(Rendered::from_json(
             compute(move || envelope(&mut page.items.iter().map(|item| include.render(item)))).await??,
         ))
@@ -199,7 +201,8 @@ impl<T: View> Selection<T> {
     where
         T: Model,
     {
-        let (include, envelope) = (self.include::<T>()?, self.envelope(&page)?);
+        let include = self.include::<T>()?;
+        let envelope = self.envelope(&page)?;
         let bytes: usize = page.items.iter().map(|JsonText(text)| text.len()).sum();
         let render = move |item: JsonText| match convert {
             Some(convert) => include.render(&convert(item.decode()?)),

@@ -56,7 +56,8 @@ impl<T: Model> Reply for T {
         else {
             return Include::of::<T>(Some(include))?.render(&self).map(json_response);
         };
-        let (include, mut list) = (Include::with_schema(item, Some(include))?, serde_json::to_value(self)?);
+        let include = Include::with_schema(item, Some(include))?;
+        let mut list = serde_json::to_value(self)?;
         for item in list["items"].as_array_mut().into_iter().flatten() {
             *item = serde_json::from_str(&include.render(item)?)?;
         }

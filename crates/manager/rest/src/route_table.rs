@@ -120,7 +120,8 @@ impl Route {
     ) -> Self {
         let handle = move |mut request: Incoming| -> BoxFuture<'static, _> {
             Box::pin(async move {
-                let (context, input) = (C::extract(&mut request).await?, I::extract(&mut request).await?);
+                let context = C::extract(&mut request).await?;
+                let input = I::extract(&mut request).await?;
                 request.reject_remainder().await?;
                 let include = request.query.into_iter().rfind(|(name, _)| name == "_include");
                 handler(context, input)
@@ -278,7 +279,8 @@ async fn serve(
 }
 
 async fn serve_uncached(state: &RestState, session: &Session, request: Incoming) -> Result<Response> {
-    let (route, user) = (request.route, session.principal.user.id);
+    let route = request.route;
+    let user = session.principal.user.id;
     let permit = match route.is_expensive {
         true => Some(state.admission.acquire(user, route.path).await?),
         false => None,

@@ -74,7 +74,8 @@ const UNSUPPORTED_ROUTES: [(&[&str], &str); 9] = [
 fn unsupported_route_error(method: &Method, uri: &Uri) -> Option<Error> {
     let requested = format!("{method} {}", uri.path().strip_prefix("/api/")?.split_once('/')?.1);
     let is_match = |route: &&str| {
-        let (parts, actual) = (route.split('/'), requested.split('/'));
+        let parts = route.split('/');
+        let actual = requested.split('/');
         parts.clone().count() == actual.clone().count()
             && parts.zip(actual).all(|(part, actual)| part == "*" || part == actual)
     };

@@ -70,7 +70,8 @@ fn every_operation_has_a_description_parameters_and_responses() {
 #[test]
 fn every_json_body_has_an_example_that_matches_its_schema() {
     // One validator for all bodies is much faster than one for each.
-    let (mut schemas, mut examples) = (json!({}), json!({}));
+    let mut schemas = json!({});
+    let mut examples = json!({});
     for (_, operation) in operations() {
         let successes = operation["responses"]
             .as_object()

@@ -57,7 +57,8 @@ fn table() -> String {
 
 #[test]
 fn the_page_shows_every_route_and_its_permissions() {
-    let (page, table) = (page(), table());
+    let page = page();
+    let table = table();
     let text = std::fs::read_to_string(&page).unwrap();
     let (before, rest) = text.split_once(BEGIN).unwrap();
     let (documented, after) = rest.split_once(END).unwrap();

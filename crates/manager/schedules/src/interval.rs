@@ -34,7 +34,8 @@ impl Interval {
     }
 
     pub(crate) fn span(self) -> Span {
-        let (span, number) = (Span::new(), i64::from(self.number));
+        let span = Span::new();
+        let number = i64::from(self.number);
         match self.unit {
             Frequency::Secondly => span.seconds(number),
             Frequency::Minutely => span.minutes(number),

@@ -160,7 +160,8 @@ proptest! {
     ) {
         let table = Timetable::new(&rule, start(), None).unwrap();
         let created = later(start(), -1);
-        let (mut next, mut now) = (table.after(created).next(), created);
+        let mut next = table.after(created).next();
+        let mut now = created;
         let mut started: Vec<Timestamp> = Vec::new();
         for (pause, is_busy) in polls {
             let earlier = now;

@@ -139,14 +139,16 @@ mod tests {
     #[test]
     fn concurrent_first_keys_converge_without_data_loss() {
         let cluster_key = ClusterKey::generate().unwrap();
-        let (mut one, mut other) = (Settings::new(), Settings::new());
+        let mut one = Settings::new();
+        let mut other = Settings::new();
         add(&mut one, &cluster_key, None);
         add(&mut other, &cluster_key, None);
         let encrypt_with = |settings: &Settings, plaintext: &[u8]| {
             let ring = KeyRing::load(settings, &cluster_key).unwrap();
             ring.encrypt(plaintext, b"p").unwrap().unwrap()
         };
-        let (ciphertext_one, ciphertext_other) = (encrypt_with(&one, b"1"), encrypt_with(&other, b"2"));
+        let ciphertext_one = encrypt_with(&one, b"1");
+        let ciphertext_other = encrypt_with(&other, b"2");
         let both = one.clone().union(other.clone());
         let ring = KeyRing::load(&both, &cluster_key).unwrap();
         assert_eq!(ring.generation(), 1);

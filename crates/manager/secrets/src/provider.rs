@@ -162,7 +162,8 @@ fn parse_manager(parameters: &mut Parameters<'_>) -> Result<Provider, String> {
     let protocol = parameters.optional("protocol")?.unwrap_or_else(|| "https".into());
     let port = parameters.optional("port")?;
     let port = port.map_or_else(String::new, |port| format!(":{port}"));
-    let (username, password) = (parameters.optional("username")?, parameters.optional("password")?);
+    let username = parameters.optional("username")?;
+    let password = parameters.optional("password")?;
     let credentials = match (parameters.optional("token")?, username, password) {
         (Some(token), _, _) => (header::HeaderName::from_static("authentication-token"), token),
         (None, Some(username), Some(password)) => {

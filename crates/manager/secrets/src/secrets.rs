@@ -34,7 +34,8 @@ pub(crate) fn associated_data(location: &EncryptedValueLocation) -> Vec<u8> {
 }
 
 pub(crate) fn describe(location: &EncryptedValueLocation) -> String {
-    let (name, tenant) = (&location.name, &location.tenant);
+    let name = &location.name;
+    let tenant = &location.tenant;
     match location.kind {
         EncryptedValueKind::Value => format!("the value of the secret `{name}` of tenant `{tenant}`"),
         EncryptedValueKind::ProviderOptions => {

@@ -129,7 +129,8 @@ async fn read(secrets: &Secrets, store: &Store, key: &str) -> Option<String> {
 #[tokio::test]
 async fn interrupted_key_rotation_resumes_without_data_loss() {
     let fixture = Fixture::new().await;
-    let (one, other) = (fixture.node(1), fixture.node(1));
+    let one = fixture.node(1);
+    let other = fixture.node(1);
     // Both nodes create a first key without seeing the other's.
     tokio::join!(
         create(&one, &fixture.store, "a", "value-1"),
@@ -194,7 +195,8 @@ async fn ciphertext_decrypts_only_in_its_own_row() {
     let [mine, theirs] = rows.as_slice() else {
         panic!("{rows:?}")
     };
-    let (mine, theirs) = (mine.value.clone().unwrap(), theirs.value.clone().unwrap());
+    let mine = mine.value.clone().unwrap();
+    let theirs = theirs.value.clone().unwrap();
     assert!(
         fixture
             .store

@@ -42,10 +42,8 @@ impl Session {
     }
 
     pub async fn agent_create(&self, name: New<AgentName>, request: CreateAgent) -> Result<CreatedAgent> {
-        let (reader, overrides) = (
-            self.reader()?,
-            json!({"name": name, "install_method": request.install_method}),
-        );
+        let reader = self.reader()?;
+        let overrides = json!({"name": name, "install_method": request.install_method});
         let (deployment, config) = self
             .executor
             .agent_config(&reader, &request.node_instance_id, Some(&overrides))
@@ -89,7 +87,8 @@ impl Session {
         host: NodeInstanceId,
         request: CreateInstallScript,
     ) -> Result<InstallScript> {
-        let (reader, overrides) = (self.reader()?, request.agent_config.map(Value::Object));
+        let reader = self.reader()?;
+        let overrides = request.agent_config.map(Value::Object);
         let (deployment, config) = self.executor.agent_config(&reader, &host, overrides.as_ref()).await?;
         let target = self.modifiable(&deployment).await?;
         let (_, settings) = self.agent_manager.register(&target, &deployment, &config).await?;

@@ -169,7 +169,8 @@ pub(crate) async fn unpack_blueprint(
 fn add_composed_names(root: &Path, dir: &Path) -> std::io::Result<()> {
     let entries: Vec<_> = std::fs::read_dir(root.join(dir))?.collect::<Result<_, _>>()?;
     for entry in entries {
-        let (path, kind) = (dir.join(entry.file_name()), entry.file_type()?);
+        let path = dir.join(entry.file_name());
+        let kind = entry.file_type()?;
         let composed = root.join(
             path.to_str()
                 .map_or_else(|| path.clone(), |path| path.nfc().collect::<String>().into()),

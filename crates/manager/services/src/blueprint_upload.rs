@@ -128,7 +128,8 @@ impl Session {
                 "skip_execution is not supported: this manager parses every uploaded blueprint",
             ));
         }
-        let (reader, visibility) = (self.reader()?, self.visibility(&options.visibility)?);
+        let reader = self.reader()?;
+        let visibility = self.visibility(&options.visibility)?;
         let mut labels = Labels::from_request(&options.labels)?;
         let main_file_name = non_empty(options.application_file_name).unwrap_or_else(|| "blueprint.yaml".into());
         let work_dir = self.create_work_dir()?;

@@ -12,7 +12,8 @@ use crate::{Result, Session};
 impl Session {
     /// Returns the components that a workflow of this deployment cascades to, at any depth.
     async fn cascade_targets(&self, deployment: &DeploymentId, workflow: &str) -> Result<BTreeSet<DeploymentId>> {
-        let (mut found, mut next) = (BTreeSet::new(), VecDeque::from([deployment.to_owned()]));
+        let mut found = BTreeSet::new();
+        let mut next = VecDeque::from([deployment.to_owned()]);
         while let Some(parent) = next.pop_front() {
             let children = self.store.component_deployments(self.tenant()?, &parent).await?;
             if children.is_empty() {

@@ -23,22 +23,18 @@ pub(crate) async fn changes(
     deployment: &Deployment,
     update_plan: &UpdatePlan,
 ) -> Result<(Vec<Value>, Vec<String>)> {
-    let (tenant, blueprint, plan) = (
-        &request.reader.tenant,
-        request
-            .parameters
-            .blueprint_id
-            .as_ref()
-            .unwrap_or(&deployment.blueprint_id),
-        update_plan.plan(),
-    );
+    let tenant = &request.reader.tenant;
+    let blueprint = request
+        .parameters
+        .blueprint_id
+        .as_ref()
+        .unwrap_or(&deployment.blueprint_id);
+    let plan = update_plan.plan();
     if *blueprint == deployment.blueprint_id {
         return Ok(Default::default());
     }
-    let (old, new) = (
-        declared_schedules(service, tenant, &deployment.blueprint_id).await?,
-        declared_schedules(service, tenant, blueprint).await?,
-    );
+    let old = declared_schedules(service, tenant, &deployment.blueprint_id).await?;
+    let new = declared_schedules(service, tenant, blueprint).await?;
     let mut created = parse_default_schedules(&plan["deployment_settings"], &plan["workflows"], clock::now())?;
     created.retain(|(id, _)| old[id] != new[id]);
     let query = ListQuery::all(TenantScope::All)

@@ -10,7 +10,8 @@ use crate::{Error, Result, Session};
 
 impl Session {
     pub async fn dependency_create(&self, request: CreateDependency) -> Result<Dependency> {
-        let (source, new) = (request.source_deployment.clone(), new_dependency(request)?);
+        let source = request.source_deployment.clone();
+        let new = new_dependency(request)?;
         if let (Some(target), None, None, None) = (
             &new.target,
             &new.target_function,
@@ -70,7 +71,8 @@ impl Session {
             .as_ref()
             .filter(|_| dependency.external_source.is_none());
         let source = self.modifiable_source(source).await?;
-        let (creator, target) = (&dependency.dependency_creator, dependency.target_deployment.as_deref());
+        let creator = &dependency.dependency_creator;
+        let target = dependency.target_deployment.as_deref();
         Ok(self
             .store
             .dependency_delete(&self.writable_tenant()?, creator, source.as_ref(), target)

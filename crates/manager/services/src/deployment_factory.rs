@@ -76,7 +76,8 @@ impl DeploymentFactory {
     /// Builds the deployment plan with its inputs and node instances. Instance IDs are random and can collide in a
     /// tenant with thousands of instances, so this retries until none of the IDs is in use.
     async fn build_plan(&self, mut request: DeploymentRequest, is_component: bool) -> Result<DeploymentPlan> {
-        let (service, reader) = (&self.session, &self.session.reader()?);
+        let service = &self.session;
+        let reader = &self.session.reader()?;
         let secrets = service.store.secret_keys(reader).await?;
         let mut suffixes = ReplayableSuffix::default();
         loop {
@@ -95,7 +96,9 @@ impl DeploymentFactory {
 
     /// Rejects a blueprint that needs a plugin that has not been uploaded and has no `source`.
     async fn check_plugins(&self) -> Result<()> {
-        let (service, tenant, plan) = (&self.session, self.session.tenant()?, &self.plan);
+        let service = &self.session;
+        let tenant = self.session.tenant()?;
+        let plan = &self.plan;
         for plugin in plan
             .deployment_plugins_to_install
             .iter()
@@ -143,7 +146,8 @@ impl DeploymentFactory {
         let service = &self.session;
         let reader = &service.reader()?;
         let id: &DeploymentId = id;
-        let (tenant, username) = (reader.tenant.clone(), &reader.user);
+        let tenant = reader.tenant.clone();
+        let username = &reader.user;
         let site = non_empty(request.site_name)
             .map(|name| New::<SiteName>::parse(name.0))
             .transpose()?;

@@ -99,7 +99,8 @@ impl Session {
         {
             return Ok(None);
         }
-        let (reader, mut deployments) = (self.reader()?, deployment_ids.unwrap_or_default());
+        let reader = self.reader()?;
+        let mut deployments = deployment_ids.unwrap_or_default();
         let mut by_filter = ListQuery::all((&reader).into()).with("tenant_name", &reader.tenant);
         let rules = DEPLOYMENTS.parse_rules(&filter_rules.unwrap_or_default())?;
         let by_rules = ListQuery {
@@ -140,7 +141,8 @@ impl Session {
             .deployment_factory(group.default_blueprint_id.as_ref().ok_or_else(missing)?)
             .await?;
         let visibility = self.visibility(&group.owner.visibility.into())?.unwrap_or_default();
-        let (mut numbers, execution_group) = (group.creation_counter.., Uuid::new_v4());
+        let mut numbers = group.creation_counter..;
+        let execution_group = Uuid::new_v4();
         for batch in new.chunks(BATCH_SIZE) {
             let mut deployments = Vec::with_capacity(batch.len());
             for (member, number) in batch.iter().zip(&mut numbers) {
@@ -175,7 +177,9 @@ fn with_group_defaults(
     member: NewGroupMember,
     number: i64,
 ) -> Result<(New<DeploymentId>, DeploymentSettings)> {
-    let (mut settings, unique, count) = (member.settings, Uuid::new_v4().to_string(), number.to_string());
+    let mut settings = member.settings;
+    let unique = Uuid::new_v4().to_string();
+    let count = number.to_string();
     let site = settings.site_name.clone().unwrap_or_default();
     let fill = |template: String| {
         let parts = [

@@ -52,7 +52,8 @@ impl Session {
     /// execution that has already failed.
     pub(crate) async fn update_all(&self, request: &ExecutionGroupRequest) -> Result<Uuid> {
         self.authorize(Permission::DeploymentUpdateCreate)?;
-        let (mut group, mut rejected) = (None, Vec::new());
+        let mut group = None;
+        let mut rejected = Vec::new();
         // Updates are planned sequentially, because each plan is as large as its deployment.
         for deployment in self.executor.group_deployments(request).await? {
             let start = async {
@@ -90,7 +91,8 @@ impl Session {
     /// Validates an update, and computes its plan and its changes to labels and schedules.
     async fn plan_update(&self, deployment: DeploymentId, parameters: StartUpdate) -> Result<PlannedUpdate> {
         let target = self.modifiable(&deployment).await?;
-        let (reader, current): (_, Deployment) = (self.reader()?, self.read(&deployment).await?);
+        let reader: _ = self.reader()?;
+        let current: Deployment = self.read(&deployment).await?;
         if let Some(blueprint) = &parameters.blueprint_id {
             self.usable_blueprint(blueprint).await?;
         }

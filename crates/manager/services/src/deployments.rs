@@ -42,7 +42,8 @@ impl Session {
 
     pub async fn deployment_create(&self, id: New<DeploymentId>, request: CreateDeployment) -> Result<Deployment> {
         let visibility = self.visibility(&request.visibility)?.unwrap_or_default();
-        let (session, factory) = (self.clone(), self.deployment_factory(&request.blueprint_id).await?);
+        let session = self.clone();
+        let factory = self.deployment_factory(&request.blueprint_id).await?;
         // The time grows with the size of the plan, so this work must not run on a shared worker thread.
         let task = on_blocking_pool(async move {
             let new = factory.build_deployment(&id, request.settings, visibility, &[]).await?;
@@ -89,7 +90,8 @@ impl Session {
 
     pub async fn deployment_delete(&self, id: DeploymentId, options: DeleteDeployment) -> Result<Deployment> {
         let deployment = self.deployment(&id).await?;
-        let (target, mut targets) = (self.modifiable(&id).await?, Vec::new());
+        let target = self.modifiable(&id).await?;
+        let mut targets = Vec::new();
         if options.recursive {
             for child in self.store.deployment_descendants(target.tenant(), &id).await? {
                 targets.push(self.affected_deployment(&child).await?);

@@ -63,7 +63,8 @@ impl Session {
 
     /// Handles the report with which a Python agent claims its task. It sends the result in its reply message.
     pub async fn operation_claim(&self, agent: &AgentRow, task: &RemoteTask, request: UpdateOperation) -> Result<()> {
-        let (hash, incarnation) = (&task.offer.token_hash, agent.incarnation.as_deref().unwrap_or("python"));
+        let hash = &task.offer.token_hash;
+        let incarnation = agent.incarnation.as_deref().unwrap_or("python");
         if request.state == Some(OperationState::Started)
             && !self.store.remote_task_take(hash, hash, incarnation).await?
         {

@@ -56,7 +56,8 @@ impl Session {
     /// Starts a modification for the workflow of a plugin. Built-in workflows call the executor directly.
     pub async fn modification_start(&self, request: StartModification) -> Result<Modification> {
         let deployment = self.modifiable(&request.deployment_id).await?;
-        let (nodes, context) = (request.nodes.into(), request.context.into());
+        let nodes = request.nodes.into();
+        let context = request.context.into();
         let id = self.executor.modification_create(&deployment, nodes, context).await;
         let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingStartedModification))?;
         self.modification_get(ModificationId(id)).await

@@ -98,7 +98,8 @@ pub(crate) fn check_role<'r>(role: &'r str, kind: &str) -> Result<&'r str> {
     if valid.contains(&role) {
         return Ok(role);
     }
-    let (kind, names) = (kind.replace('_', " "), valid.join(", "));
+    let kind = kind.replace('_', " ");
+    let names = valid.join(", ");
     Err(Error::bad_request(format!(
         "{role:?} is not a valid {kind}; the valid ones are {names}"
     )))

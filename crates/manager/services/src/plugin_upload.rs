@@ -33,7 +33,8 @@ impl Session {
         let directories = parsed.iter().map(|plugin| plugin.dir.clone());
         self.check_storage_quota(directories.collect()).await?;
         let is_bundle = !matches!(parsed.as_slice(), [single] if !single.is_bundled);
-        let (mut trees, mut new) = (Vec::new(), Vec::new());
+        let mut trees = Vec::new();
+        let mut new = Vec::new();
         for plugin in parsed {
             let id = upload.id.filter(|_| !is_bundle).map_or_else(Uuid::new_v4, |id| id.0);
             self.remove_files_unless_created(ResourceWithFiles::Plugin { id })

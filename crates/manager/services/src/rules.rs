@@ -209,7 +209,9 @@ impl SearchTarget {
                 .as_str()
                 .ok_or_else(|| invalid(&format!("{name} is missing")))
         };
-        let (key, operator, kind) = (text("key")?, text("operator")?, text("type")?);
+        let key = text("key")?;
+        let operator = text("operator")?;
+        let kind = text("type")?;
         let values = string_list(&rule["values"]).ok_or_else(|| invalid("values must be a list of strings"))?;
         if rule.as_object().is_some_and(|fields| fields.len() > 4) {
             return Err(invalid("only key, values, operator and type are allowed"));

@@ -52,10 +52,8 @@ pub(crate) fn update_schedule_spec(request: PutSchedule, before: ScheduleSpec, n
         next: before.next,
     };
     let table = Timetable::new(&rule, after.since, after.until)?;
-    let (old_timing, new_timing) = (
-        (before.since, before.until, &before.rule, before.enabled),
-        (after.since, after.until, &after.rule, after.enabled),
-    );
+    let old_timing = (before.since, before.until, &before.rule, before.enabled);
+    let new_timing = (after.since, after.until, &after.rule, after.enabled);
     // An occurrence that is already due stays due if only unrelated fields change.
     if old_timing != new_timing {
         after.next = table.after(now).next();

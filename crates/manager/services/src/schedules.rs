@@ -31,7 +31,8 @@ impl Session {
     ) -> Result<Schedule> {
         let deployment = self.scheduled_deployment(&of).await?;
         self.authorize_operation_inputs(&request.parameters)?;
-        let (spec, creator) = (new_schedule_spec(request, clock::now())?, self.user_id());
+        let spec = new_schedule_spec(request, clock::now())?;
+        let creator = self.user_id();
         self.executor.schedule_check(deployment.clone(), creator, &spec).await?;
         self.store.schedule_create(&deployment, &id, &spec).await?;
         self.schedule_get(id.into_inner(), of).await

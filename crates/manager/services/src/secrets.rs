@@ -134,7 +134,9 @@ impl Session {
     }
 
     pub async fn secret_create(&self, key: New<SecretKey>, request: CreateSecret) -> Result<SecretWithValue> {
-        let (tenant, key, mut settings) = (self.tenant()?, key.into_inner(), request.settings);
+        let tenant = self.tenant()?;
+        let key = key.into_inner();
+        let mut settings = request.settings;
         // Clients send an empty string if a provider holds the value.
         settings.value = settings.value.filter(|value| value != "");
         if settings.value.is_none() && non_empty(settings.provider_name.as_deref()).is_none() {
@@ -240,7 +242,8 @@ pub(crate) async fn validate_and_serialize(value: &Value, schema: Option<&Value>
             Error::bad_request("value: a non-empty string is expected; values of other types need a schema")
         });
     };
-    let (value, schema) = (value.clone(), schema.clone());
+    let value = value.clone();
+    let schema = schema.clone();
     // Users write the schemas, so validation can take a long time and runs on the blocking pool.
     let check = move || {
         let validator = jsonschema::validator_for(&schema)

@@ -26,7 +26,8 @@ impl Session {
     }
 
     pub async fn provider_get(&self, name: ProviderName) -> Result<SecretsProvider> {
-        let (row, mut provider): (_, SecretsProvider) = (self.provider_row(&name).await?, self.get(name).await?);
+        let row: _ = self.provider_row(&name).await?;
+        let mut provider: SecretsProvider = self.get(name).await?;
         if self.authorize(Permission::SecretsProviderCredentials).is_ok() {
             provider.connection_parameters = Some(self.provider_connection(&row).await?);
         }
@@ -38,11 +39,9 @@ impl Session {
         &self,
         CreateProvider { settings, test }: CreateProvider,
     ) -> Result<Option<SecretsProvider>> {
-        let (tenant, name, kind) = (
-            self.tenant()?,
-            settings.name.unwrap_or_default().0,
-            settings.type_name.unwrap_or_default(),
-        );
+        let tenant = self.tenant()?;
+        let name = settings.name.unwrap_or_default().0;
+        let kind = settings.type_name.unwrap_or_default();
         let parse = || Provider::parse(&kind, &settings.connection_parameters).map_err(Error::bad_request);
         if test {
             let provider = match kind.as_str() {
@@ -72,7 +71,8 @@ impl Session {
 
     pub async fn provider_update(&self, name: ProviderName, settings: ProviderSettings) -> Result<SecretsProvider> {
         let target = self.modifiable(&name).await?;
-        let (row, kind) = (self.provider_row(&name).await?, settings.type_name.as_deref());
+        let row = self.provider_row(&name).await?;
+        let kind = settings.type_name.as_deref();
         if settings.name.is_some_and(|other| other != name) {
             return Err(Error::bad_request("name: a secrets provider cannot be renamed"));
         }

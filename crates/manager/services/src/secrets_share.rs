@@ -273,7 +273,8 @@ impl Import<'_> {
             }
             flag.unwrap_or(false)
         };
-        let (is_hidden, encrypted) = (flag_of("is_hidden_value"), flag_of("encrypted"));
+        let is_hidden = flag_of("is_hidden_value");
+        let encrypted = flag_of("encrypted");
         let mut new = NewSecret {
             key: key.into(),
             is_hidden,

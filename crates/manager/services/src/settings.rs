@@ -17,7 +17,9 @@ impl Session {
     /// Returns the settings. A value set for the cluster takes precedence over this node's configuration file.
     async fn settings(&self) -> Result<Vec<Setting>> {
         let number = |kind: &str, min: i32, max: i64| json!({"type": kind, "minimum": min, "maximum": max});
-        let (count, fixed, local) = (number("integer", -1, 1_000_000), Value::Null, &self.workflows);
+        let count = number("integer", -1, 1_000_000);
+        let fixed = Value::Null;
+        let local = &self.workflows;
         let definitions = [
             ("workflow", "task_retries", json!(local.task_retries), count.clone()),
             (

@@ -15,7 +15,8 @@ impl Session {
         request: &Summarize,
         query: &ListQuery,
     ) -> Result<Vec<Value>> {
-        let (target_field, sub_field) = (request._target_field.as_str(), request._sub_field.as_deref());
+        let target_field = request._target_field.as_str();
+        let sub_field = request._sub_field.as_deref();
         let fields = [groupable_fields(name), &["tenant_name", "visibility"]].concat();
         let group_by: Vec<&str> = [target_field].into_iter().chain(sub_field).collect();
         if let Some(field) = group_by.iter().find(|field| !fields.contains(field)) {
@@ -63,7 +64,8 @@ fn items(name: &str, target_field: &str, sub_field: Option<&str>, counted: Vec<(
         let Some(item) = items.last_mut() else { continue };
         item[name] = json!(item[name].as_i64().unwrap_or_default() + count);
         if let Some((field, value)) = inner {
-            let (key, inner) = (format!("by {field}"), json!({field: value, name: count}));
+            let key = format!("by {field}");
+            let inner = json!({field: value, name: count});
             match item[&key].as_array_mut() {
                 Some(list) => list.push(inner),
                 None => item[&key] = json!([inner]),

@@ -28,10 +28,8 @@ impl Session {
         if !self.is_caller(&name) {
             self.authorize(Permission::UserGet)?;
         }
-        let (resource, name) = (
-            Resource::USERS.with_data(options._get_data),
-            self.user_row(&name).await?.username,
-        );
+        let resource = Resource::USERS.with_data(options._get_data);
+        let name = self.user_row(&name).await?.username;
         Ok(self.store.resource_get(resource, &TenantScope::All, &name).await?)
     }
 
@@ -96,7 +94,8 @@ impl Session {
     }
 
     pub async fn user_activate(&self, name: Username, request: ActivateUser) -> Result<User> {
-        let (user, is_active) = (self.user_row(&name).await?, request.action == Activation::Activate);
+        let user = self.user_row(&name).await?;
+        let is_active = request.action == Activation::Activate;
         reject_bootstrap_admin(&user, "be deactivated")?;
         if !self
             .store

@@ -207,7 +207,8 @@ mod tests {
         writer.add_symlink("files/blueprints/b.sh", "a.sh").unwrap();
         let mut archive = writer.finish().unwrap();
         assert_eq!(unpacked_size(archive.try_clone().unwrap()).unwrap(), (4, 10));
-        let (zip_path, target_dir) = (dir.path().join("s.zip"), dir.path().join("s"));
+        let zip_path = dir.path().join("s.zip");
+        let target_dir = dir.path().join("s");
         archive.rewind().unwrap();
         std::io::copy(&mut archive, &mut File::create(&zip_path).unwrap()).unwrap();
         conclave_archive::unpack(&zip_path, &target_dir, &conclave_archive::Limits::default()).unwrap();

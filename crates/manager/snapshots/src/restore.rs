@@ -43,7 +43,8 @@ impl Inner {
         unpacked: &Path,
         work_dir: &Path,
     ) -> Result<(), SnapshotError> {
-        let (files, objects) = (work_dir.join(FILES_DIR), work_dir.join(DATABASE_DIR));
+        let files = work_dir.join(FILES_DIR);
+        let objects = work_dir.join(DATABASE_DIR);
         let plugins = cloudify::arrange(unpacked, &files)?;
         if !is_loaded {
             let notes = cloudify::convert(unpacked, &plugins, &self.secrets, &objects).await?;
@@ -63,7 +64,8 @@ impl Inner {
 
     /// Unpacks a snapshot's archive on this node and returns the directory with its contents.
     async fn unpack(&self, id: &str, work_dir: &Path) -> Result<PathBuf, SnapshotError> {
-        let (zip_path, target_dir) = (work_dir.join("packed"), work_dir.join("unpacked"));
+        let zip_path = work_dir.join("packed");
+        let target_dir = work_dir.join("unpacked");
         let reader = self.files.open(paths::archive_path(id)).await?;
         self.files.check_file_space(reader.size())?;
         let write_error = || SnapshotError::system("write", &zip_path);

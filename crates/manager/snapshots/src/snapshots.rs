@@ -123,7 +123,8 @@ impl Snapshots {
     /// Fails if the snapshot ID is already in use or the file is not a snapshot.
     pub async fn upload(&self, new: &NewSnapshot, zip_path: &Path) -> Result<(), SnapshotError> {
         let open = || std::fs::File::open(zip_path).map_err(SnapshotError::system("read", zip_path));
-        let (to_check, archive) = (open()?, open()?);
+        let to_check = open()?;
+        let archive = open()?;
         compute(move || archive::open(to_check).map(drop)).await??;
         let Inner { store, files, .. } = &*self.inner;
         // The uncommitted row makes a concurrent upload wait, so that it cannot replace the archive.
@@ -149,7 +150,8 @@ impl Snapshots {
     /// # Errors
     /// Fails if the archive does not exist.
     pub async fn open(&self, id: &str) -> Result<FileReader, SnapshotError> {
-        let (files, path) = (&self.inner.files, paths::archive_path(id));
+        let files = &self.inner.files;
+        let path = paths::archive_path(id);
         match files.open(&path).await {
             // Another node may have just written the archive, so this node catches up and retries.
             Err(FileSyncError::NotFound(_)) => files.barrier(FILE_SYNC_TIMEOUT).await?,

@@ -25,7 +25,8 @@ impl Inner {
             match shutdown.run_until(self.claim()).await.map(progress::record) {
                 None => return,
                 Some(Ok(Some(job))) => {
-                    let (inner, stop) = (Arc::clone(&self), shutdown.clone());
+                    let inner = Arc::clone(&self);
+                    let stop = shutdown.clone();
                     // The job mixes blocking compression work with async I/O, so it runs on the blocking pool.
                     let running = spawn_blocking_future(async move { stop.run_until(inner.run_job(&job)).await });
                     if progress::allow(progress::LONG_ROUND, running).await.is_ok() {

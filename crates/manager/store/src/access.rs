@@ -273,7 +273,8 @@ pub(crate) async fn widen_visibility(
     target: &WritableResource<impl ObjectId>,
     to: Visibility,
 ) -> Result<(), StoreError> {
-    let (resource, table) = (target.resource(), target.resource().table());
+    let resource = target.resource();
+    let table = target.resource().table();
     let row_condition = format!("tenant_name = $1 AND {}::text = $2", resource.key());
     let find = format!("SELECT visibility FROM {table} WHERE {row_condition} FOR UPDATE");
     let row = transaction.read_opt(&find, &[&target.tenant(), &target.key()]).await?;
@@ -337,7 +338,9 @@ pub(crate) async fn reserve_id(
     id: &str,
     visibility: Visibility,
 ) -> Result<(), StoreError> {
-    let (table, key, is_global) = (resource.table(), resource.key(), visibility.is_global());
+    let table = resource.table();
+    let key = resource.key();
+    let is_global = visibility.is_global();
     lock_id(transaction, table, id).await?;
     // The query joins through the small `tenants` table, because IDs are indexed per tenant.
     let others = format!(

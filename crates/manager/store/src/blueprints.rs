@@ -55,7 +55,8 @@ pub struct BlueprintChange {
 
 /// Stores the finished execution of an upload or a validation, with the event that clients wait for.
 async fn insert_upload_execution(transaction: &Transaction<'_>, new: &NewBlueprint) -> Result<(), StoreError> {
-    let (id, workflow) = (new.upload_execution, "upload_blueprint");
+    let id = new.upload_execution;
+    let workflow = "upload_blueprint";
     insert_system_execution(
         transaction,
         id,
@@ -289,7 +290,8 @@ impl Store {
         target: &WritableResource<BlueprintId>,
         force: bool,
     ) -> Result<(), StoreError> {
-        let (tenant, id) = (target.tenant(), target.id());
+        let tenant = target.tenant();
+        let id = target.id();
         let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         let find = "SELECT row_id FROM blueprints WHERE tenant_name = $1 AND id = $2 FOR UPDATE";

@@ -151,7 +151,8 @@ mod tests {
     }
 
     fn call(coalescer: &Arc<Coalescer<u32>>, database: &FakeDatabase) -> tokio::task::JoinHandle<QueryResult<u32>> {
-        let (coalescer, database) = (Arc::clone(coalescer), database.clone());
+        let coalescer = Arc::clone(coalescer);
+        let database = database.clone();
         #[allow(clippy::disallowed_methods, reason = "a test that ends with its runtime")]
         tokio::spawn(async move { coalescer.run("a", move || database.query()).await })
     }
@@ -164,7 +165,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn caller_never_gets_result_of_earlier_query() {
-        let (coalescer, database) = (Arc::new(Coalescer::new(Duration::from_secs(10))), FakeDatabase::new());
+        let coalescer = Arc::new(Coalescer::new(Duration::from_secs(10)));
+        let database = FakeDatabase::new();
         let first = call(&coalescer, &database);
         yield_to_tasks().await;
         database.value.store(1, Ordering::SeqCst);
@@ -193,8 +195,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_or_timed_out_caller_leaves_no_entry() {
-        let (coalescer, database) = (Arc::new(Coalescer::new(Duration::from_secs(10))), FakeDatabase::new());
-        let (first, second) = (call(&coalescer, &database), call(&coalescer, &database));
+        let coalescer = Arc::new(Coalescer::new(Duration::from_secs(10)));
+        let database = FakeDatabase::new();
+        let first = call(&coalescer, &database);
+        let second = call(&coalescer, &database);
         yield_to_tasks().await;
         first.abort();
         assert!(first.await.unwrap_err().is_cancelled());

@@ -378,7 +378,8 @@ pub(crate) async fn reject_if_depended_on(
     let mut dependents: Vec<String> = children
         .iter()
         .map(|row| {
-            let (parent, child): (String, String) = (row.get(0), row.get(1));
+            let parent: String = row.get(0);
+            let child: String = row.get(1);
             format!("Deployment `{parent}` is the parent of deployment {child}")
         })
         .collect();
@@ -438,10 +439,8 @@ fn describe_dependent(creator: &str, source: Option<&str>) -> String {
         return "A deployment that you cannot see uses the current deployment".into();
     };
     let mut parts = creator.split('.');
-    let (kind, node) = (
-        parts.next().unwrap_or_default(),
-        parts.next().unwrap_or("<unknown node>"),
-    );
+    let kind = parts.next().unwrap_or_default();
+    let node = parts.next().unwrap_or("<unknown node>");
     let uses = match kind {
         "component" => "contains",
         "sharedresource" => "uses a shared resource from",

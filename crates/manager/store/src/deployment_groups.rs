@@ -64,7 +64,8 @@ impl Store {
     ) -> Result<(), StoreError> {
         let reader = by.reader();
         let creator = by.user_id();
-        let (tenant, user) = (&reader.tenant, &reader.user);
+        let tenant = &reader.tenant;
+        let user = &reader.user;
         let mut client = self.writer(by).await?;
         let transaction = client.transaction().await?;
         let visibility = change.visibility.unwrap_or_default();
@@ -100,14 +101,16 @@ impl Store {
                 default_inputs = coalesce($7, g.default_inputs)
             RETURNING row_id, labels";
         let visibility = change.visibility.map(Visibility::as_str);
-        let (description, inputs) = (&change.description, &change.default_inputs);
+        let description = &change.description;
+        let inputs = &change.default_inputs;
         let row = transaction
             .write_one(
                 put,
                 &[tenant, &id, &creator, &visibility, description, &blueprint, inputs],
             )
             .await?;
-        let (group, before): (i64, Value) = (row.get(0), row.get(1));
+        let group: i64 = row.get(0);
+        let before: Value = row.get(1);
         if let Some(labels) = &change.labels {
             relabel(&transaction, reader, group, &before, &serde_json::json!(labels)).await?;
         }
@@ -363,7 +366,8 @@ async fn member_rows(
         .await?;
     let mut member_rows = Vec::new();
     for row in found {
-        let (id, found): (String, Option<i64>) = (row.get(0), row.get(1));
+        let id: String = row.get(0);
+        let found: Option<i64> = row.get(1);
         member_rows.push(found.ok_or_else(|| StoreError::not_found("Deployment", &id))?);
     }
     for other in &members.of_groups {

@@ -234,7 +234,8 @@ impl Store {
         target: &WritableResource<DeploymentId>,
         force: bool,
     ) -> Result<(), StoreError> {
-        let (tenant, id) = (target.tenant(), target.id());
+        let tenant = target.tenant();
+        let id = target.id();
         // A killed operation could otherwise write into the directories of a new deployment with the same ID.
         self.directory_wait_for_stopping(tenant, id).await?;
         let mut client = self.writer(target).await?;
@@ -289,7 +290,8 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         .read_opt(&find, &[new.tenant.name(), &new.blueprint, &new.creator])
         .await?;
     let blueprint = blueprint.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
-    let (blueprint_row, blueprint_visibility): (i64, _) = (blueprint.get(0), Visibility::from_stored(blueprint.get(1)));
+    let blueprint_row: i64 = blueprint.get(0);
+    let blueprint_visibility: _ = Visibility::from_stored(blueprint.get(1));
     let visibility = match new.visibility {
         Visibility::TENANT => blueprint_visibility.min(Visibility::TENANT),
         requested => requested,

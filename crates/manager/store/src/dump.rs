@@ -213,7 +213,8 @@ impl DumpReader {
         if table.name == "events" && !excluded_types.is_empty() {
             condition = format!(" WHERE type NOT IN ('{}')", excluded_types.join("', '"));
         }
-        let (columns, name) = (table.quoted_columns(), &table.quoted);
+        let columns = table.quoted_columns();
+        let name = &table.quoted;
         let sql = format!("COPY (SELECT {columns} FROM {name}{condition}) TO STDOUT");
         let rows = self.client.copy_out(&sql).await.map_err(StoreError::from_read)?;
         Ok(rows.map_err(StoreError::from_read))

@@ -227,7 +227,8 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
         .as_ref()
         .filter(|_| status == ExecutionStatus::Pending && !new.force)
     {
-        let (id, workflow): (String, String) = (row.get(0), row.get(1));
+        let id: String = row.get(0);
+        let workflow: String = row.get(1);
         return Err(StoreError::Conflict(format!(
             "The following executions are currently running for this deployment: {id} ({workflow}). \
              To execute this workflow anyway, pass \"force=true\" as a query parameter to this request"
@@ -261,7 +262,8 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
         )
         .await?;
     if let (ExecutionStatus::Queued, Some(row)) = (status, running) {
-        let (other, workflow): (String, String) = (row.get(0), row.get(1));
+        let other: String = row.get(0);
+        let workflow: String = row.get(1);
         insert_queued_event(transaction, new, &format!("after execution {other} ({workflow})")).await?;
     }
     notify(transaction, new.id).await
@@ -329,7 +331,8 @@ async fn reject_if_partially_updated(
         WHERE u.deployment_row_id = $1 AND u.before IS NOT NULL AND e.status IN ('failed', 'cancelled')";
     let found = transaction.read_opt(sql, &[&row]).await?;
     let Some(row) = found else { return Ok(()) };
-    let (update, execution): (String, String) = (row.get(0), row.get(1));
+    let update: String = row.get(0);
+    let execution: String = row.get(1);
     Err(StoreError::Conflict(format!(
         "update {update} of deployment {deployment} was interrupted: continue it with `cfy executions resume \
          {execution}`, and then use `cfy executions cancel {execution}` if you want to roll it back"

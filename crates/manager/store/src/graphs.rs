@@ -134,7 +134,8 @@ impl Store {
             .write(insert, &[&id.0, &claim.id.0, &name, &failure])
             .await?;
         if inserted > 0 {
-            let (mut tasks, mut total) = (tasks.into_iter(), 0);
+            let mut tasks = tasks.into_iter();
+            let mut total = 0;
             for position_offset in (0..).step_by(INSERT_BATCH_SIZE) {
                 let batch = tasks.by_ref().take(INSERT_BATCH_SIZE).collect::<Result<Vec<_>, _>>()?;
                 total += insert_operations(&transaction, id, position_offset, &batch).await?;

@@ -111,7 +111,8 @@ pub struct Page<T> {
 impl Page<JsonText> {
     pub(crate) fn decode<T: DeserializeOwned>(self) -> Result<Page<T>, StoreError> {
         let items = self.items.iter().map(JsonText::decode).collect::<Result<_, _>>()?;
-        let (total, filtered) = (self.total, self.filtered);
+        let total = self.total;
+        let filtered = self.filtered;
         Ok(Page { items, total, filtered })
     }
 }
@@ -145,7 +146,8 @@ impl Conditions {
         {
             // With a single tenant, an equality comparison lets the index also return the rows in sort order.
             let is_one = tenants.len() == 1;
-            let (tenants, user) = (self.bind(tenants.clone()), self.bind(user.clone()));
+            let tenants = self.bind(tenants.clone());
+            let user = self.bind(user.clone());
             let equal = if is_one {
                 format!("(${tenants}::text[])[1]")
             } else {
@@ -325,7 +327,8 @@ fn page_statement(
         }
         _ => (query.size, query.offset, false),
     };
-    let (view, columns) = (resource.view(), sort_keys(resource, &query.sort, &mut conditions)?);
+    let view = resource.view();
+    let columns = sort_keys(resource, &query.sort, &mut conditions)?;
     let mut selection = format!(
         "FROM {view}{} ORDER BY {}",
         conditions.where_clause(),

@@ -29,7 +29,8 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn request_preconditions(&self, tenant: Option<&TenantName>) -> Result<RequestPreconditions, StoreError> {
-        let (store, tenant) = (self.clone(), tenant.cloned());
+        let store = self.clone();
+        let tenant = tenant.cloned();
         let key = format!("{tenant:?}");
         let query = async move || store.query_request_preconditions(tenant.as_ref()).await;
         self.preconditions.run(&key, query).await

@@ -110,7 +110,8 @@ impl Store {
     ) -> Result<Uuid, StoreError> {
         let mut client = self.writer(deployment).await?;
         let transaction = client.transaction().await?;
-        let (id, tenant) = (Uuid::new_v4(), deployment.tenant());
+        let id = Uuid::new_v4();
+        let tenant = deployment.tenant();
         let row = lock_deployment(&transaction, tenant, deployment.id()).await?;
         start(&transaction, id, tenant, row, Some(deployment.user_id()), new).await?;
         transaction.commit().await?;

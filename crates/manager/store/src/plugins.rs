@@ -97,7 +97,8 @@ async fn insert(transaction: &Transaction<'_>, tenant: &WritableTenant, new: &Ne
         "INSERT INTO plugins ({COLUMNS}, created_by, uploaded_at) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
                 $12, $13, $14, $15, $16, $17, $18, $19, $20, coalesce($21, now()))"
     );
-    let (plugin, package) = (&new.plugin, &new.plugin.package);
+    let plugin = &new.plugin;
+    let package = &new.plugin.package;
     let visibility = plugin.visibility.as_str();
     let values: [&(dyn ToSql + Sync); 21] = [
         &plugin.id,
@@ -256,7 +257,8 @@ impl Store {
                 OR plan->'workflow_plugins_to_install' @> $3 OR plan->'host_agent_plugins_to_install' @> $3)
             ORDER BY 1"
         );
-        let (name, version) = (&plugin.package.name, &plugin.package.version);
+        let name = &plugin.package.name;
+        let version = &plugin.package.version;
         let entry = serde_json::json!([{"package_name": name, "package_version": version}]);
         let is_global = plugin.visibility.is_global();
         let found = client.read(&sql, &[&plugin.tenant, &is_global, &entry, &user]).await?;

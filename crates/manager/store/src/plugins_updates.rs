@@ -230,8 +230,8 @@ impl Store {
             let tenant: TenantName = row.get("tenant_name");
             let rows = client.read(deployments_sql, &[&id, &tenant]).await?;
             let deployment_state = |row: tokio_postgres::Row| -> Result<_, StoreError> {
-                let (rejection, execution): (Option<String>, Option<Uuid>) =
-                    (row.get("refusal"), row.get("execution_id"));
+                let rejection: Option<String> = row.get("refusal");
+                let execution: Option<Uuid> = row.get("execution_id");
                 let state = match (rejection, execution) {
                     (Some(reason), _) => DeploymentPluginsState::Failed(reason),
                     (None, None) => DeploymentPluginsState::Waiting,

@@ -111,7 +111,8 @@ impl Store {
             .batch_execute(create_sql)
             .await
             .map_err(StoreError::from_write)?;
-        let (name, columns) = ("imported".to_owned(), vec!["kind".to_owned(), "o".to_owned()]);
+        let name = "imported".to_owned();
+        let columns = vec!["kind".to_owned(), "o".to_owned()];
         let table = TableSchema {
             name: name.clone(),
             columns: columns.clone(),
@@ -242,7 +243,8 @@ async fn advance_sequences(transaction: &Transaction<'_>, table: &TableSchema) -
         WHERE a.attrelid = $1::text::regclass AND a.attidentity <> '' AND NOT a.attisdropped";
     let counted = transaction.query(find, &[&table.quoted]).await;
     for row in counted.map_err(StoreError::from_read)? {
-        let (column, sequence): (String, String) = (row.get(0), row.get(1));
+        let column: String = row.get(0);
+        let sequence: String = row.get(1);
         let count = format!(
             "SELECT setval($1::text::regclass,
                 greatest(nextval($1::text::regclass), 1 + coalesce(max({column}), 0)), false)

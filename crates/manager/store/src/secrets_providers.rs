@@ -65,7 +65,8 @@ impl Store {
             )
             .await?;
         if inserted == 0 {
-            let (name, tenant) = (&new.name, new.tenant.name());
+            let name = &new.name;
+            let tenant = new.tenant.name();
             return Err(StoreError::Conflict(format!(
                 "secrets provider with name={name} already exists on tenant `{tenant}`"
             )));

@@ -52,7 +52,8 @@ impl Store {
         let sql = "INSERT INTO sites (tenant_name, name, visibility, latitude, longitude, created_by)
             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING";
         let (latitude, longitude) = new.location.unzip();
-        let (visibility, creator) = (new.visibility.as_str(), new.tenant.user_id());
+        let visibility = new.visibility.as_str();
+        let creator = new.tenant.user_id();
         let inserted = transaction
             .write(
                 sql,

@@ -169,7 +169,8 @@ impl Store {
             SELECT (SELECT count(*) FROM gone), (SELECT min(id::text || ' (' || workflow_id || ')') FROM used)"
         );
         let row = client.write_one(&sql, &[&target.id()]).await?;
-        let (deleted, used): (i64, Option<String>) = (row.get(0), row.get(1));
+        let deleted: i64 = row.get(0);
+        let used: Option<String> = row.get(1);
         match used {
             Some(execution) => Err(StoreError::InUse(format!(
                 "Snapshot `{}` is in use by execution {execution}: wait for it to finish, or cancel it",
@@ -196,7 +197,8 @@ impl Store {
         let find = "SELECT tenant_name, status FROM snapshots WHERE id = $1 FOR UPDATE";
         let found = transaction.read_opt(find, &[&id]).await?;
         let found = found.ok_or_else(|| StoreError::not_found("Snapshot", id))?;
-        let (tenant, status): (TenantName, String) = (found.get(0), found.get(1));
+        let tenant: TenantName = found.get(0);
+        let status: String = found.get(1);
         match status.as_str() {
             "failed" => return Err(StoreError::Illegal("Failed snapshot cannot be restored".into())),
             "creating" => {
@@ -212,7 +214,8 @@ impl Store {
                 FROM executions e WHERE {IS_ACTIVE})"
         );
         let state = transaction.read_one(&sql, &[]).await?;
-        let (has_blueprints, active): (bool, Option<String>) = (state.get(0), state.get(1));
+        let has_blueprints: bool = state.get(0);
+        let active: Option<String> = state.get(1);
         if let Some(active) = active {
             return Err(StoreError::Illegal(format!(
                 "A snapshot cannot be restored while executions are running. Wait for these or cancel them: {active}"

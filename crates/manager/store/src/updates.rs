@@ -313,8 +313,9 @@ impl Store {
             WHERE execution_id = $1 AND before IS NOT NULL";
         let row = transaction.read_opt(find, &[&claim.id.0]).await?;
         if let Some(row) = row {
-            let (deployment, before, after): (i64, Value, Value) =
-                (row.get("deployment_row_id"), row.get("before"), row.get("after"));
+            let deployment: i64 = row.get("deployment_row_id");
+            let before: Value = row.get("before");
+            let after: Value = row.get("after");
             if is_finished {
                 finish(&transaction, deployment, &after).await?;
                 replace_schedules(&transaction, claim).await?;

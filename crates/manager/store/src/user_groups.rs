@@ -103,7 +103,8 @@ impl Store {
         group: &GroupName,
         username: &Username,
     ) -> Result<(), StoreError> {
-        let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
+        let group_id = self.user_group_id(group).await?;
+        let user_id = self.user_id(username).await?;
         let sql = "INSERT INTO user_group_members (group_id, user_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
         let added = self.writer(cluster).await?.write(sql, &[&group_id, &user_id]).await?;
         match added {
@@ -124,7 +125,8 @@ impl Store {
         group: &GroupName,
         username: &Username,
     ) -> Result<(), StoreError> {
-        let (group_id, user_id) = (self.user_group_id(group).await?, self.user_id(username).await?);
+        let group_id = self.user_group_id(group).await?;
+        let user_id = self.user_id(username).await?;
         let sql = "DELETE FROM user_group_members WHERE group_id = $1 AND user_id = $2";
         let removed = self.writer(cluster).await?.write(sql, &[&group_id, &user_id]).await?;
         match removed {

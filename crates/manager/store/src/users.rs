@@ -218,7 +218,8 @@ impl Store {
             FROM users u WHERE id = $1 FOR UPDATE";
         let row = transaction.read_opt(sql, &[&id]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("User", id))?;
-        let (username, memberships): (String, Vec<String>) = (row.get(0), row.get(1));
+        let username: String = row.get(0);
+        let memberships: Vec<String> = row.get(1);
         if !memberships.is_empty() {
             return Err(StoreError::InUse(format!(
                 "user `{username}` is still in {}: remove it from there first",
@@ -246,7 +247,8 @@ async fn owned_resources(transaction: &Transaction<'_>, user: i32) -> Result<Vec
         WHERE c.confrelid = 'users'::regclass AND c.confdeltype IN ('a', 'r') ORDER BY 1";
     let mut owned = Vec::new();
     for reference in transaction.read(references, &[]).await? {
-        let (table, column): (String, String) = (reference.get("table_name"), reference.get("column_name"));
+        let table: String = reference.get("table_name");
+        let column: String = reference.get("column_name");
         let label = reference
             .get::<_, Option<String>>("label")
             .unwrap_or_else(|| "'unnamed'".into());

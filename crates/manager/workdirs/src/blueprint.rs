@@ -32,10 +32,8 @@ impl Workdirs {
         let Some((tenant, id)) = tenant.zip(context.blueprint_id.as_ref()) else {
             return Ok(None);
         };
-        let (name, source) = (
-            DirectoryName::of_blueprint(context),
-            format!("blueprints/{tenant}/{id}"),
-        );
+        let name = DirectoryName::of_blueprint(context);
+        let source = format!("blueprints/{tenant}/{id}");
         let root = parse_path(&source)?;
         let directories = Arc::clone(&self.shared.directories);
         let create = || {

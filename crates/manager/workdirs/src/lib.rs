@@ -113,7 +113,8 @@ impl Workdirs {
             "directory cache",
             tasks.until_shutdown(async move { this.limit_cache().await }),
         );
-        let (storage, shutdown) = (workdirs.storage.clone(), tasks.shutdown());
+        let storage = workdirs.storage.clone();
+        let shutdown = tasks.shutdown();
         let collection = tasks.until_shutdown(async move { storage.maintain(&shutdown).await });
         tasks.spawn_periodic("directory garbage collection", progress::LONG_ROUND, collection);
         let this = workdirs.clone();

@@ -101,7 +101,8 @@ impl Workdirs {
             };
             if let Err(error) = result {
                 is_complete = false;
-                let (tenant, deployment) = (name.tenant(), name.id());
+                let tenant = name.tenant();
+                let deployment = name.id();
                 tracing::warn!(
                     tenant,
                     deployment,
@@ -165,7 +166,8 @@ impl Workdirs {
     async fn remove_deployment(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
         let workdirs = self.clone();
         run_blocking(move || {
-            let (directories, name) = (&workdirs.shared.directories, &local.name);
+            let directories = &workdirs.shared.directories;
+            let name = &local.name;
             let path = directories.path(Area::Work, name);
             let remove = || {
                 if local.is_legacy && path.read_dir()?.next().is_some() {

@@ -208,7 +208,8 @@ mod tests {
     #[tokio::test]
     async fn a_payload_arrives_unchanged_and_a_malformed_message_is_an_error() {
         let (left, right) = UnixStream::pair().unwrap();
-        let (mut left, mut right) = (Connection::new(left), Connection::new(right));
+        let mut left = Connection::new(left);
+        let mut right = Connection::new(right);
         left.writer.send_with(&7, b"\0\xff").await.unwrap();
         left.writer.send(&"text").await.unwrap();
         drop(left);

@@ -225,10 +225,9 @@ mod tests {
             {"type": "E", "message": "no", "traceback": ""},
         ]);
         let first = failure_text(&call, &failure(causes));
-        let (message, location) = (
-            "p.f (a_1:i.create): KeyError `'x'`\nE `no`",
-            "Traceback of p.f (a_1:i.create) (most recent call last):\n  File \"f.py\", line 1\nKeyError: 'x'",
-        );
+        let message = "p.f (a_1:i.create): KeyError `'x'`\nE `no`";
+        let location =
+            "Traceback of p.f (a_1:i.create) (most recent call last):\n  File \"f.py\", line 1\nKeyError: 'x'";
         assert_eq!(first, format!("Task failed: {message}\n{location}"));
         assert_eq!(all_failures(std::slice::from_ref(&first)), first);
         let second = failure_text(&call, &failure(json!([])));

@@ -30,17 +30,16 @@ pub(crate) enum AdminCommand {
 pub(crate) async fn run(command: AdminCommand) -> Result<()> {
     match command {
         AdminCommand::ResetPassword { node, user } => {
-            let (config, password) = (node.load()?, conclave_auth::new_secret(PASSWORD_LENGTH));
+            let config = node.load()?;
+            let password = conclave_auth::new_secret(PASSWORD_LENGTH);
             conclave_node::reset_password(&config, &identity(&config)?, &user, &password).await?;
             let text = format!("user {user}, password {password} (shown only once)");
             node.print_result(&json!({"username": user, "password": password}), &text);
         }
         AdminCommand::BrokerLogin(node) => {
             let config = node.load()?;
-            let (user, password) = (
-                conclave_messaging::MANAGER_USER,
-                conclave_messaging::current_password(&identity(&config)?),
-            );
+            let user = conclave_messaging::MANAGER_USER;
+            let password = conclave_messaging::current_password(&identity(&config)?);
             let port = config
                 .ports
                 .broker_management

@@ -28,7 +28,8 @@ pub(crate) enum ConfigCommand {
 
 pub(crate) async fn run(command: ConfigCommand) -> Result<()> {
     let (ConfigCommand::Check(node) | ConfigCommand::Reload(node)) = &command;
-    let (config, file) = (node.load()?, node.config_file().display());
+    let config = node.load()?;
+    let file = node.config_file().display();
     if let Some(identity) = conclave_node::check_config(&config)? {
         conclave_node::check_known_address(&config, &identity)?;
     }

@@ -75,7 +75,8 @@ async fn open_logins(node: &NodeArgs) -> Result<(Logins, String, u16)> {
     if config.external_database.is_some() {
         bail!("this cluster uses an external database: create logins with its own tools");
     }
-    let (host, port) = (config.proxy_address().to_string(), config.ports.database_proxy);
+    let host = config.proxy_address().to_string();
+    let port = config.ports.database_proxy;
     Ok((Logins::open(&identity(&config)?, &host, port).await?, host, port))
 }
 

@@ -152,7 +152,8 @@ fn print_change(node: &NodeArgs, path: &str, action: &str, version: u64) {
 }
 
 async fn put(node: &NodeArgs, file: PathBuf, path: &str, expected: Expected) -> Result<()> {
-    let (client, destination) = (connect(node)?, parse(path)?);
+    let client = connect(node)?;
+    let destination = parse(path)?;
     let version = if file.as_os_str() == "-" {
         let now = clock::now();
         let modified = Modified {

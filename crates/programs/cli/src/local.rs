@@ -116,7 +116,9 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
             }
             eprintln!("\n{}", summary(&cluster, &spec, outputs.as_ref()));
             if json {
-                let (nodes, admin, ca) = (cluster.nodes(), cluster.admin(), cluster.ca_file());
+                let nodes = cluster.nodes();
+                let admin = cluster.admin();
+                let ca = cluster.ca_file();
                 print_line(json!({"nodes": nodes, "admin": admin, "ca_cert": ca}));
             }
             Ok(())
@@ -168,7 +170,8 @@ fn login_line(cluster: &LocalCluster) -> String {
 
 /// Describes how to reach the cluster and which commands to try next.
 fn summary(cluster: &LocalCluster, spec: &ClusterSpec, example_outputs: Option<&Value>) -> String {
-    let (first, admin) = (cluster.node(1), cluster.admin());
+    let first = cluster.node(1);
+    let admin = cluster.admin();
     let addresses: Vec<String> = cluster.nodes().into_iter().map(|node| node.address).collect();
     let example = example_outputs.map(|outputs| format!("  Example  hello-world, outputs {outputs}\n"));
     let dir_option = (spec.dir != default_dir()).then(|| format!(" --dir {}", shell_quote(&spec.dir)));

@@ -53,8 +53,10 @@ impl Partition {
 
     /// Drops the traffic for `duration`, and removes the expired rules afterwards.
     pub(crate) async fn start(self, duration: Duration, tasks: &Tasks) -> Result<()> {
-        let (table, milliseconds) = (self.table, duration.as_millis());
-        let (mut sets, mut rules) = (String::new(), String::new());
+        let table = self.table;
+        let milliseconds = duration.as_millis();
+        let mut sets = String::new();
+        let mut rules = String::new();
         for (is_ipv4, ip, kind) in [(true, "ip", "ipv4_addr"), (false, "ip6", "ipv6_addr")] {
             let connections = self
                 .connections

@@ -98,7 +98,8 @@ pub async fn run_process_fault(fault: &ProcessFault) -> Result<()> {
         .copied()
         .filter_map(Process::running)
         .collect();
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let is_restarted_by_systemd = is_systemd_service(manager);
     tokio::time::sleep(RESPONSE_DELAY).await;
     manager.signal(if fault.kill.is_some() {

@@ -198,7 +198,8 @@ impl Runner {
     /// Fails if the cluster is unavailable at the start, or the drill is interrupted.
     pub async fn run(&self, plan: &[Step], started_by: &str, progress: &(dyn Fn(&str) + Sync)) -> Result<DrillReport> {
         let (inspection, own) = self.inspect().await?;
-        let (id, checked) = (self.client.state(&own).await?.last_report + 1, self.check(plan).await);
+        let id = self.client.state(&own).await?.last_report + 1;
+        let checked = self.check(plan).await;
         let started_at = clock::now();
         let mut run = Run {
             runner: self,
@@ -421,7 +422,8 @@ impl Run<'_> {
     async fn write_until(&self, node: &NodeRecord, finished: &Shutdown) -> Vec<Write> {
         let mut writes = Vec::new();
         while !finished.is_requested() {
-            let (number, sent) = (self.next_probe.fetch_add(1, Ordering::Relaxed), self.now());
+            let number = self.next_probe.fetch_add(1, Ordering::Relaxed);
+            let sent = self.now();
             let is_acknowledged = self.runner.client.add_probe(node, self.id, number).await.is_ok();
             writes.push(Write {
                 number,

@@ -83,10 +83,8 @@ impl DrillTarget {
             .database
             .as_ref()
             .and_then(|database| Process::running(database.status().process?));
-        let (config_file, manager) = (
-            self.config_file.clone().unwrap_or_default(),
-            std::process::id().cast_signed(),
-        );
+        let config_file = self.config_file.clone().unwrap_or_default();
+        let manager = std::process::id().cast_signed();
         let process_fault = |kill| ProcessFault {
             manager,
             kill,

@@ -188,7 +188,8 @@ impl LocalCluster {
     ) -> Result<Self, UpError> {
         let cluster = match Self::load(&spec.dir) {
             Ok(found) if found.metadata.nodes != spec.nodes => {
-                let (dir, found) = (spec.dir.clone(), found.metadata.nodes);
+                let dir = spec.dir.clone();
+                let found = found.metadata.nodes;
                 return Err(UpError::OtherCluster {
                     dir,
                     found,
@@ -284,7 +285,8 @@ impl LocalCluster {
     /// # Errors
     /// When `conclave cluster join` fails.
     pub async fn join(&self, number: u8, config: &Map<String, Value>, progress: &dyn Progress) -> Result<(), UpError> {
-        let (first, node) = (self.layout.node(1), self.layout.node(number));
+        let first = self.layout.node(1);
+        let node = self.layout.node(number);
         write_config(&node, self.metadata.rest_port, config)?;
         let outcome = async {
             self.wait_listening(1).await?;

@@ -67,7 +67,8 @@ async fn install(client: &RestClient) -> Result<(), UpError> {
     let start = body(&json!({"deployment_id": NAME, "workflow_id": "install"}));
     let execution = client.expect("POST", "/api/v3.1/executions", start).await?;
     let id = execution["id"].as_str().unwrap_or_default();
-    let (mut events_seen, mut last_event) = (0, Instant::now());
+    let mut events_seen = 0;
+    let mut last_event = Instant::now();
     loop {
         let execution = get(client, &format!("executions/{id}")).await?;
         let status = execution["status"].as_str().unwrap_or_default();

@@ -21,12 +21,14 @@ impl ApiProbe {
     /// Starts probing. The probe is timed by `observer`, which must not share its threads with `services`.
     pub(crate) fn start(store: Store, mut schema: watch::Receiver<bool>, services: &Tasks, observer: &Tasks) -> Self {
         let probe = Self(WaitTimer::default());
-        let (timer, services) = (probe.0.clone(), services.clone());
+        let timer = probe.0.clone();
+        let services = services.clone();
         let probing = async move {
             drop(progress::idle(schema.wait_for(|ready| *ready)).await);
             loop {
                 timer.set_waiting(true);
-                let (store, shutdown) = (store.clone(), services.shutdown());
+                let store = store.clone();
+                let shutdown = services.shutdown();
                 let request = services.spawn(TASK, async move { shutdown.run_until(store.revision()).await });
                 if let Ok(Some(result)) = request.join().await {
                     timer.set_waiting(progress::record(result).is_err());

@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn node_that_keeps_up_with_continuous_changes_is_not_late() {
-        let (mut backlog, start) = (Backlog::default(), Instant::now());
+        let mut backlog = Backlog::default();
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         assert!(backlog.is_late(at(0), 0, Some(1)));
         assert!(!backlog.is_late(at(0), 1, None));

@@ -69,7 +69,8 @@ impl ConditionReporter {
             .as_ref()
             .map(|config| config.primary);
         let is_alive = |id: &NodeId| state.nodes().get(id).is_some_and(|node| node.alive);
-        let (voters, avoided) = (self.consensus.voters()?, avoided_nodes(state));
+        let voters = self.consensus.voters()?;
+        let avoided = avoided_nodes(state);
         voters
             .difference(&avoided)
             .copied()

@@ -99,7 +99,8 @@ pub fn running_manager(data_dir: &Path) -> Result<Option<(i32, std::time::System
         return Ok(None);
     };
     // Testing the lock itself could make a starting manager fail.
-    let (lock, open_files) = (path.canonicalize()?, std::fs::read_dir(format!("/proc/{pid}/fd")));
+    let lock = path.canonicalize()?;
+    let open_files = std::fs::read_dir(format!("/proc/{pid}/fd"));
     let mut open_files = open_files.into_iter().flatten().flatten();
     let is_holder = open_files.any(|file| file.path().read_link().is_ok_and(|target| target == lock));
     Ok(is_holder.then_some((pid, path.metadata()?.modified()?)))
@@ -189,7 +190,8 @@ pub fn check_known_address(config: &NodeConfig, identity: &NodeIdentity) -> Resu
 
 fn compare_address(config: &NodeConfig, identity: &NodeIdentity, known: Option<String>) -> Result<()> {
     if let Some(known) = known.filter(|known| *known != *config.node.address) {
-        let (name, address) = (&identity.name, &config.node.address);
+        let name = &identity.name;
+        let address = &config.node.address;
         bail!(
             "the cluster knows {name} at {known}, but node.address is {address}: correct node.address, \
              or run `conclave cluster set-addresses {name}={address}`"
@@ -310,7 +312,8 @@ mod tests {
     fn error_names_the_dir_that_server_accounts_cannot_enter() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
-        let (inaccessible, data) = (dir.path().join("closed"), dir.path().join("closed/data"));
+        let inaccessible = dir.path().join("closed");
+        let data = dir.path().join("closed/data");
         std::fs::create_dir_all(&data).unwrap();
         let text = format!("node: {{name: a, address: 127.0.0.1}}\ndata_dir: {}\n", data.display());
         let config = conclave_config::from_text(&text, Path::new("node.yaml")).unwrap();

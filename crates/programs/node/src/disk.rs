@@ -88,7 +88,8 @@ impl DiskProbe {
         let probing = async move {
             loop {
                 let was_low = publish.borrow().space.is_some_and(|space| space.is_low);
-                let (dir, timer) = (dir.clone(), timer.clone());
+                let dir = dir.clone();
+                let timer = timer.clone();
                 let measured = tokio::task::spawn_blocking(move || measure(&dir, was_low, &timer)).await;
                 let measurement = measured.unwrap_or_default();
                 match &measurement.sync {

@@ -26,7 +26,8 @@ impl Elections {
 pub(crate) fn watch(consensus: Consensus, tasks: &Tasks) -> watch::Receiver<Elections> {
     let ((publish, elections), shutdown) = (watch::channel(Elections::default()), tasks.shutdown());
     tasks.spawn_event_loop("election count", async move {
-        let (mut leadership, mut last) = (consensus.leadership(), None);
+        let mut leadership = consensus.leadership();
+        let mut last = None;
         loop {
             let view = leadership.borrow_and_update().clone();
             if let Some(leader) = view.leader

@@ -50,10 +50,8 @@ enum StopCause {
 /// # Errors
 /// Fails if the node has no identity, a port is in use, or a component cannot start.
 pub fn run(config: NodeConfig, config_file: &Path, program: &Path) -> Result<ExitReason> {
-    let (control_plane, services) = (
-        RuntimeKind::ControlPlane.build_runtime()?,
-        RuntimeKind::Services.build_runtime()?,
-    );
+    let control_plane = RuntimeKind::ControlPlane.build_runtime()?;
+    let services = RuntimeKind::Services.build_runtime()?;
     conclave_runtime::set_timeout_scale(config.timeout_scale);
     control_plane.block_on(async {
         // The handlers are installed first, so that a signal during startup does not leave PostgreSQL running.
@@ -69,10 +67,8 @@ pub fn run(config: NodeConfig, config_file: &Path, program: &Path) -> Result<Exi
 /// # Errors
 /// The same as [`run`].
 pub fn run_embedded(config: NodeConfig, program: &Path, stop: &Shutdown) -> Result<ExitReason> {
-    let (control_plane, services) = (
-        RuntimeKind::ControlPlane.build_runtime()?,
-        RuntimeKind::Services.build_runtime()?,
-    );
+    let control_plane = RuntimeKind::ControlPlane.build_runtime()?;
+    let services = RuntimeKind::Services.build_runtime()?;
     // Only the first call resolves, because a second stop request would abort the orderly shutdown.
     let mut stop = Some(stop);
     let requested = async || match stop {
@@ -254,7 +250,8 @@ async fn log_status(node: &RunningNode) {
 /// Makes another node active if this one is the leader or the primary, unless failover is paused or no node can take
 /// over.
 async fn hand_over(node: &RunningNode) -> Result<()> {
-    let (me, state) = (node.consensus.me(), node.consensus.state().borrow().clone());
+    let me = node.consensus.me();
+    let state = node.consensus.state().borrow().clone();
     let is_primary = state
         .database()
         .replication_config
@@ -297,7 +294,8 @@ async fn shut_down(node: &RunningNode, groups: &TaskGroups) {
 
 /// Resolves when this node has been removed from the cluster.
 async fn wait_until_removed(consensus: &Consensus) {
-    let (mut state, me) = (consensus.state(), consensus.me());
+    let mut state = consensus.state();
+    let me = consensus.me();
     if state.wait_for(|state| state.has_left(me)).await.is_err() {
         // Raft has stopped, which is reported as a critical failure.
         std::future::pending::<()>().await;

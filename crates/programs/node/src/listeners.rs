@@ -23,7 +23,8 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     pub(crate) async fn bind(config: &NodeConfig) -> Result<Self> {
-        let (ports, address) = (&config.ports, config.listen_address());
+        let ports = &config.ports;
+        let address = config.listen_address();
         let datagrams = Gossip::bind(SocketAddr::new(address, ports.gossip)).await;
         Ok(Self {
             peer: bind_port("ports.peer", address, ports.peer).await?,

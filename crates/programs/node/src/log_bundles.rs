@@ -34,7 +34,8 @@ pub(crate) async fn contribute(store: Store, node: String, data_dir: PathBuf, sh
 async fn process_open_bundles(store: &Store, node: &str, data_dir: &Path) -> Result<()> {
     for (execution, is_part_missing) in store.log_bundles_in_progress(node).await? {
         if is_part_missing {
-            let (name, data_dir) = (node.to_owned(), data_dir.to_owned());
+            let name = node.to_owned();
+            let data_dir = data_dir.to_owned();
             let archive = compute(move || pack(&name, &data_dir)).await??;
             store.log_bundle_part_put(execution, node, &archive).await?;
         }

@@ -71,7 +71,8 @@ mod tests {
             .unwrap()
             .local_addr()
             .unwrap();
-        let (is_healthy, tasks) = (Cell::new(false), conclave_runtime::Tasks::new("test"));
+        let is_healthy = Cell::new(false);
+        let tasks = conclave_runtime::Tasks::new("test");
         let following = async {
             for state in [true, false, true] {
                 is_healthy.set(state);

@@ -34,7 +34,8 @@ const OPERATIONS: &str = "operations";
 
 /// Detects which sandbox protections this machine provides. `program` is the path of this executable.
 pub(crate) fn sandboxes(config: &NodeConfig, program: &Path) -> Result<Arc<Sandboxes>> {
-    let (operations, bytes) = (&config.operations, |megabytes: u64| megabytes.saturating_mul(1 << 20));
+    let operations = &config.operations;
+    let bytes = |megabytes: u64| megabytes.saturating_mul(1 << 20);
     // After a package upgrade the path refers to a different build, so the launcher uses `/proc/self/exe` where
     // possible.
     let is_running = std::env::current_exe().is_ok_and(|exe| exe == program);
@@ -84,7 +85,8 @@ pub(crate) fn environments(
     });
     let environments = PluginEnvironments::start(options, package_source.clone(), tasks)
         .with_context(|| format!("prepare {}", config.data_dir.join(ENVIRONMENTS).display()))?;
-    let (installer, shutdown) = (environments.clone(), tasks.shutdown());
+    let installer = environments.clone();
+    let shutdown = tasks.shutdown();
     tasks.spawn_periodic("requested plugin installations", progress::MAX_AGE, async move {
         shutdown.run_until(package_source.install_requested(&installer)).await;
     });
@@ -113,8 +115,10 @@ pub(crate) fn worker_options(
         .operations
         .environment
         .insert("CFY_PLUGINS_ROOT".into(), plugins_root);
-    let (state, authorities) = (consensus.state(), identity.ca_bundle.clone());
-    let (own_address, ports) = (config.node.address.to_string(), config.ports.clone());
+    let state = consensus.state();
+    let authorities = identity.ca_bundle.clone();
+    let own_address = config.node.address.to_string();
+    let ports = config.ports.clone();
     let cluster = move || {
         let state = state.borrow();
         let others = state

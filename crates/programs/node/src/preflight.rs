@@ -80,7 +80,8 @@ pub fn check_config(config: &NodeConfig) -> Result<Option<NodeIdentity>> {
 /// The message names the key and the fix.
 pub fn check_settings(config: &NodeConfig) -> Result<()> {
     Preflight::check(config, None)?;
-    let (address, listen) = (&config.node.address, config.listen_address());
+    let address = &config.node.address;
+    let listen = config.listen_address();
     std::net::ToSocketAddrs::to_socket_addrs(&(&**address, 0)).with_context(|| {
         format!("node.address: failed to resolve {address}: add it to DNS or /etc/hosts, or use an IP address")
     })?;

@@ -21,7 +21,9 @@ pub(crate) fn track(
     let watching = async move {
         // Until the database is ready, the node is replaying old changes that finished long ago.
         drop(ready.wait_for(|ready| *ready).await);
-        let (mut states, mut leadership, mut in_progress) = (consensus.state(), consensus.leadership(), None);
+        let mut states = consensus.state();
+        let mut leadership = consensus.leadership();
+        let mut in_progress = None;
         loop {
             let state = states.borrow_and_update().clone();
             let change = state

@@ -48,7 +48,8 @@ impl SettingsStore for RaftSettings {
 
 /// Performs requested key rotations while this node is the leader, until shutdown.
 pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, shutdown: Shutdown) {
-    let (mut state, mut leadership) = (consensus.state(), consensus.leadership());
+    let mut state = consensus.state();
+    let mut leadership = consensus.leadership();
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
     let mut reconciled = None;
     while !shutdown.is_requested() {
@@ -97,7 +98,8 @@ pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, 
 
 /// Renews the tokens of Vault providers while this node is the leader, until shutdown.
 pub(crate) async fn renew_tokens_while_leader(secrets: Secrets, consensus: Consensus, shutdown: Shutdown) {
-    let (leadership, mut schedule) = (consensus.leadership(), RenewalSchedule::default());
+    let leadership = consensus.leadership();
+    let mut schedule = RenewalSchedule::default();
     let renewing = async {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;

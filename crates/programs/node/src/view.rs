@@ -193,7 +193,8 @@ impl ClusterView for RaftView {
     }
 
     async fn make_active(&self, name: &str) -> Result<(), ClusterError> {
-        let (target, admin) = (self.node_record(name)?, Arc::clone(&self.admin));
+        let target = self.node_record(name)?;
+        let admin = Arc::clone(&self.admin);
         let switchover = self
             .tasks
             .spawn("planned switchover", async move { admin.make_active(&target).await });
@@ -265,7 +266,9 @@ fn working_managers(state: &ClusterState) -> Vec<String> {
 /// so that it takes no new work.
 pub(crate) fn live_managers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
     let (publish, live) = watch::channel(Vec::new());
-    let (mut state, mut leadership, shutdown) = (consensus.state(), consensus.leadership(), tasks.shutdown());
+    let mut state = consensus.state();
+    let mut leadership = consensus.leadership();
+    let shutdown = tasks.shutdown();
     tasks.spawn_event_loop("live managers", async move {
         loop {
             let has_quorum = leadership.borrow_and_update().has_quorum;
@@ -317,7 +320,8 @@ fn derive<T: PartialEq + Send + Sync + 'static>(
     tasks: &Tasks,
     value: impl Fn(&ClusterState) -> T + Send + 'static,
 ) -> watch::Receiver<T> {
-    let (mut state, shutdown) = (consensus.state(), tasks.shutdown());
+    let mut state = consensus.state();
+    let shutdown = tasks.shutdown();
     let (publish, derived) = watch::channel(value(&state.borrow_and_update()));
     tasks.spawn_event_loop(name, async move {
         while let Some(Ok(())) = shutdown.run_until(state.changed()).await {

@@ -74,7 +74,8 @@ async fn shared_server(fixture: &SharedFixture) -> u16 {
     if let Some(port) = fixture.description() {
         return port.parse().expect("the shared server's port is invalid");
     }
-    let (base, port) = (initialize(fixture.dir()).await, free_port());
+    let base = initialize(fixture.dir()).await;
+    let port = free_port();
     // The server outlives this test. The PID namespace of the test run stops it.
     drop(launch(&base, port));
     create_template(port).await;
@@ -102,7 +103,8 @@ async fn execute(port: u16, statement: &str) {
 }
 
 fn connection_string(port: u16, database: &str) -> String {
-    let (user, password) = (TestPostgres::USER, TestPostgres::PASSWORD);
+    let user = TestPostgres::USER;
+    let password = TestPostgres::PASSWORD;
     format!("host=127.0.0.1 port={port} user={user} password={password} dbname={database}")
 }
 

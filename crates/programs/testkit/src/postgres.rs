@@ -40,7 +40,8 @@ impl TestPostgres {
         let permissions = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(dir.path(), permissions)
             .expect("failed to make the directory accessible to the server");
-        let (base, port) = (initialize(dir.path()).await, free_port());
+        let base = initialize(dir.path()).await;
+        let port = free_port();
         let child = launch(&base, port);
         Self { dir, child, port }
     }
@@ -89,7 +90,8 @@ impl Drop for TestPostgres {
 /// Runs `initdb` in a subdirectory of `dir` and returns the server's base directory.
 pub(crate) async fn initialize(dir: &Path) -> PathBuf {
     let account = Account::for_children("postgres").expect("failed to look up the postgres user");
-    let (base, bin) = (dir.join("pg"), bin_dir());
+    let base = dir.join("pg");
+    let bin = bin_dir();
     std::fs::create_dir(&base).expect("failed to create the server's directory");
     account.chown(&base).expect("failed to change the directory's owner");
     let data = base.join("data");
@@ -150,7 +152,8 @@ pub(crate) fn launch(base: &Path, port: u16) -> Child {
         .stdin(Stdio::null())
         .spawn()
         .expect("failed to start postgres");
-    let (status, pid) = (data.join("postmaster.pid"), child.id().unwrap_or_default().to_string());
+    let status = data.join("postmaster.pid");
+    let pid = child.id().unwrap_or_default().to_string();
     wait_until("postgres", || {
         let text = std::fs::read_to_string(&status).unwrap_or_default();
         text.lines().next() == Some(&pid) && text.contains("ready")

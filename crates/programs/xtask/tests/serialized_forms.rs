@@ -73,7 +73,8 @@ fn describe_name(name: &MultiName) -> String {
 fn describe_fields(style: Style, fields: &[Field<'_>]) -> syn::Result<String> {
     let mut parts = Vec::new();
     for field in fields {
-        let (name, field_type) = (describe_name(field.attrs.name()), describe_type(field.ty));
+        let name = describe_name(field.attrs.name());
+        let field_type = describe_type(field.ty);
         parts.push(format!(
             "{name}: {field_type}{}",
             describe_options(&field.original.attrs)?

@@ -168,10 +168,8 @@ async fn each_kind_of_error_is_reported_and_retried_as_declared() {
     let mut mismatches = Vec::new();
     for (node, state, attempts, expected_results) in EXPECTED_OUTCOMES {
         let instance = instances.iter().find(|instance| instance["node_id"] == node).unwrap();
-        let (actual, recorded_attempts) = (
-            attempt_results.get(node).map_or(&[][..], Vec::as_slice),
-            &instance["runtime_properties"]["attempts"],
-        );
+        let actual = attempt_results.get(node).map_or(&[][..], Vec::as_slice);
+        let recorded_attempts = &instance["runtime_properties"]["attempts"];
         if actual != expected_results || instance["state"] != state || *recorded_attempts != json!(attempts) {
             mismatches.push((node, instance["state"].clone(), recorded_attempts.clone(), actual));
         }

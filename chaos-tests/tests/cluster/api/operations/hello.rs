@@ -11,10 +11,8 @@ use conclave_chaos_tests::{Cfy, TestCluster, package_dir, wait_for};
 async fn hello_world_installs_and_uninstalls() {
     let test = TestCluster::shared().await;
     let cfy = Cfy::admin(&test, "user1", 1);
-    let (docs, dir) = (
-        package_dir().join("../docs/examples/hello-world/blueprint.yaml"),
-        test.dir().join("page"),
-    );
+    let docs = package_dir().join("../docs/examples/hello-world/blueprint.yaml");
+    let dir = test.dir().join("page");
     let input = format!("work_dir={}", dir.display());
     let install = |path: &Path, name: &str, input: &str| {
         let path = path.to_str().unwrap();

@@ -38,10 +38,8 @@ async fn scripts_from_other_systems_run_or_fail_with_a_reason() {
              interfaces: {{cloudify.interfaces.lifecycle: {{create: {create}}}}}}}}}"
         );
         // Archives from macOS have decomposed names.
-        let (id, file) = (
-            format!("d{number}"),
-            path.replace("./", "").replace('\u{e9}', "e\u{301}"),
-        );
+        let id = format!("d{number}");
+        let file = path.replace("./", "").replace('\u{e9}', "e\u{301}");
         api.deploy(&id, &body, &[(&file, script)]).await;
         match error {
             None => api.run(&id, "install", json!({})).await,

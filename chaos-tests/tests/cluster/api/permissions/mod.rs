@@ -228,7 +228,8 @@ fn harmless_body(route: &Route) -> Option<Value> {
         "snapshots",
         "log-bundles",
     ];
-    let (method, path) = (route.method.as_str(), route.path.as_str());
+    let method = route.method.as_str();
+    let path = route.path.as_str();
     if !path.contains('{') || WITHOUT_VISIBILITY.contains(&path.split('/').nth(1)?) {
         return None;
     }

@@ -26,7 +26,8 @@ fn logging_script(word: &str) -> String {
 
 pub async fn check_scripts_come_from_blueprint(users: &[TestUser]) {
     let client = |name: &str| users.iter().find(|user| user.name == name).unwrap().client(HOME_TENANT);
-    let (anna, otto) = (client("anna"), client("otto"));
+    let anna = client("anna");
+    let otto = client("otto");
     let files = BTreeMap::from([
         ("blueprint.yaml", BLUEPRINT.to_owned()),
         ("say.sh", logging_script("anna")),

@@ -82,7 +82,8 @@ async fn directory_users_log_in_on_every_node() {
     let test = &TestCluster::in_process(3).await;
     let [one, two] = [1, 2].map(|node| Cfy::admin(test, &format!("user{node}"), node));
     let dir = tempfile::tempdir().unwrap();
-    let (dir, ports) = (dir.path(), [free_port(), free_port()]);
+    let dir = dir.path();
+    let ports = [free_port(), free_port()];
     create_certificate(dir);
     let slapd = start_slapd(dir, ports, "lin");
     let admin =
@@ -144,7 +145,8 @@ async fn directory_users_log_in_on_every_node() {
 
     // These settings use a service account for searches, nested groups, and two servers with TLS. The first one
     // requires StartTLS, and fails after the settings are stored.
-    let (first_dir, first_ports) = (dir.join("first"), [free_port(), free_port()]);
+    let first_dir = dir.join("first");
+    let first_ports = [free_port(), free_port()];
     run(
         dir,
         "mkdir first && cp server.* first && echo 'security tls=1' > first/extra.conf",

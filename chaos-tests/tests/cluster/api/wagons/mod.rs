@@ -71,7 +71,8 @@ async fn plugin_is_uploaded_installed_updated_and_deleted() {
     let test = TestCluster::standalone().await;
     let dir = test.dir().join("plugin");
     let (wagon, yaml) = pack_plugin(&dir, "1.0.0");
-    let (wagon, yaml) = (wagon.to_str().unwrap(), yaml.to_str().unwrap());
+    let wagon = wagon.to_str().unwrap();
+    let yaml = yaml.to_str().unwrap();
     // `cfy` packs the blueprint's entire directory.
     let blueprint = dir.join("blueprint/blueprint.yaml");
     std::fs::create_dir(dir.join("blueprint")).unwrap();

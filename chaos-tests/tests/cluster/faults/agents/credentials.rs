@@ -5,7 +5,8 @@ use conclave_chaos_tests::{package_dir, python_program};
 use super::{Testbed, expect_string};
 
 pub(super) async fn check_limited_access(testbed: &Testbed) {
-    let (cluster, agents) = (&testbed.test.cluster, testbed.items("agents").await);
+    let cluster = &testbed.test.cluster;
+    let agents = testbed.items("agents").await;
     assert!(
         agents
             .iter()

@@ -73,7 +73,8 @@ async fn idle_usage(testbed: &Testbed) -> [[f64; 2]; 3] {
 fn two_hundred_agents_work() {
     const COUNT: u8 = 200;
     with_testbed(1, 1, async |testbed| {
-        let (baseline, started_at) = (idle_usage(testbed).await, Instant::now());
+        let baseline = idle_usage(testbed).await;
+        let started_at = Instant::now();
         testbed
             .assert_ends_with(
                 &testbed
@@ -86,7 +87,8 @@ fn two_hundred_agents_work() {
                 "terminated",
             )
             .await;
-        let (installed, started_at) = (started_at.elapsed(), Instant::now());
+        let installed = started_at.elapsed();
+        let started_at = Instant::now();
         testbed
             .assert_ends_with(
                 &testbed
@@ -182,10 +184,8 @@ fn an_agent_tracks_membership_and_moves_to_another_cluster() {
             .await;
 
         let other = testbed.test.start_second_cluster(&testbed.hosts, 5).await;
-        let (other_cfy, ca) = (
-            Cfy::admin(&other, "user", 1),
-            other.cluster.ca_file().display().to_string(),
-        );
+        let other_cfy = Cfy::admin(&other, "user", 1);
+        let ca = other.cluster.ca_file().display().to_string();
         let transfer = [
             "agents",
             "install",
@@ -253,11 +253,10 @@ fn the_python_agent_works_unchanged() {
     with_testbed(3, 1, async |testbed| {
         let address = address(4).to_string();
         let (install, _) = start_provided_install(testbed, "python", &address, "detach").await;
-        let (name, token) = (
-            expect_string(&testbed.instance("python", "host").await["id"]),
-            expect_string(&testbed.request("POST", "tokens", json!({})).await["value"]),
-        );
-        let (manager, ca) = (testbed.test.cluster.node(1).address, testbed.test.cluster.ca_file());
+        let name = expect_string(&testbed.instance("python", "host").await["id"]);
+        let token = expect_string(&testbed.request("POST", "tokens", json!({})).await["value"]);
+        let manager = testbed.test.cluster.node(1).address;
+        let ca = testbed.test.cluster.ca_file();
         testbed.machines[&address].run(&format!(
             "export HOME=/home/root; cd; ca=$HOME/agent/cloudify/ssl/cloudify_internal_cert.pem; install -D {} $ca
             {program} setup --name {name} --rest-hosts {manager} --rest-port 53333 --rest-ca-path $ca \

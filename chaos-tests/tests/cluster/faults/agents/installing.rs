@@ -120,7 +120,8 @@ pub(super) async fn check_systemd_agent(testbed: &Testbed, address: &str) {
                 systemd-analyze verify "$2.service"
                 setsid -f sh -c "$(sed -n s/^ExecStart=//p "/etc/systemd/system/$2.service")" >/dev/null 2>&1 ;;
         esac"#;
-    let (machine, ca) = (&testbed.machines[address], testbed.test.cluster.ca_file());
+    let machine = &testbed.machines[address];
+    let ca = testbed.test.cluster.ca_file();
     machine.run(&format!(
         "echo '{systemctl}' | install -D /dev/stdin /run/init/systemctl; \
          curl -sS --cacert {} '{link}' | PATH=/run/init:$PATH sh",
@@ -140,7 +141,8 @@ pub(super) async fn check_plugin_installed_agent_with_two_workers(testbed: &Test
             .get("link")
             .map(expect_string)
     };
-    let (link, ca) = (testbed.wait_for("a link", link).await, testbed.test.cluster.ca_file());
+    let link = testbed.wait_for("a link", link).await;
+    let ca = testbed.test.cluster.ca_file();
     testbed.machines[address].run(&format!("curl -sS --cacert {} '{link}' | sh", ca.display()));
     testbed.assert_ends_with(&install, "terminated").await;
     let guests = testbed.items("node-instances?deployment_id=crowd&node_id=guest").await;

@@ -39,10 +39,8 @@ async fn release_and_finish(testbed: &Testbed, execution: &str, runs: usize) {
 /// to.
 pub(super) async fn check_owner_failure(testbed: &Testbed) {
     let execution = start_waiting_operation(testbed).await;
-    let (owner, machine) = (
-        testbed.owner(&execution).await,
-        &testbed.machines[&testbed.address("database_host").await],
-    );
+    let owner = testbed.owner(&execution).await;
+    let machine = &testbed.machines[&testbed.address("database_host").await];
     let connection = || machine.run("ss -Htn state established dport = 5671");
     let before = connection();
     let used = (1..=3)
@@ -95,10 +93,8 @@ pub(super) async fn check_cancel_and_resume(testbed: &Testbed) {
 }
 
 pub(super) async fn check_agent_crash_and_host_reboot(testbed: &mut Testbed) {
-    let (execution, address) = (
-        start_waiting_operation(testbed).await,
-        testbed.address("database_host").await,
-    );
+    let execution = start_waiting_operation(testbed).await;
+    let address = testbed.address("database_host").await;
     testbed.machines[&address].run("kill -9 $(/etc/init.d/cloudify-worker-* status | sed 's/.* //')");
     wait_for_attempt(testbed, &execution, 1).await;
     let machine = testbed.machines.get_mut(&address).unwrap();

@@ -156,7 +156,8 @@ pub(super) async fn check_rollups_match_influxdb(testbed: &Testbed) {
         testbed.test.cluster.admin().password.expose()
     );
     let minute = conclave_runtime::clock::now().as_second() / 60;
-    let (day, noon) = (minute - 1440, minute - 700);
+    let day = minute - 1440;
+    let noon = minute - 700;
     for (node, epoch, rest) in [
         (1, "ms", format!("time >= {day}m GROUP BY time(5m)")),
         (
@@ -204,7 +205,8 @@ pub(super) async fn check_influxdb_hang_leaves_no_gap(
 ) {
     let dir = testbed.test.cluster.node(3).data_dir.join("influxdb");
     let server = find(|process| process.working_dir().as_ref() == Some(&dir))[0];
-    let (mut frozen, since) = (FrozenProcesses::default(), conclave_runtime::clock::now().as_second());
+    let mut frozen = FrozenProcesses::default();
+    let since = conclave_runtime::clock::now().as_second();
     frozen.freeze(server);
     meanwhile(testbed).await;
     testbed
@@ -240,7 +242,8 @@ pub(super) async fn check_manager_metrics(testbed: &Testbed) {
         &format!("://admin:{}@", testbed.test.cluster.admin().password.expose()),
     );
     let now = conclave_runtime::clock::now().as_second();
-    let (start, end) = ((now - 900).to_string(), (now + 900).to_string());
+    let start = (now - 900).to_string();
+    let end = (now + 900).to_string();
     for (query, may_be_empty) in dashboard_queries("managers", "expr") {
         let query = query.replace("$__rate_interval", "80s");
         let form = [
@@ -317,10 +320,8 @@ pub(super) async fn check_manager_metrics(testbed: &Testbed) {
         "{limited}"
     );
     // Downsampled data has the same maximum and the same last value as the raw samples.
-    let (memory, earlier) = (
-        r#"process_resident_memory_bytes{instance=~"node[1-3]|/'"}"#,
-        (now - 30).to_string(),
-    );
+    let memory = r#"process_resident_memory_bytes{instance=~"node[1-3]|/'"}"#;
+    let earlier = (now - 30).to_string();
     for query in [
         format!("count(max_over_time({memory}[200h]) == quantile_over_time(1, {memory}[200h]))"),
         format!("count(last_over_time({memory}[200h]) == last_over_time({memory}[1h]))"),

@@ -41,7 +41,8 @@ fn with_testbed(managers: u8, machines: u8, work: impl AsyncFnOnce(&mut Testbed)
     };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let test = TestCluster::on_first_hosts(&hosts, managers).await;
-        let (pool, cfy) = (test.dir().join("pool"), Cfy::admin(&test, "user", 1));
+        let pool = test.dir().join("pool");
+        let cfy = Cfy::admin(&test, "user", 1);
         let mut testbed = Testbed {
             machines: BTreeMap::new(),
             pool,

@@ -14,10 +14,8 @@ async fn finish(testbed: &Testbed, execution: &str) {
         testbed.assert_ends_with(execution, "terminated").await;
         return;
     }
-    let (owner, delay) = (
-        testbed.owner(execution).await,
-        Duration::from_millis(rand::random_range(0..3000)),
-    );
+    let owner = testbed.owner(execution).await;
+    let delay = Duration::from_millis(rand::random_range(0..3000));
     eprintln!("node{owner} is killed after {delay:?}");
     tokio::time::sleep(delay).await;
     testbed.test.cluster.manager(owner).unwrap().signal(Signal::SIGKILL);
@@ -150,10 +148,8 @@ pub(super) async fn check_agent_reinstall(testbed: &Testbed) {
 }
 
 pub(super) async fn check_plugin_preinstall(testbed: &Testbed) {
-    let (plugin, host) = (
-        expect_string(&testbed.items("plugins").await[0]["id"]),
-        expect_string(&testbed.instance("shop", "database_host").await["id"]),
-    );
+    let plugin = expect_string(&testbed.items("plugins").await[0]["id"]);
+    let host = expect_string(&testbed.instance("shop", "database_host").await["id"]);
     let machine = &testbed.machines[&testbed.address("database_host").await];
     let links = "find /home/*/*/environments -maxdepth 4 -type l -path '*default_tenant*'";
     machine.run(&format!("{links} -delete"));

@@ -329,7 +329,8 @@ async fn a_damaged_pack_costs_only_its_own_files() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_complete_backup_works_with_s3() {
     let test = TestCluster::minimal(1).await;
-    let (moto, secret) = (crate::integrations::aws::MockAws::start(), test.dir().join("secret"));
+    let moto = crate::integrations::aws::MockAws::start();
+    let secret = test.dir().join("secret");
     moto.create_bucket("backups");
     std::fs::write(&secret, "secret").unwrap();
     let s3 = format!(

@@ -96,7 +96,8 @@ async fn cluster_recovers_from_losing_a_majority_and_then_all_nodes() {
 
     // The last node is now lost as well.
     test.stop(survivor).await;
-    let (first, second) = (test.cluster.layout().node(1), test.cluster.layout().node(2));
+    let first = test.cluster.layout().node(1);
+    let second = test.cluster.layout().node(2);
     for node in [&first, &second] {
         std::fs::remove_dir_all(node.data_dir()).unwrap();
     }

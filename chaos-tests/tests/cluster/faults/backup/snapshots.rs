@@ -351,10 +351,8 @@ fn recorded_blueprints(unpacked: &Path) -> BTreeSet<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn cloudify_snapshots_are_restored() {
     let test = TestCluster::standalone().await;
-    let (client, files) = (
-        test.client(1),
-        BTreeMap::from([("blueprint.yaml", BLUEPRINT.to_owned()), ("dig.sh", SCRIPT.to_owned())]),
-    );
+    let client = test.client(1);
+    let files = BTreeMap::from([("blueprint.yaml", BLUEPRINT.to_owned()), ("dig.sh", SCRIPT.to_owned())]);
     upload(&client, "bed", &files).await.unwrap();
     wait_for_success(&client, &install(&client, "bed", "bed").await.unwrap()).await;
     Cfy::admin(&test, "user", 1).upload_plugin(&test.dir().join("plugin"));

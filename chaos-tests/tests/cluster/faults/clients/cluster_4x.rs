@@ -231,7 +231,9 @@ async fn check_rejected_requests(client: &RestClient) {
     let node = |name: &str, address: &str| json!({"node_name": name, "host_ip": address});
     let path = |name: &str| format!("{NODES}/{name}");
     let none = Value::Null;
-    let (conflict, illegal, bad) = ("conflict_error", "illegal_action_error", "bad_parameters_error");
+    let conflict = "conflict_error";
+    let illegal = "illegal_action_error";
+    let bad = "bad_parameters_error";
     assert_rejected(
         client,
         "PUT",
@@ -395,7 +397,8 @@ async fn check_snapshot_commands(test: &TestCluster, cfy: &Cfy) {
     let create = ["snapshots", "create", "old", "--exclude-logs"];
     cfy.assert_output(test, true, &create, &["Started workflow execution"])
         .await;
-    let (client, archive) = (test.client(2), test.dir().join("old.zip"));
+    let client = test.client(2);
+    let archive = test.dir().join("old.zip");
     wait_for("the snapshot", TIMEOUT, || async {
         let snapshot = send(&client, "GET", "/api/v3.1/snapshots/old", Value::Null).await.1;
         (snapshot["status"] == "created").then_some(())
@@ -431,7 +434,8 @@ async fn cfy_4_6_reads_and_changes_the_cluster() {
     let home = test.dir().join("user");
     std::fs::create_dir(&home).unwrap();
     let cfy = Cfy { program, home };
-    let (port, ca) = (test.cluster.rest_port().to_string(), test.cluster.ca_file());
+    let port = test.cluster.rest_port().to_string();
+    let ca = test.cluster.ca_file();
     let password = &test.cluster.admin().password;
     let connect = [
         "profiles",

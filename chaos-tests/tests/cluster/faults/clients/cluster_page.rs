@@ -9,8 +9,10 @@ use crate::console::browser::Browser;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_is_drained_and_cluster_is_restarted() {
-    let (test, browser) = (TestCluster::minimal(3).await, Browser::start());
-    let (admin, active) = (test.cluster.admin(), test.wait_for_recovery(1).await);
+    let test = TestCluster::minimal(3).await;
+    let browser = Browser::start();
+    let admin = test.cluster.admin();
+    let active = test.wait_for_recovery(1).await;
     let url = format!("{}/console/tenants/default_tenant/cluster", test.cluster.node(1).rest);
     browser.log_in(&url, &admin.username, admin.password.expose());
     let settings = test.conclave(1, &["cluster", "settings", "list"]).unwrap();

@@ -39,7 +39,8 @@ impl Script {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let input = child.stdin.take().unwrap();
+        let output = child.stdout.take().unwrap();
         Self {
             child,
             input,

@@ -18,7 +18,8 @@ const DROP_FIRST_RESPONSE: &str = "page.posts = 0; await page.route(/run/, async
 #[ignore = "extended suite `full`; `cluster_page` covers a page that moves to another node"]
 async fn open_page_survives_the_loss_of_its_node() {
     let test = TestCluster::minimal(3).await;
-    let (client, admin) = (test.client(2), test.cluster.admin());
+    let client = test.client(2);
+    let admin = test.cluster.admin();
     let example = package_dir().join("../docs/examples/hello-world");
     let inputs = json!({"work_dir": test.dir().join("page")});
     run_demo(&client, &example, inputs, &Silent).await.unwrap();

@@ -70,7 +70,8 @@ impl Fixture {
         let test = TestCluster::minimal(3).await;
         let mut patroni = PatroniCluster::new(&test);
         (1..=INSTANCES).for_each(|number| patroni.start(number));
-        let (tasks, stop) = (Tasks::new("test"), Arc::new(AtomicBool::new(false)));
+        let tasks = Tasks::new("test");
+        let stop = Arc::new(AtomicBool::new(false));
         let sql = patroni.leader_client();
         let table_created = Self::create_numbers_table(&sql).await;
         let writer = tasks.spawn("writer", write_numbers(sql, Arc::clone(&stop)));
@@ -240,7 +241,8 @@ async fn patroni_elects_a_leader_and_replaces_it() {
         .await;
     let primary = format!("/v1/health/service/{SCOPE}?passing&tag=primary");
     let is_tagged_primary = |number: u8| {
-        let (consul, path) = (&consul, primary.clone());
+        let consul = &consul;
+        let path = primary.clone();
         move || {
             let path = path.clone();
             async move {
@@ -271,7 +273,8 @@ async fn patroni_survives_loss_of_the_conclave_leader() {
     let mut fixture = Fixture::start().await;
     let first = fixture.wait_for_healthy(1).await;
     let others: Vec<u8> = (1..=INSTANCES).filter(|number| *number != first.number).collect();
-    let (bystander, witness) = (others[0], others[1]);
+    let bystander = others[0];
+    let witness = others[1];
 
     // The Conclave leader is killed while the Patroni leader uses another node. The Patroni leader keeps its session
     // for longer than the session would last without renewal.

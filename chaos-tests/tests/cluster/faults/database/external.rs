@@ -34,7 +34,8 @@ impl Drop for Manager {
 
 /// Bootstraps a one-node cluster on the given database and starts its manager.
 fn bootstrap(dir: &Path, postgres: &TestPostgres) -> (Manager, RestClient) {
-    let (config, password) = (dir.join("node.yaml"), dir.join("password"));
+    let config = dir.join("node.yaml");
+    let password = dir.join("password");
     std::fs::write(&password, TestPostgres::PASSWORD).unwrap();
     let text = json!({
         "node": {"name": "node1", "address": FIRST_ADDRESS},
@@ -66,10 +67,8 @@ fn bootstrap(dir: &Path, postgres: &TestPostgres) -> (Manager, RestClient) {
         .stderr(file)
         .spawn()
         .unwrap();
-    let (rest, status) = (
-        format!("https://{FIRST_ADDRESS}:443"),
-        format!("https://{FIRST_ADDRESS}:8500"),
-    );
+    let rest = format!("https://{FIRST_ADDRESS}:443");
+    let status = format!("https://{FIRST_ADDRESS}:8500");
     (
         Manager { child, log },
         RestClient::new(&rest, &status, &ca, &admin).unwrap(),

@@ -41,7 +41,9 @@ fn chain_blueprint(journal: &Path) -> BTreeMap<&'static str, String> {
 
 /// Creates tenants until `stop` is set. Returns the acknowledged names and the longest gap between acknowledgements.
 async fn write_continuously(client: RestClient, stop: Arc<AtomicBool>) -> (Vec<String>, Duration) {
-    let (mut acknowledged, mut gap, mut last) = (Vec::new(), Duration::ZERO, Instant::now());
+    let mut acknowledged = Vec::new();
+    let mut gap = Duration::ZERO;
+    let mut last = Instant::now();
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -110,10 +112,8 @@ async fn the_cluster_survives_the_loss_of_its_leader() {
     }
 
     for step in 0..STEPS {
-        let (started, done) = (
-            count_lines(&journal, &format!("begin step{step}")),
-            count_lines(&journal, &format!("end step{step}")),
-        );
+        let started = count_lines(&journal, &format!("begin step{step}"));
+        let done = count_lines(&journal, &format!("end step{step}"));
         assert!(
             done == 1 && (1..=2).contains(&started),
             "step{step} began {started} times and ended {done} times"

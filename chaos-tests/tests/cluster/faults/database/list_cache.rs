@@ -58,7 +58,8 @@ async fn cached_page_is_never_stale_or_another_users() {
     check_pages_are_per_user(&test, &test.client(1)).await;
     let timeout = std::time::Duration::from_secs(90);
     let leader = wait_for("a leader", timeout, || test.leader(1)).await;
-    let (writer, reader) = (test.client(leader % 3 + 1), test.client((leader + 1) % 3 + 1));
+    let writer = test.client(leader % 3 + 1);
+    let reader = test.client((leader + 1) % 3 + 1);
     check_writes_are_visible(&writer, &reader, "before").await;
 
     test.cluster.kill(leader);

@@ -185,10 +185,8 @@ async fn check_cancelled_commit_is_not_acknowledged(test: &TestCluster, access: 
 async fn check_failover_only_pauses_clients(test: &TestCluster, hosts: &Hosts, access: &DatabaseAccess) {
     let deposed = primary(access).await;
     let survivor = deposed % 3 + 1;
-    let (via_deposed, via_survivor) = (
-        access.connect_via_proxy(deposed).await.unwrap(),
-        access.connect_via_proxy(survivor).await.unwrap(),
-    );
+    let via_deposed = access.connect_via_proxy(deposed).await.unwrap();
+    let via_survivor = access.connect_via_proxy(survivor).await.unwrap();
     let isolated_at = Instant::now();
     hosts.isolate(deposed);
     // This connection attempt may come before the failure is detected, during the election of a new primary, or after
@@ -203,7 +201,8 @@ async fn check_failover_only_pauses_clients(test: &TestCluster, hosts: &Hosts, a
     });
     assert!(connected.await.is_some(), "clients must reach the new primary");
     let writable_at = Instant::now();
-    let (via_survivor, via_deposed) = (wait_for_close(&via_survivor).await, wait_for_close(&via_deposed).await);
+    let via_survivor = wait_for_close(&via_survivor).await;
+    let via_deposed = wait_for_close(&via_deposed).await;
     eprintln!(
         "primary isolated: writes through a survivor after {} ms, its old connection closed after {} ms, \
          at the old primary after {} ms",

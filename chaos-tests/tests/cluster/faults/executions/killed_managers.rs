@@ -72,10 +72,8 @@ fn blueprint(scenario: &Scenario, random: &mut StdRng) -> String {
     // The more deployments there are, the less often each operation writes a heartbeat.
     let heartbeat_interval = 0.02 * scenario.deployments as f64;
     for (chain, step) in (0..scenario.chains).flat_map(|chain| (0..scenario.steps).map(move |step| (chain, step))) {
-        let (name, script) = (
-            format!("n{chain}_{step}"),
-            if (chain + step) % 2 == 0 { "step.sh" } else { "step.py" },
-        );
+        let name = format!("n{chain}_{step}");
+        let script = if (chain + step) % 2 == 0 { "step.sh" } else { "step.py" };
         let seconds = f64::from(random.random_range(10..80)) / 100.0;
         let operation = json!({
             "implementation": script,
@@ -208,7 +206,8 @@ async fn run(scenario: Scenario) {
     upload(&test.client(1), "lanes", &files).await.unwrap();
     let mut deployments = Vec::new();
     for number in 0..scenario.deployments {
-        let (id, journal) = (format!("lanes{number}"), test.dir().join(format!("journal{number}")));
+        let id = format!("lanes{number}");
+        let journal = test.dir().join(format!("journal{number}"));
         let deployment = json!({"blueprint_id": "lanes", "inputs": {"journal": journal}});
         let path = format!("/api/v3.1/deployments/{id}");
         call(&test.client(1), "PUT", &path, deployment).await.unwrap();

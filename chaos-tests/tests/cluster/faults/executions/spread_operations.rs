@@ -65,7 +65,8 @@ async fn only_operations_on_the_killed_node_are_rerun() {
             .parse()
             .unwrap();
         let victim = (owner + after_owner - 1) % 3 + 1;
-        let (expected, other) = (24 + starts_on(victim), victim % 3 + 1);
+        let expected = 24 + starts_on(victim);
+        let other = victim % 3 + 1;
         test.cluster.kill(victim);
         wait_for_starts(expected).await;
         std::fs::write(test.dir().join(format!("{deployment}.go")), "").unwrap();

@@ -109,7 +109,8 @@ async fn directories_of_an_earlier_release_are_adopted_without_loss() {
 #[ignore = "writes several gigabytes; part of `deploy/test --extended files`"]
 async fn a_large_provider_and_a_large_virtualenv_are_replicated() {
     let test = TestCluster::minimal(3).await;
-    let (client, stack) = (test.client(1), Scripted::create(&test.client(1), "stack").await);
+    let client = test.client(1);
+    let stack = Scripted::create(&test.client(1), "stack").await;
     let digest = "find provider venv -type f | sort | xargs cat | sha256sum";
     let create = format!(
         "head -c 500M /dev/urandom > provider

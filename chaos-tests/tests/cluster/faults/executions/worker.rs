@@ -53,7 +53,8 @@ ctx.instance.runtime_properties['done'] = 'yes'
     }
 
     async fn start(test: &TestCluster, via: u8, name: &str, script: &str) -> Self {
-        let (client, signals) = (test.client(via), test.dir().join(name));
+        let client = test.client(via);
+        let signals = test.dir().join(name);
         let deployment = Scripted::create(&client, name).await;
         let execution = deployment
             .start(&client, &script.replace("SIGNALS", signals.to_str().unwrap()))
@@ -109,7 +110,8 @@ ctx.instance.runtime_properties['done'] = 'yes'
 }
 
 async fn get(test: &TestCluster, via: u8, path: &str) -> Value {
-    let (client, path) = (test.client(via), format!("/api/v3.1/{path}"));
+    let client = test.client(via);
+    let path = format!("/api/v3.1/{path}");
     wait_for("a response", TIMEOUT, || async {
         call(&client, "GET", &path, Value::Null).await.ok()
     })
@@ -153,7 +155,8 @@ async fn a_rolling_restart_and_a_drain_repeat_no_operation() {
 
     let long_running = GatedExecution::shell(&test, 1, "long", "echo kept > state").await;
     let node = long_running.starts()[0];
-    let (name, other) = (format!("node{node}"), node % 3 + 1);
+    let name = format!("node{node}");
+    let other = node % 3 + 1;
     test.conclave(other, &["cluster", "set-active", &name])
         .unwrap_or_else(|error| test.fail(&error));
     let timeout = test
@@ -214,7 +217,8 @@ async fn a_worker_delivers_to_other_managers_when_its_own_is_dead_or_frozen() {
     restart(&test, node).await;
 
     let shell = GatedExecution::shell(&test, 1, "shell", "echo kept > state").await;
-    let (node, mut frozen) = (shell.starts()[0], FrozenProcesses::default());
+    let node = shell.starts()[0];
+    let mut frozen = FrozenProcesses::default();
     frozen.freeze(test.cluster.manager(node).unwrap());
     shell.assert_runs_once(&test, node % 3 + 1).await;
     frozen.resume();

@@ -256,7 +256,8 @@ async fn ten_gibibyte_file_is_stored_materialized_and_served_in_ranges() {
 
     let started_at = Instant::now();
     let mut file = File::open(&location).unwrap();
-    let (mut buffer, mut at) = (vec![0; block.len()], 0);
+    let mut buffer = vec![0; block.len()];
+    let mut at = 0;
     while at < size {
         let piece = block.len().min(size - at);
         file.read_exact(&mut buffer[..piece]).unwrap();

@@ -60,7 +60,8 @@ async fn get(test: &TestCluster, node: u8, path: &str) -> Vec<u8> {
 }
 
 fn curl(test: &TestCluster, node: u8, path: &str, options: &[&str]) -> std::process::Output {
-    let (admin, node_info) = (test.cluster.admin(), test.cluster.node(node));
+    let admin = test.cluster.admin();
+    let node_info = test.cluster.node(node);
     Command::new("curl")
         .args(["--silent", "--show-error", "--user"])
         .arg(format!("{}:{}", admin.username, admin.password.expose()))
@@ -90,7 +91,8 @@ async fn assert_blueprint_rejected(test: &TestCluster, dir: &Path) {
 }
 
 async fn check_full_disk(test: &TestCluster) {
-    let (first, large) = (pseudo_random_bytes(1, 2 << 20), pseudo_random_bytes(2, 9 << 20));
+    let first = pseudo_random_bytes(1, 2 << 20);
+    let large = pseudo_random_bytes(2, 9 << 20);
     let put = |node: u8, path: &str, bytes: &[u8]| {
         let output = run_files_command(test, node, &["put", "-", path], bytes);
         String::from_utf8_lossy(&output.stderr).into_owned()

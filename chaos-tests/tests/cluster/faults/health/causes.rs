@@ -122,7 +122,8 @@ async fn logins_can_neither_take_the_managers_connections_nor_block_a_node() {
             .unwrap()
     };
     let ada = create(&["ada", "--writes", "--connections", "2"]);
-    let (holder, other) = (log_in(&ada).await.unwrap(), log_in(&ada).await.unwrap());
+    let holder = log_in(&ada).await.unwrap();
+    let other = log_in(&ada).await.unwrap();
     assert!(
         log_in(&ada)
             .await

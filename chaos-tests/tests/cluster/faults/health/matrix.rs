@@ -318,7 +318,8 @@ async fn webhook_receiver() {
 #[ignore = "deploy/test --extended matrix"]
 async fn ldap_server() {
     let test = TestCluster::minimal(1).await;
-    let (dir, ports) = (test.dir().join("ldap"), [free_port(), free_port()]);
+    let dir = test.dir().join("ldap");
+    let ports = [free_port(), free_port()];
     std::fs::create_dir(&dir).unwrap();
     create_certificate(&dir);
     let server = start_slapd(&dir, ports, "lin");

@@ -91,7 +91,8 @@ async fn wait_until_healthy(test: &TestCluster, addresses: &[(u8, &str)]) {
 
 /// Creates and installs a deployment through a node's new address, with certificate verification.
 async fn install_through(test: &TestCluster, host: &str, id: &str) {
-    let (url, ca) = (format!("https://{host}"), test.cluster.ca_file());
+    let url = format!("https://{host}");
+    let ca = test.cluster.ca_file();
     let client = conclave_localcluster::RestClient::new(&url, &url, &ca, test.cluster.admin()).unwrap();
     let execution = conclave_chaos_tests::install(&client, "app", id).await.unwrap();
     let status = || async {

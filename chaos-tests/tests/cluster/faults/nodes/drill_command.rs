@@ -197,7 +197,8 @@ async fn scheduled_drill_switches_over_and_back() {
             .cloned()
     });
     let report = report.await;
-    let (there, back) = (&report["steps"][0], &report["steps"][1]);
+    let there = &report["steps"][0];
+    let back = &report["steps"][1];
     assert!(
         there["primary_before"] != there["primary_after"] && there["primary_before"] == back["primary_after"],
         "{report}"

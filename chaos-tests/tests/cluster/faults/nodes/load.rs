@@ -101,7 +101,8 @@ async fn run_workload(client: RestClient, node: u8, load: Load) -> Result<(), St
 }
 
 fn spawn_workloads(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHandle<Result<(), String>>> {
-    let (nodes, client) = (1..=3, test.client(1));
+    let nodes = 1..=3;
+    let client = test.client(1);
     let archive = async move { upload(&client, "archive", 1, load.mebibytes).await };
     nodes
         .map(|node| tasks.spawn("user", run_workload(test.client(node), node, load)))
@@ -111,7 +112,8 @@ fn spawn_workloads(test: &TestCluster, tasks: &Tasks, load: Load) -> Vec<TaskHan
 
 /// Makes small writes through one node until `stop` is set. Returns their latencies in ascending order.
 async fn measure_small_writes(client: RestClient, stop: Arc<AtomicBool>) -> Result<Vec<Duration>, String> {
-    let (mut latencies, mut ticker) = (Vec::new(), tokio::time::interval(Duration::from_millis(200)));
+    let mut latencies = Vec::new();
+    let mut ticker = tokio::time::interval(Duration::from_millis(200));
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !stop.load(Ordering::Relaxed) {
         let started_at = Instant::now();
@@ -172,7 +174,8 @@ async fn suspected(test: &TestCluster, since: Instant) -> Vec<String> {
 
 async fn check_failure_detection_under_load(test: TestCluster, load: Load) {
     let tasks = Tasks::new("test");
-    let (before, since) = (leadership_metrics(&test).await, Instant::now());
+    let before = leadership_metrics(&test).await;
+    let since = Instant::now();
     let stop = Arc::new(AtomicBool::new(false));
     let small = tasks.spawn("user", measure_small_writes(test.client(2), Arc::clone(&stop)));
     for user in spawn_workloads(&test, &tasks, load) {
@@ -186,7 +189,8 @@ async fn check_failure_detection_under_load(test: TestCluster, load: Load) {
         latencies[latencies.len() / 2],
         latencies[latencies.len() - 1]
     );
-    let (after, suspected) = (leadership_metrics(&test).await, suspected(&test, since).await);
+    let after = leadership_metrics(&test).await;
+    let suspected = suspected(&test, since).await;
     if before != after || !suspected.is_empty() {
         test.fail(&format!(
             "before: {before:#?}\nafter: {after:#?}\nsuspected: {suspected:#?}"
@@ -201,10 +205,12 @@ async fn check_failure_detection_under_load(test: TestCluster, load: Load) {
         ..load
     };
     let done = Arc::new(AtomicBool::new(false));
-    let (other, client) = ((survivor % 3) + 1, test.client(survivor));
+    let other = (survivor % 3) + 1;
+    let client = test.client(survivor);
     let busy = [survivor, other].into_iter().filter(|node| *node != leader);
     for node in busy {
-        let (client, done) = (test.client(node), Arc::clone(&done));
+        let client = test.client(node);
+        let done = Arc::clone(&done);
         tasks.spawn("user", async move {
             // Failures that the kill causes do not matter here.
             let _outcome = run_workload(client, node + 3, next_load).await;

@@ -58,7 +58,8 @@ async fn assert_has_changes(test: &TestCluster, number: u8, name: &str) {
 }
 
 async fn check_node_from_old_disk_image_catches_up(test: &TestCluster) {
-    let (data, image) = (test.cluster.node(3).data_dir, test.dir().join("image"));
+    let data = test.cluster.node(3).data_dir;
+    let image = test.dir().join("image");
     test.stop(3).await;
     assert!(
         Command::new("cp")
@@ -95,7 +96,8 @@ async fn check_corrupt_raft_log_is_repaired_unless_format_is_newer(test: &TestCl
     write_changes(test, "before-the-damage").await;
     test.stop(2).await;
     corrupt_raft_log(&node.data_dir().join("raft/log"));
-    let (format, quarantine) = (node.data_dir().join("format"), node.data_dir().join("raft.damaged"));
+    let format = node.data_dir().join("format");
+    let quarantine = node.data_dir().join("raft.damaged");
     std::fs::write(&format, "99\n").unwrap();
     let rejected = test
         .cluster

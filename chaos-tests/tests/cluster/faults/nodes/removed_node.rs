@@ -138,7 +138,8 @@ async fn check_removal(test: TestCluster) {
         };
         let connected = log_in(&member);
         tokio::time::timeout(TIMEOUT, connected.connected()).await.unwrap();
-        let (removed_publisher, member_publisher) = (log_in(&removed), log_in(&member));
+        let removed_publisher = log_in(&removed);
+        let member_publisher = log_in(&member);
         tokio::time::timeout(TIMEOUT, member_publisher.connected())
             .await
             .unwrap();

@@ -54,7 +54,8 @@ fn blocked_database_port_is_healed_or_reported() {
         );
         let cause = test.wait_for_cause(2, "database_unreachable").await;
         assert_eq!(cause["what"], "node1/store");
-        let (client, mut nodes) = (test.client(2), std::collections::BTreeSet::new());
+        let client = test.client(2);
+        let mut nodes = std::collections::BTreeSet::new();
         let deployment = conclave_chaos_tests::Scripted::create(&client, "work").await;
         for _ in 0..12 {
             nodes.insert(deployment.run(&client, "true").await.node);
@@ -126,7 +127,8 @@ fn node_with_a_full_disk_hands_over_and_recovers() {
 
         // Another program takes all space, including the reserve, until a write of Raft's log fails.
         let mut file = std::fs::OpenOptions::new().append(true).open(&filler).unwrap();
-        let (consul, value): (_, &str) = (test.consul(2), "x".repeat(400_000).leak());
+        let consul: _ = test.consul(2);
+        let value: &str = "x".repeat(400_000).leak();
         for _ in 0..1000 {
             while file.write_all(&[7; 1 << 16]).is_ok() {}
             while file.write_all(&[7; 512]).is_ok() {}

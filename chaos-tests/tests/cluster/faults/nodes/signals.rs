@@ -24,7 +24,8 @@ async fn primary_hands_over_before_it_stops() {
     let test = TestCluster::three_with(config).await;
     let primary = test.wait_for_recovery(1).await;
     let other = primary % 3 + 1;
-    let (client, is_stopped) = (test.client(other), Cell::new(false));
+    let client = test.client(other);
+    let is_stopped = Cell::new(false);
     let writing = async {
         for number in (0..).take_while(|_| !is_stopped.get()) {
             let written = call(
@@ -69,10 +70,8 @@ async fn primary_hands_over_before_it_stops() {
 async fn reload_applies_never_primary_and_rejects_an_invalid_configuration() {
     let test = TestCluster::minimal(3).await;
     let avoided = test.wait_for_recovery(1).await;
-    let (manager, file) = (
-        test.cluster.manager(avoided).unwrap(),
-        test.cluster.layout().node(avoided).config_file(),
-    );
+    let manager = test.cluster.manager(avoided).unwrap();
+    let file = test.cluster.layout().node(avoided).config_file();
     manager.signal(Signal::SIGUSR1);
     wait_for_log(&test, avoided, "cluster status, as requested by a signal").await;
 

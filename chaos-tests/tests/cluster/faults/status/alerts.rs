@@ -101,7 +101,8 @@ fn each_fault_fires_its_alert() {
             })
             .await;
 
-            let (standby, other) = (primary % 3 + 1, (primary + 1) % 3 + 1);
+            let standby = primary % 3 + 1;
+            let other = (primary + 1) % 3 + 1;
             fill_disk(test, standby, 150 << 20);
             hosts.block(other, "input", "udp dport 8301");
             hosts.block(other, "output", "tcp dport 22000");

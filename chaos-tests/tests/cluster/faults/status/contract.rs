@@ -93,7 +93,8 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     );
 
     let leader = test.leader(1).await.unwrap();
-    let (witness, last) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let witness = leader % 3 + 1;
+    let last = (leader + 1) % 3 + 1;
     let seen = wait_for_event(&test, leader, 0, "text", "node3 joined the cluster").await;
     receiver.respond_with(500);
     test.cluster.kill(leader);
@@ -102,7 +103,8 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
         &format!("node{leader} is down"),
         r#""code":"no_redundancy""#,
     ];
-    let (consul, seen_id) = (test.consul(witness), seen.to_string());
+    let consul = test.consul(witness);
+    let seen_id = seen.to_string();
     let stream = consul
         .listen_after("/v1/cluster/history/stream", &seen_id, &expected, TIMEOUT)
         .await

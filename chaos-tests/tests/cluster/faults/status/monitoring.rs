@@ -43,7 +43,8 @@ async fn status_codes(test: &TestCluster, nodes: &[u8], path: &str) -> Vec<Optio
 #[tokio::test(flavor = "multi_thread")]
 async fn monitoring_reports_node_failure_and_recovery() {
     let test = TestCluster::minimal(3).await;
-    let (all, leader) = ([1, 2, 3], test.leader(1).await.unwrap());
+    let all = [1, 2, 3];
+    let leader = test.leader(1).await.unwrap();
     let only = |number: u8| all.map(|node| Some(if node == number { 200 } else { 503 })).to_vec();
     for path in ["/health/live", "/health/ready"] {
         assert_eq!(status_codes(&test, &all, path).await, [Some(200); 3], "{path}");
@@ -70,12 +71,15 @@ async fn monitoring_reports_node_failure_and_recovery() {
     }
 
     // A follower's event stream reports the leader's failure and the new leader.
-    let (witness, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let (leader_name, consul) = (format!("node{leader}"), test.consul(witness));
+    let witness = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
+    let leader_name = format!("node{leader}");
+    let consul = test.consul(witness);
     let tasks = Tasks::new("test");
     let status = test.client(witness).get_status("/v1/cluster/status").await.unwrap();
     let listening = tasks.spawn("listener", {
-        let (consul, dead) = (consul.clone(), format!("{leader_name} was declared dead"));
+        let consul = consul.clone();
+        let dead = format!("{leader_name} was declared dead");
         // The leader's node usually also has the database primary.
         let has_primary = status["database"]["primary"] == u64::from(leader);
         let expected_event = if has_primary {

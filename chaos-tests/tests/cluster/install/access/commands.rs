@@ -60,7 +60,8 @@ pub async fn check_only_operators_can_run(test: &TestCluster) {
     }
     let page = std::fs::read_to_string(package_dir().join("../docs/security/permissions.md")).unwrap();
     let table = page.split_once("\n## Commands\n").unwrap().1;
-    let (conclave, config) = (test.dir().join("conclave"), test.dir().join("node.yaml"));
+    let conclave = test.dir().join("conclave");
+    let config = test.dir().join("node.yaml");
     std::fs::copy(program(), &conclave).unwrap();
     // The configuration file is readable, so it is not what denies these accounts access.
     let text = std::fs::read_to_string(test.cluster.layout().node(1).config_file()).unwrap();

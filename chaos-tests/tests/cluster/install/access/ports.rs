@@ -74,10 +74,8 @@ async fn is_guest_rejected(member: &NodeIdentity, host: &str, port: u16) -> bool
         passwords: std::sync::Arc::new(|| vec!["guest".into()]),
         ..managers.clone()
     };
-    let (guest, member) = (
-        Publisher::start(guest, brokers.clone(), &tasks),
-        Publisher::start(managers, brokers, &tasks),
-    );
+    let guest = Publisher::start(guest, brokers.clone(), &tasks);
+    let member = Publisher::start(managers, brokers, &tasks);
     // The guest started first, so it would be connected by the time the member is.
     tokio::time::timeout(TIMEOUT, member.connected()).await.unwrap();
     let is_rejected = !guest.is_connected();
@@ -100,11 +98,13 @@ async fn requires_password(host: &str, port: u16) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn ports_and_commands_reject_unauthenticated_clients() {
     let test = TestCluster::one().await;
-    let (node, dir) = (test.cluster.node(1), tempfile::tempdir().unwrap());
+    let node = test.cluster.node(1);
+    let dir = tempfile::tempdir().unwrap();
     let member = NodeIdentity::load(&identity_dir(&node.data_dir)).unwrap();
     let foreign_identity = foreign_identity(dir.path(), &member);
     let client = HttpsClient::trusting(&member.ca_bundle).unwrap();
-    let (host, documented_ports) = (node.address.to_string(), documented_ports());
+    let host = node.address.to_string();
+    let documented_ports = documented_ports();
     let open_ports = listening_ports(&host);
     assert!(open_ports.len() > 5, "{open_ports:?}");
     for port in open_ports {

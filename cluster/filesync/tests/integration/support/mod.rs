@@ -52,7 +52,9 @@ impl Node {
             .build()
             .unwrap();
         let identity = NodeIdentity::load(&identity_dir(&self.dir)).unwrap();
-        let (dir, peer, port) = (self.dir.clone(), self.peer, self.files_port);
+        let dir = self.dir.clone();
+        let peer = self.peer;
+        let port = self.files_port;
         let (consensus, files) = runtime.block_on(async move {
             let tasks = Tasks::new("node");
             let tls = ServerTls::for_peers_and_joiners(&identity).unwrap();
@@ -340,7 +342,8 @@ fn ports(peer: u16, files: u16) -> NodePorts {
 /// Returns every path below `root` with its type, mode and content hash.
 pub fn tree(root: &Path) -> BTreeMap<Vec<u8>, String> {
     use std::os::unix::fs::PermissionsExt;
-    let (mut all, mut pending) = (BTreeMap::new(), vec![root.to_owned()]);
+    let mut all = BTreeMap::new();
+    let mut pending = vec![root.to_owned()];
     while let Some(subdir) = pending.pop() {
         let Ok(entries) = std::fs::read_dir(&subdir) else {
             continue;

@@ -76,7 +76,8 @@ async fn greet(client: &NodeIdentity, server_id: u64, address: SocketAddr) -> Re
 #[tokio::test]
 async fn nodes_of_one_cluster_authenticate_each_other() {
     let authority = CertificateAuthority::create("c1").unwrap();
-    let (one, two) = (identity(&authority, "c1", 1), identity(&authority, "c1", 2));
+    let one = identity(&authority, "c1", 1);
+    let two = identity(&authority, "c1", 2);
     let tasks = Tasks::new("test");
     let address = listen(&tasks, &one).await;
     assert_eq!(greet(&two, 1, address).await, Ok(2));
@@ -90,10 +91,8 @@ async fn nodes_of_one_cluster_authenticate_each_other() {
 
 #[tokio::test]
 async fn certificates_from_another_ca_are_rejected() {
-    let (ours, theirs) = (
-        CertificateAuthority::create("c1").unwrap(),
-        CertificateAuthority::create("c1").unwrap(),
-    );
+    let ours = CertificateAuthority::create("c1").unwrap();
+    let theirs = CertificateAuthority::create("c1").unwrap();
     let server = identity(&ours, "c1", 1);
     let mut foreign_node = identity(&theirs, "c1", 2);
     // The foreign node trusts this cluster's CA, so the rejection must come from the server.
@@ -204,7 +203,8 @@ async fn renewed_credentials_are_used_from_the_next_handshake_on() {
 /// Returns the node's member keys in a new generation, signed by that generation's CA.
 fn rotated_keys(identity: &NodeIdentity, authority: &CertificateAuthority, generations: &Generations) -> MemberKeys {
     let (key_pem, request) = new_key_and_request(&identity.name).unwrap();
-    let (id, name) = (identity.node_id, &identity.name);
+    let id = identity.node_id;
+    let name = &identity.name;
     let certificate = authority.sign(&request, &identity.cluster_id, id, name, "127.0.0.1");
     MemberKeys::new(generations.clone(), certificate.unwrap(), key_pem).unwrap()
 }
@@ -212,11 +212,9 @@ fn rotated_keys(identity: &NodeIdentity, authority: &CertificateAuthority, gener
 #[tokio::test]
 async fn previous_generation_is_trusted_until_rotation_completes() {
     let first = CertificateAuthority::create("c1").unwrap();
-    let (one, two, removed) = (
-        identity(&first, "c1", 1),
-        identity(&first, "c1", 2),
-        identity(&first, "c1", 3),
-    );
+    let one = identity(&first, "c1", 1);
+    let two = identity(&first, "c1", 2);
+    let removed = identity(&first, "c1", 3);
     let (second, bridge) = first.create_successor("second").unwrap();
     let generations = Generations {
         current: Generation {
@@ -228,7 +226,8 @@ async fn previous_generation_is_trusted_until_rotation_completes() {
         former: Some(two.member_keys.generations().current),
     };
     let tasks = Tasks::new("test");
-    let (address_one, address_two) = (listen(&tasks, &one).await, listen(&tasks, &two).await);
+    let address_one = listen(&tasks, &one).await;
+    let address_two = listen(&tasks, &two).await;
     one.member_keys.replace(&rotated_keys(&one, &second, &generations));
     assert_eq!(
         greet(&two, 1, address_one).await,
@@ -309,7 +308,8 @@ async fn users_verify_the_server_and_are_served() {
 #[tokio::test]
 async fn connection_limit_applies_per_address_and_exempts_peers() {
     let authority = CertificateAuthority::create("c1").unwrap();
-    let (server, peer) = (identity(&authority, "c1", 1), identity(&authority, "c1", 2));
+    let server = identity(&authority, "c1", 1);
+    let peer = identity(&authority, "c1", 2);
     let tasks = Tasks::new("test");
     let listener = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = listener.local_addr().unwrap();

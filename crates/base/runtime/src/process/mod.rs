@@ -181,7 +181,8 @@ impl Process {
     /// Returns whether the command line contains `path`. This check is needed because, after a reboot, another process
     /// may have the same PID and start time.
     pub fn command_line_contains(&self, path: &Path) -> bool {
-        let (command, path) = (proc::command_line(self.pid), path.as_os_str().as_encoded_bytes());
+        let command = proc::command_line(self.pid);
+        let path = path.as_os_str().as_encoded_bytes();
         command.windows(path.len()).any(|part| part == path)
     }
 

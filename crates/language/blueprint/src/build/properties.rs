@@ -164,7 +164,8 @@ impl SchemaReader<'_> {
             self.check_constraint(context, constraint, &format!("{path}.constraints.{index}"));
         }
         if let Some(item_type) = node.get("item_type").filter(|value| !value.is_null()) {
-            let (path, name) = (format!("{path}.item_type"), item_type.as_str().unwrap_or_default());
+            let path = format!("{path}.item_type");
+            let name = item_type.as_str().unwrap_or_default();
             if type_name.is_none_or(|name| &**name != "list") {
                 let message = format!(
                     "Property item_type defined for unsupported type: '{}'",

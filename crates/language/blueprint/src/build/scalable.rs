@@ -101,7 +101,8 @@ fn check_order(
     path: &str,
     position: SourcePosition,
 ) {
-    let (default, min) = (number(default), number(min));
+    let default = number(default);
+    let min = number(min);
     let max = number(max).filter(|max| *max != UNBOUNDED);
     let is_below =
         |small: Option<i64>, large: Option<i64>| small.zip(large).is_some_and(|(small, large)| small < large);

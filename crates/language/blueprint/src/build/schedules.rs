@@ -181,7 +181,9 @@ fn parse_absolute_time(text: &str, today: Date) -> Option<DateTime> {
         Some((date, time)) => {
             let mut parts = date.splitn(3, '-');
             let mut part = |length| parts.next().and_then(|part| number::<i16>(part, length));
-            let (year, month, day) = (part(4).filter(|_| date.find('-') == Some(4))?, part(2)?, part(2)?);
+            let year = part(4).filter(|_| date.find('-') == Some(4))?;
+            let month = part(2)?;
+            let day = part(2)?;
             let date = Date::new(year, i8::try_from(month).ok()?, i8::try_from(day).ok()?).ok()?;
             Some(DateTime::from_parts(date, clock(time.trim_start())?))
         }

@@ -19,7 +19,8 @@ pub(super) fn to_source_path(document: &Document, path: &str) -> String {
     let Some((end, template)) = named else {
         return format!("node_templates.{rest}");
     };
-    let (name, remainder) = (&rest[..end], &rest[end + 1..]);
+    let name = &rest[..end];
+    let remainder = &rest[end + 1..];
     let found = match remainder.strip_prefix("operations.") {
         Some(operation) => in_interfaces(template, "interfaces", operation),
         None => in_relationships(template, remainder),

@@ -119,8 +119,10 @@ impl<'t> RelationshipReader<'t> {
             context.fail(error, item.position);
             return None;
         }
-        let (type_node, target_node) = (item.get("type")?, item.get("target")?);
-        let (type_name, target) = (type_node.as_shared_str()?, target_node.as_shared_str()?);
+        let type_node = item.get("type")?;
+        let target_node = item.get("target")?;
+        let type_name = type_node.as_shared_str()?;
+        let target = target_node.as_shared_str()?;
         self.check_target(context, name, target, target_node.position, &path);
         self.cache_type(context, name, type_name, type_node.position, &path)?;
         let cached = self.types.get(type_name)?;

@@ -115,7 +115,8 @@ impl TemplateReader<'_> {
     /// Reads one template, and returns it with whether its type is a host type. Returns `None` if the template cannot
     /// be built.
     fn read(&mut self, context: &mut Context<'_>, name: &SharedStr, entry: &Entry) -> Option<(Node, bool)> {
-        let (node, position) = (&entry.value, entry.key.position);
+        let node = &entry.value;
+        let position = entry.key.position;
         let path = TemplatePath { name };
         if node.is_null() {
             let message = format!("the node template '{name}' has no type");

@@ -167,10 +167,8 @@ impl InputChecker<'_> {
                 "values of this type can only be validated by a manager, when a deployment is created".into(),
             ));
         };
-        let (name, deployment) = (
-            self.name,
-            search.has_deployment() || self.has_constraint("deployment_id"),
-        );
+        let name = self.name;
+        let deployment = search.has_deployment() || self.has_constraint("deployment_id");
         let is_blueprint_scoped = matches!(type_name, "scaling_group" | "operation_name" | "node_id" | "node_type");
         let is_deployment_scoped = matches!(type_name, "capability_value" | "node_instance");
         if is_blueprint_scoped && !deployment && !search.has_blueprint() {

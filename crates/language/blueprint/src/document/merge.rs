@@ -205,10 +205,8 @@ impl Merger<'_> {
             _ => None,
         };
         if merged.is_none() {
-            let (line, file) = (
-                present.key.position.line,
-                self.report.source_name(present.key.position).to_owned(),
-            );
+            let line = present.key.position.line;
+            let file = self.report.source_name(present.key.position).to_owned();
             let message = format!(
                 "Import failed: Could not merge '{section}' due to conflict on '{name}', \
                  which line {line} of {file} defines too"

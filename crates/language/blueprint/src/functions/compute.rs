@@ -121,7 +121,8 @@ fn check_string_arguments(
         };
         if !is_valid {
             let expected_type = if number { "int" } else { "str" };
-            let (actual_type, formatted) = (python::type_name(argument), python::text(argument));
+            let actual_type = python::type_name(argument);
+            let formatted = python::text(argument);
             return Err(argument_error(format!(
                 "argument `{name}` should be of type {expected_type} but is {actual_type} ({formatted})"
             )));

@@ -170,7 +170,8 @@ fn check_system(entity: &Value, property: &Value) -> Result<(), BlueprintError> 
     if is_call(property) || property.as_str().is_some_and(|property| properties.contains(&property)) {
         return Ok(());
     }
-    let (entity, property) = (python::text(entity), python::text(property));
+    let entity = python::text(entity);
+    let property = python::text(property);
     let message = format!("get_sys function unable to determine property: {entity} {property}");
     Err(BlueprintError::new(ErrorClass::UnknownSysProperty, message, ""))
 }

@@ -98,7 +98,8 @@ pub(crate) fn lookup_in_input(name: &Value, value: &Value, path: &[Value]) -> Re
         current = get_child(current, key).map_err(|lookup_error| {
             let mut before = vec![name.clone()];
             before.extend_from_slice(&path[..index]);
-            let (before, key) = (format_path(&before), python::text(key));
+            let before = format_path(&before);
+            let key = python::text(key);
             let (class, message) = match lookup_error {
                 LookupError::MissingKey => (
                     ErrorClass::InputEvaluation,
@@ -141,7 +142,8 @@ pub fn lookup_in_capability(
         current = get_child(current, key).map_err(|lookup_error| {
             let mut before = vec![name.clone()];
             before.extend_from_slice(&path[..index]);
-            let (before, key) = (format_path(&before), python::text(key));
+            let before = format_path(&before);
+            let key = python::text(key);
             let reason = match lookup_error {
                 LookupError::MissingKey => {
                     format!("Attribute '{key}' doesn't exist in '{before}' in deployment '{deployment}'.")

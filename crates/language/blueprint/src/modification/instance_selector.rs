@@ -98,7 +98,8 @@ impl<'s> InstanceSelector<'s> {
             }
             hinted_ids
         };
-        let (remove, keep) = (hinted_ids(&change.remove), hinted_ids(&change.keep));
+        let remove = hinted_ids(&change.remove);
+        let keep = hinted_ids(&change.keep);
         let keep: HashSet<Text> = keep.into_iter().collect();
         let mut surplus = (current.len() as u64).saturating_sub(change.instances);
         let mut removed: HashSet<Text> = HashSet::default();

@@ -295,7 +295,8 @@ impl<'p> Graph<'p> {
 
     /// Returns the innermost group that encloses both vertices, directly or through their containers.
     pub(crate) fn shared_group(&self, one: VertexId, other: VertexId) -> Option<VertexId> {
-        let (mut one, mut other) = (self.groups[one], self.groups[other]);
+        let mut one = self.groups[one];
+        let mut other = self.groups[other];
         loop {
             match (one.0, other.0) {
                 (Some(left), Some(right)) if left == right => return Some(left),

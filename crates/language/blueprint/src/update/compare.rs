@@ -203,7 +203,8 @@ fn compare_relationships(node: &Node, before: &Node, steps: &mut Vec<Step>) {
         id.extend(indexes.iter().copied().map(EntityIdSegment::Index));
         id
     };
-    let (old, new) = (positions(before), positions(node));
+    let old = positions(before);
+    let new = positions(node);
     let mut seen: HashMap<_, usize> = HashMap::default();
     for (index, relationship) in node.relationships.iter().enumerate() {
         let count = seen.entry(key(relationship)).or_insert(0);

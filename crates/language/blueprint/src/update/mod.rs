@@ -84,7 +84,8 @@ mod tests {
 
     fn steps(old: Json, new: Json) -> (Vec<String>, Vec<String>) {
         let plan = |json: &Json| Plan::from_json(json).unwrap();
-        let (old, new) = (plan(&old), plan(&new));
+        let old = plan(&old);
+        let new = plan(&new);
         let update = Update::between(&(&old).into(), &new);
         let to_strings = |steps: Vec<Step>| steps.iter().map(ToString::to_string).collect();
         (to_strings(update.steps), to_strings(update.unsupported))

@@ -34,7 +34,8 @@ impl Graph {
     /// Returns a distinct colour for each vertex. Graphs that differ only in their vertex names get the same colours.
     pub(super) fn colours(&self) -> IndexMap<String, String> {
         let count = self.seeds.len();
-        let (mut outgoing, mut incoming): (Edges<'_>, Edges<'_>) = (vec![Vec::new(); count], vec![Vec::new(); count]);
+        let mut outgoing: Edges<'_> = vec![Vec::new(); count];
+        let mut incoming: Edges<'_> = vec![Vec::new(); count];
         for (source, label, target) in &self.edges {
             if let (Some(source), Some(target)) = (self.seeds.get_index_of(source), self.seeds.get_index_of(target)) {
                 outgoing[source].push((label, target));

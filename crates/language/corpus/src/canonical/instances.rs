@@ -83,7 +83,8 @@ fn collect(list: &[Value], tag: &str, names: &mut IndexMap<String, String>, grap
     for instance in list {
         let id = string(instance, "id");
         for relationship in items(instance, "relationships") {
-            let (target, name) = (string(relationship, "target_id"), string(relationship, "target_name"));
+            let target = string(relationship, "target_id");
+            let name = string(relationship, "target_name");
             let label = format!("r{tag}:{}:{name}", string(relationship, "type"));
             names.entry(target.clone()).or_insert(name);
             graph.edges.push((id.clone(), label, target));

@@ -215,7 +215,8 @@ mod tests {
     use super::*;
 
     fn values_after_ten_seconds(before: Vec<Reading>, later: Vec<Reading>) -> HashMap<String, f64> {
-        let (mut rates, now) = (Rates::default(), Instant::now());
+        let mut rates = Rates::default();
+        let now = Instant::now();
         rates.values(before, now);
         rates.values(later, now + Duration::from_secs(10)).into_iter().collect()
     }

@@ -81,7 +81,8 @@ impl Monitoring {
             ));
         };
         let input = |name: &str| call.inputs.get(name).cloned().unwrap_or_default();
-        let (diamond, mut requested) = (input("diamond_config"), BTreeMap::new());
+        let diamond = input("diamond_config");
+        let mut requested = BTreeMap::new();
         if diamond["handlers"]
             .as_object()
             .is_some_and(|handlers| !handlers.is_empty())
@@ -136,12 +137,14 @@ impl Monitoring {
 
     /// Runs each collector at its interval and publishes the metrics. It never returns.
     pub(crate) async fn collect_loop(&self, agent: &Agent) {
-        let (mut plans, deployment) = (self.plan.subscribe(), &agent.config.settings.deployment_id);
+        let mut plans = self.plan.subscribe();
+        let deployment = &agent.config.settings.deployment_id;
         let mut states: HashMap<String, (Instant, Rates)> = HashMap::new();
         loop {
             let plan = plans.borrow_and_update().clone();
             states.retain(|key, _| plan.is_started && plan.collected.contains_key(key));
-            let (now, mut points) = (Instant::now(), Vec::new());
+            let now = Instant::now();
+            let mut points = Vec::new();
             for (key, collected) in plan.collected.iter().filter(|_| plan.is_started) {
                 let (due, rates) = states.entry(key.clone()).or_insert_with(|| (now, Rates::default()));
                 if *due <= now {
@@ -184,10 +187,8 @@ impl EnabledCollector {
             tracing::debug!(%error, self.collector, "failed to collect metrics");
             Vec::new()
         });
-        let (name, time) = (
-            self.config["path"].as_str().unwrap_or(name),
-            clock::now().as_duration().as_secs_f64(),
-        );
+        let name = self.config["path"].as_str().unwrap_or(name);
+        let time = clock::now().as_duration().as_secs_f64();
         let Self {
             node, instance, host, ..
         } = self;

@@ -153,10 +153,8 @@ impl<'s> Session<'s> {
     }
 
     async fn groups_of(&mut self, member: &str, username: &str) -> Result<Vec<String>, LdapError> {
-        let (base, filter) = (
-            self.settings.group_base(),
-            self.settings.group_search_filter(member, username),
-        );
+        let base = self.settings.group_base();
+        let filter = self.settings.group_search_filter(member, username);
         let found = self.search(&base, &filter, &[NO_ATTRIBUTES]).await?;
         Ok(found.into_iter().map(|group| group.dn).collect())
     }

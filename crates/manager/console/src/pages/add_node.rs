@@ -67,10 +67,8 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
             .await;
         }
     };
-    let (token, peer) = (
-        invitation.credentials.unwrap_or_default(),
-        invitation.required.map(|address| address.peer).unwrap_or_default(),
-    );
+    let token = invitation.credentials.unwrap_or_default();
+    let peer = invitation.required.map(|address| address.peer).unwrap_or_default();
     let content = html! {
         section.area.told role="status" {
             h2 { "Run this command on " (name) ", then start its manager" }

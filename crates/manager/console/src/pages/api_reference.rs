@@ -37,7 +37,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 
 /// Sends a GET request as the user, and shows the response below its route.
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let (operation, path) = (fields.get("operation"), fields.get("path"));
+    let operation = fields.get("operation");
+    let path = fields.get("path");
     let response = match tokio::time::timeout(TRIAL_TIMEOUT, try_request(&visitor, path)).await {
         Ok(Ok(text)) => text,
         Ok(Err(error)) => format!("{}\n{error}", error.status),

@@ -33,12 +33,13 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         visitor.api.names("/secrets", "key"),
         visitor.permissions(),
     );
-    let (mut blueprint, deployments, permissions) = (blueprint?, deployments?.page.items, permissions?);
-    let (declared, url) = (
-        blueprint.plan.take().unwrap_or_default(),
-        visitor.resource_url("blueprints", &visitor.id),
-    );
-    let (plan, is_usable) = (Plan::from_json(&declared).unwrap_or_default(), !declared.is_null());
+    let mut blueprint = blueprint?;
+    let deployments = deployments?.page.items;
+    let permissions = permissions?;
+    let declared = blueprint.plan.take().unwrap_or_default();
+    let url = visitor.resource_url("blueprints", &visitor.id);
+    let plan = Plan::from_json(&declared).unwrap_or_default();
+    let is_usable = !declared.is_null();
     // The list of secrets is incomplete if it has a thousand entries.
     let secrets = secrets.ok().filter(|secrets| secrets.len() < 1000);
     let missing_keys = secrets

@@ -50,7 +50,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     );
     visitor.check_session()?;
     // This page must work during a database outage. It then omits what needs the database, including all actions.
-    let (status, switches, maintenance, restart) = (status?, switches.ok(), maintenance.ok(), restart.ok());
+    let status = status?;
+    let switches = switches.ok();
+    let maintenance = maintenance.ok();
+    let restart = restart.ok();
     let may = |permission| {
         permissions
             .as_ref()
@@ -67,7 +70,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .find(|switch| switch.is_planned);
     let last_pause = last_switchover.map(|switch| failover_history::format_pause(switch, &record.outages));
     let buttons = |node: &NodeStatus, is_active: bool| {
-        let (is_up, is_drained) = (node.report.is_some(), is_drained(node));
+        let is_up = node.report.is_some();
+        let is_drained = is_drained(node);
         html! {
             @if may("cluster_config_update") && is_up && !is_active && !is_drained {
                 (cluster_actions::switchover_button(&node.name, last_pause.as_deref()))

@@ -140,7 +140,8 @@ fn cfy(tenant: &str, (method, address, body): &ApiRequest) -> Option<String> {
     };
     CFY_COMMANDS.iter().find_map(|(request, command)| {
         let mut words = request.split(' ');
-        let (verb, route) = (words.next()?, words.next()?.split('/'));
+        let verb = words.next()?;
+        let route = words.next()?.split('/');
         let parts = route.clone().zip(path.split('/'));
         let is_match = method == verb
             && route.count() == path.split('/').count()
@@ -175,10 +176,8 @@ pub(super) fn curl(tenant: &str, (method, path, body): &ApiRequest) -> String {
         .as_object()
         .filter(|fields| !fields.is_empty())
         .map(|_| format!(" --json {}", shell_quote(&body.to_string())));
-    let (tenant, address) = (
-        shell_quote(&format!("Tenant:{tenant}")),
-        shell_quote(&format!("https://NODE/api/v3.1{path}")),
-    );
+    let tenant = shell_quote(&format!("Tenant:{tenant}"));
+    let address = shell_quote(&format!("https://NODE/api/v3.1{path}"));
     format!(
         "curl --cacert ca.pem -u USER -H {tenant} -X {method} {address}{}",
         body.unwrap_or_default()

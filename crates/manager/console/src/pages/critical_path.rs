@@ -30,9 +30,12 @@ pub(super) fn critical_path(tasks: &[Operation]) -> HashSet<OperationId> {
     };
     let has_run = |task: &&Operation| task.type_name == OPERATION_TYPE && task.started_at.is_some();
     let end = |task: &&Operation| task.ended_at.map_or(Timestamp::MAX, |at| at.0);
-    let (mut path, mut current) = (HashSet::new(), tasks.iter().filter(has_run).max_by_key(end));
+    let mut path = HashSet::new();
+    let mut current = tasks.iter().filter(has_run).max_by_key(end);
     while let Some(operation) = current.filter(|operation| path.insert(operation.id)) {
-        let (mut pending, mut seen, mut nearest) = (waits_for(operation), HashSet::new(), Vec::new());
+        let mut pending = waits_for(operation);
+        let mut seen = HashSet::new();
+        let mut nearest = Vec::new();
         while let Some(id) = pending.pop() {
             match by_id.get(&id).filter(|_| seen.insert(id)) {
                 Some(task) if has_run(task) => nearest.push(*task),

@@ -87,7 +87,8 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
         Ok(form) => form,
         Err(error) => return error_response(&visitor, &error).await,
     };
-    let (id, yaml) = (fields.get("id").trim(), fields.get_optional("yaml"));
+    let id = fields.get("id").trim();
+    let yaml = fields.get_optional("yaml");
     let inputs = match yaml {
         Some(yaml) => parse_structured(yaml).map_err(|message| Some(ApiError::new(StatusCode::BAD_REQUEST, message))),
         None => form.parse(&fields).ok_or(None),

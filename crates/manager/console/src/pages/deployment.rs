@@ -47,7 +47,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         instances::node_counts(&visitor),
         visitor.permissions()
     );
-    let (deployment, counts, permissions) = (deployment?, counts?, permissions?);
+    let deployment = deployment?;
+    let counts = counts?;
+    let permissions = permissions?;
     let health = report?
         .page
         .items

@@ -25,10 +25,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 }
 
 async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> Result<Page, ApiError> {
-    let (deployment, sites) = (
-        visitor.resource::<Deployment>("deployments").await?,
-        visitor.api.names("/sites", "name").await?,
-    );
+    let deployment = visitor.resource::<Deployment>("deployments").await?;
+    let sites = visitor.api.names("/sites", "name").await?;
     // The manager maintains the list of consumers.
     let labels = deployment.labels.iter().filter(|label| label.key != "csys-consumer-id");
     let labels = labels.filter(|label| label.key != PROTECTION_LABEL);
@@ -41,10 +39,8 @@ async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> 
         .collect::<Vec<_>>()
         .join("\n");
     let value = |name, current| fields.get_optional(name).unwrap_or(current);
-    let (site, visibility) = (
-        value("site", deployment.site_name.as_deref().unwrap_or_default()),
-        deployment.owner.visibility.as_str(),
-    );
+    let site = value("site", deployment.site_name.as_deref().unwrap_or_default());
+    let visibility = deployment.owner.visibility.as_str();
     let main = html! {
         (visitor.breadcrumbs("deployments", Some(&deployment.display_name)))
         div.head { div { h1 { "Edit deployment" } } }
@@ -123,11 +119,9 @@ async fn save(visitor: &Visitor, fields: &FormData) -> Result<(), ApiError> {
     if fields.is_checked("protection") || stays_protected {
         labels.push(json!({"key": PROTECTION_LABEL, "value": "true"}));
     }
-    let (path, site, visibility) = (
-        resource_path("deployments", &visitor.id),
-        fields.get("site"),
-        fields.get("visibility"),
-    );
+    let path = resource_path("deployments", &visitor.id);
+    let site = fields.get("site");
+    let visibility = fields.get("visibility");
     let body = json!({"display_name": fields.get("display_name"), "labels": labels});
     let current: Deployment = visitor.api.send((Method::PATCH, path.clone(), body)).await?;
     let site_body = if site.is_empty() {

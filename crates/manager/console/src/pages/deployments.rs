@@ -92,7 +92,8 @@ pub(super) fn list_query(visitor: &Visitor) -> Vec<(&str, &str)> {
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let report: HealthReport = fetch_page(&visitor, "/deployment-health", &list_query(&visitor)).await?;
-    let (list, permissions) = (ListPage::new("/deployments", report.page), visitor.permissions().await?);
+    let list = ListPage::new("/deployments", report.page);
+    let permissions = visitor.permissions().await?;
     let is_filtered = FILTERS
         .iter()
         .chain(&[("search", "")])

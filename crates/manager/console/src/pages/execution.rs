@@ -61,7 +61,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     } else {
         None
     };
-    let (execution, now) = (&details.execution, clock::now());
+    let execution = &details.execution;
+    let now = clock::now();
     let offered = if permissions.allows("execution_cancel") {
         actions(execution)
     } else {
@@ -74,10 +75,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             serde_json::json!({"action": action}),
         )
     };
-    let (started, ended) = (
-        execution.started_at.map_or(now, |at| at.0),
-        execution.ended_at.map_or(now, |at| at.0),
-    );
+    let started = execution.started_at.map_or(now, |at| at.0);
+    let ended = execution.ended_at.map_or(now, |at| at.0);
     let managers = Vec::from_iter(
         attempts
             .iter()

@@ -39,7 +39,8 @@ const FILTERS: [(&str, &str, Query); 7] = [
 ];
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let (selected, group) = (visitor.param("status"), visitor.param("group"));
+    let selected = visitor.param("status");
+    let group = visitor.param("group");
     let filter = FILTERS
         .iter()
         .find(|(name, ..)| *name == selected)

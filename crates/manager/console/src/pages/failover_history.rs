@@ -87,10 +87,8 @@ pub(super) async fn render_records(
     switches: Option<&List<Switch>>,
     shows_backups: bool,
 ) -> Result<Markup, ApiError> {
-    let (history, drills): (History, Vec<DrillReport>) = (
-        visitor.console.cluster.get("/history").await?,
-        visitor.console.cluster.get("/drills").await?,
-    );
+    let history: History = visitor.console.cluster.get("/history").await?;
+    let drills: Vec<DrillReport> = visitor.console.cluster.get("/drills").await?;
     let backups = if shows_backups {
         Some(visitor.api.list::<Backup>("/backups", &[("_size", "5")]).await)
     } else {

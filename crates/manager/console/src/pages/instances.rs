@@ -114,7 +114,8 @@ pub(super) async fn view(
     health: &DeploymentHealth,
     counts: &[NodeCounts],
 ) -> Result<Markup, ApiError> {
-    let (own, node) = (("deployment_id", visitor.id.as_str()), visitor.param("node"));
+    let own = ("deployment_id", visitor.id.as_str());
+    let node = visitor.param("node");
     let nodes = visitor
         .api
         .list::<NodeOutline>(
@@ -279,12 +280,14 @@ async fn render_node_panel(visitor: &Visitor, id: &str, cells: &[Cell<'_>]) -> R
 }
 
 async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentHealth) -> Result<Markup, ApiError> {
-    let (path, log_filters) = (resource_path("node-instances", id), [("node_instance_id", id)]);
+    let path = resource_path("node-instances", id);
+    let log_filters = [("node_instance_id", id)];
     let (instance, lines) = tokio::join!(
         visitor.api.get::<NodeInstance>(&path, &[]),
         log::section(visitor, &log_filters)
     );
-    let (instance, lines) = (instance?, lines?);
+    let instance = instance?;
+    let lines = lines?;
     let charts = charts::render_for_instance(visitor, &instance).await;
     let state = InstanceState {
         id: id.to_owned(),
@@ -293,7 +296,8 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
         system_properties: instance.system_properties,
         has_configuration_drift: instance.has_configuration_drift,
     };
-    let (icon, is_started) = (state.icon(health), state.state == "started");
+    let icon = state.icon(health);
+    let is_started = state.state == "started";
     let caption = LEGEND
         .iter()
         .find(|(known, _)| *known == icon)

@@ -25,10 +25,8 @@ pub(super) async fn fetch_page<R: DeserializeOwned>(
     path: &str,
     query: &[(&str, &str)],
 ) -> Result<R, ApiError> {
-    let (size, offset) = (
-        PAGE_SIZE.to_string(),
-        visitor.param("from").parse().unwrap_or(0_u32).to_string(),
-    );
+    let size = PAGE_SIZE.to_string();
+    let offset = visitor.param("from").parse().unwrap_or(0_u32).to_string();
     let paging: &[_] = match path {
         "/audit" => &[("size", &*size), ("offset", &offset)],
         _ => &[
@@ -89,7 +87,8 @@ impl<T: DeserializeOwned> ListPage<T> {
 
     /// Renders the current range and the links to the previous and next pages.
     pub(super) fn pagination(&self, visitor: &Visitor) -> Markup {
-        let (first, last) = (self.offset + 1, self.offset + self.items.len());
+        let first = self.offset + 1;
+        let last = self.offset + self.items.len();
         let to = |offset: usize| visitor.with_param("from", &offset.to_string());
         html! {
             @if self.total > self.items.len() {

@@ -25,9 +25,11 @@ const DOWNLOAD_PAGE_SIZE: usize = 5000;
 pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Result<Markup, ApiError> {
     let is_tenant_log = filters.iter().all(|(name, _)| *name == "severity");
     let later: usize = visitor.param("from").parse().unwrap_or(0_u32) as usize;
-    let (size, offset) = (PAGE_SIZE.to_string(), later.to_string());
+    let size = PAGE_SIZE.to_string();
+    let offset = later.to_string();
     let to = |later: usize| visitor.with_param("from", &later.to_string()) + "#log";
-    let (search, until) = (visitor.param("search"), visitor.param("until"));
+    let search = visitor.param("search");
+    let until = visitor.param("until");
     let range = parse_local_time(until, visitor.param("offset"))
         .map(|until| format!("reported_timestamp,,{until}"))
         .unwrap_or_default();
@@ -42,7 +44,8 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
         .api
         .list::<Event>("/events", &[&filters[..], &paging].concat())
         .await?;
-    let (lines, hidden) = (&list.items, total(&list).saturating_sub(later + list.items.len()));
+    let lines = &list.items;
+    let hidden = total(&list).saturating_sub(later + list.items.len());
     Ok(html! {
         section #log aria-labelledby="lg" {
             div.title {
@@ -94,10 +97,8 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
 
 /// With a visitor, the entry links to its execution.
 fn render_entry(line: &Event, visitor: Option<&Visitor>) -> Markup {
-    let (status, causes) = (
-        event_status(line),
-        line.error_causes.as_array().map_or(&[][..], Vec::as_slice),
-    );
+    let status = event_status(line);
+    let causes = line.error_causes.as_array().map_or(&[][..], Vec::as_slice);
     html! {
         li.chosen[visitor.is_none() && status.is_some_and(|(icon, _)| icon == StatusIcon::Failed)] {
             (render_time(line.reported_timestamp.0))

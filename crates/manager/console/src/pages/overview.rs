@@ -52,8 +52,12 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         visitor.api.list::<Outcome>("/executions", &ended),
         visitor.console.cluster.status(),
     );
-    let (report, running, ended, cluster) = (report?, running?.items, ended?.items, cluster?);
-    let (all, is_healthy) = (&report.page.items, cluster.status == Health::Healthy);
+    let report = report?;
+    let running = running?.items;
+    let ended = ended?.items;
+    let cluster = cluster?;
+    let all = &report.page.items;
+    let is_healthy = cluster.status == Health::Healthy;
     if all.is_empty() && is_healthy {
         return get_started::page(&visitor).await;
     }

@@ -225,7 +225,8 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
 
 async fn handle_submission(visitor: &Visitor, fields: &FormData) -> Result<Response, ApiError> {
     let kind = resource_page(visitor)?;
-    let (mut outcome, mut status) = (Outcome::default(), StatusCode::OK);
+    let mut outcome = Outcome::default();
+    let mut status = StatusCode::OK;
     let mut form = find_form(kind, fields.get("new"));
     let result = match form.as_mut().map(|(spec, form)| (*spec, form.parse(fields))) {
         Some((_, None)) => Err(None),

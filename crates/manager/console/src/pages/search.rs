@@ -23,7 +23,8 @@ struct Named {
 
 /// Returns the name, type and URL of each match.
 async fn search_results(visitor: &Visitor) -> Result<Vec<(String, &'static str, String)>, ApiError> {
-    let (term, permissions) = (visitor.param("search").trim(), visitor.permissions().await?);
+    let term = visitor.param("search").trim();
+    let permissions = visitor.permissions().await?;
     let pages = TABS
         .iter()
         .map(|(_, title, path)| (*title, *path))
@@ -73,7 +74,8 @@ pub(super) async fn go(visitor: Arc<Visitor>) -> Response {
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    let (search_results, term) = (search_results(&visitor).await?, visitor.param("search"));
+    let search_results = search_results(&visitor).await?;
+    let term = visitor.param("search");
     let main = html! {
         div.head {
             div {

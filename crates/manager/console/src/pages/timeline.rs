@@ -35,7 +35,8 @@ pub(super) async fn attempts(visitor: &Visitor) -> Result<(Vec<Operation>, usize
         .api
         .list::<Operation>("/operations", &query(("_offset", "0")))
         .await?;
-    let (count, mut attempts) = (total(&first), first.items);
+    let count = total(&first);
+    let mut attempts = first.items;
     let rest = count.saturating_sub(MAX_ROWS).to_string();
     if count > MAX_ROWS {
         for more in [("state", "failed"), ("state", "started"), ("_offset", &rest)] {
@@ -80,10 +81,8 @@ pub(super) fn render_timeline(
     let mut lines: Vec<TimelineRow<'_>> = Vec::new();
     let mut row_indexes = std::collections::HashMap::new();
     for attempt in attempts {
-        let (instance, operation) = (
-            text(&attempt.parameters, "instance"),
-            text(&attempt.parameters, "operation"),
-        );
+        let instance = text(&attempt.parameters, "instance");
+        let operation = text(&attempt.parameters, "operation");
         let operation = if operation.is_empty() { &attempt.name } else { operation };
         let index = *row_indexes.entry((instance, operation)).or_insert_with(|| {
             lines.push(TimelineRow {

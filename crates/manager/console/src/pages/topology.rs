@@ -97,7 +97,8 @@ pub(super) fn render_topology(plan: &Plan, live: Option<&LiveState<'_>>) -> Mark
         0 => (0.0, 0.0),
         number if number > MAX_CELLS => (0.0, CELL_SPACING + 4.0),
         number => {
-            let (columns, rows) = (number.min(CELLS_PER_ROW), number.div_ceil(CELLS_PER_ROW));
+            let columns = number.min(CELLS_PER_ROW);
+            let rows = number.div_ceil(CELLS_PER_ROW);
             (
                 // The name of a node with several instances shares its line with their count.
                 (columns as f64 * CELL_SPACING + 2.0 * INSET).max(if number > 1 {
@@ -152,7 +153,8 @@ pub(super) fn render_topology(plan: &Plan, live: Option<&LiveState<'_>>) -> Mark
 }
 
 fn node_box(node: &Node, placed: &PlacedBox, live: Option<&LiveState<'_>>) -> Markup {
-    let (x, y) = (placed.x, placed.y);
+    let x = placed.x;
+    let y = placed.y;
     let instances = live.map_or(&[][..], |live| {
         live.instances.get(&*node.name).map_or(&[], Vec::as_slice)
     });

@@ -228,7 +228,8 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
 
 async fn preview_or_apply(visitor: &Visitor, fields: &FormData) -> Result<Response, ApiError> {
     let mut form = UpdateForm::load(visitor, fields).await?;
-    let (mut preview, mut error) = (None, None);
+    let mut preview = None;
+    let mut error = None;
     if let Some(inputs) = form.inputs.parse(fields) {
         match form.preview(visitor, fields, &inputs).await {
             Ok(current) => preview = Some(current),

@@ -203,7 +203,8 @@ async fn receive(
             "You do not have permission to upload blueprints in this tenant.",
         ));
     }
-    let (mut packed, mut dir) = (tar::Builder::new(Vec::new()), None);
+    let mut packed = tar::Builder::new(Vec::new());
+    let mut dir = None;
     while let Some(field) = multipart.next_field().await.map_err(multipart_error)? {
         let file = field.file_name().unwrap_or_default().to_owned();
         match field.name() {

@@ -80,7 +80,9 @@ async fn receive(visitor: &Visitor, request: Request) -> Result<(), ApiError> {
     let mut form = Multipart::from_request(request, &())
         .await
         .map_err(|error| ApiError::new(error.status(), error.body_text()))?;
-    let (mut id, mut files, mut buffered) = (String::new(), Vec::new(), 0);
+    let mut id = String::new();
+    let mut files = Vec::new();
+    let mut buffered = 0;
     while let Some(field) = form.next_field().await.map_err(multipart_error)? {
         match field.file_name().map(str::to_owned) {
             None => id = read_text_field(field).await?,

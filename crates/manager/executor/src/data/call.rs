@@ -44,10 +44,8 @@ pub(super) fn call(
             (Subject::NodeInstance(Box::new(instance)), context)
         }
         Some(ends) => {
-            let (source, target) = (
-                instance_with_node(cache, &ends.source)?,
-                instance_with_node(cache, &ends.target)?,
-            );
+            let source = instance_with_node(cache, &ends.source)?;
+            let target = instance_with_node(cache, &ends.target)?;
             let context = EvaluationContext {
                 source_id: Some(ends.source.clone()),
                 target_id: Some(ends.target.clone()),
@@ -55,7 +53,8 @@ pub(super) fn call(
                 target_node: Some(target.node.id.clone()),
                 ..EvaluationContext::default()
             };
-            let (source, target) = (Box::new(source), Box::new(target));
+            let source = Box::new(source);
+            let target = Box::new(target);
             (Subject::Relationship { source, target }, context)
         }
     };

@@ -486,7 +486,8 @@ impl DeploymentData {
         missing: HashSet<DataKey>,
         round: usize,
     ) -> Result<(), DataError> {
-        let (mut instances, mut of_nodes) = (Vec::new(), Vec::new());
+        let mut instances = Vec::new();
+        let mut of_nodes = Vec::new();
         let mut capabilities: HashMap<String, Vec<String>> = HashMap::new();
         for need in missing {
             match need {

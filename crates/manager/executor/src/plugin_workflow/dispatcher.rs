@@ -52,7 +52,8 @@ impl OperationDispatcher {
 
     /// Starts an operation in the background.
     pub(super) fn dispatch(&self, operation: SubmittedOperation) {
-        let (this, stop) = (self.clone(), self.tasks.shutdown());
+        let this = self.clone();
+        let stop = self.tasks.shutdown();
         self.tasks.spawn("operation", async move {
             let id = operation.id.clone();
             match this.run(operation, &stop).await {

@@ -46,10 +46,8 @@ impl Run {
     /// Runs a workflow's code to completion. Marks the execution as failed if the process exits without reporting a
     /// result.
     pub(crate) async fn run_plugin_workflow(&mut self, workflow: &DeclaredWorkflow) -> Result<(), StopReason> {
-        let (process_tasks, operations) = (
-            Tasks::new("a workflow's process"),
-            Tasks::new("operations of a workflow"),
-        );
+        let process_tasks = Tasks::new("a workflow's process");
+        let operations = Tasks::new("operations of a workflow");
         let is_resumed = self.claim.resume || self.claim.status != ExecutionStatus::Pending;
         if is_resumed {
             self.retry(|| self.store().failed_operations_redeliver(&self.claim))
@@ -95,7 +93,8 @@ impl Run {
         let ((operation_sender, operations), (messages, message_receiver)) =
             (mpsc::channel(CHANNEL_CAPACITY), mpsc::channel(CHANNEL_CAPACITY));
         let (ended, outcome) = oneshot::channel();
-        let (worker, stop) = (self.executor.worker().clone(), process_tasks.shutdown());
+        let worker = self.executor.worker().clone();
+        let stop = process_tasks.shutdown();
         let task = OperationTask {
             function: call.context.task_name.clone(),
             plugin: call.plugin.name.clone(),

@@ -32,8 +32,10 @@ impl Attempt {
     pub(crate) async fn follow_task(&self, is_resumed: bool) -> Result<FollowResult, StoreError> {
         let options = &self.executor.inner.options;
         let mut changes = self.executor.inner.remote_task_changes.subscribe();
-        let (mut was_started, mut lease) = (false, LeaseWatch::default());
-        let (mut alive_at, mut read_at) = (Instant::now(), Instant::now());
+        let mut was_started = false;
+        let mut lease = LeaseWatch::default();
+        let mut alive_at = Instant::now();
+        let mut read_at = Instant::now();
         let mut directories = DirectoryWait::new(&self.executor, &self.claim);
         loop {
             let task = retry_on_unavailable(|| options.store.remote_task_get(self.id)).await?;

@@ -155,7 +155,8 @@ impl Attempt {
     }
 
     async fn follow_agent(&self, host: &str) -> Result<Outcome, DataError> {
-        let (inner, store) = (&self.executor.inner, self.executor.store());
+        let inner = &self.executor.inner;
+        let store = self.executor.store();
         let mut changes = inner.remote_task_changes.subscribe();
         let initial_agent = match self.agent(host).await? {
             Ok(agent) => agent,
@@ -168,7 +169,9 @@ impl Attempt {
                 ))));
             }
         };
-        let (name, mut last_connected, mut offered) = (&initial_agent.name, Instant::now(), None);
+        let name = &initial_agent.name;
+        let mut last_connected = Instant::now();
+        let mut offered = None;
         let lost = |reason: String| Outcome::Failed(OperationError::recoverable(reason));
         let mut poll_backoff = Backoff::new(Duration::from_millis(100), POLL_INTERVAL);
         loop {

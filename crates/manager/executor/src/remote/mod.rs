@@ -100,10 +100,8 @@ impl Attempt {
         if self.handover.is_requested() {
             return Outcome::Cancelled;
         }
-        let (store, mut changes) = (
-            self.executor.store(),
-            self.executor.inner.remote_task_changes.subscribe(),
-        );
+        let store = self.executor.store();
+        let mut changes = self.executor.inner.remote_task_changes.subscribe();
         let cancelling = async {
             if !retry_on_unavailable(|| store.remote_task_cancel(&self.claim, self.id)).await? {
                 return Ok(None);

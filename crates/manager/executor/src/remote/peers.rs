@@ -18,8 +18,10 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 impl Executor {
     /// Runs the operations that other managers offer to this one, until shutdown.
     pub(crate) async fn work_for_peers(self, tasks: Tasks) {
-        let (store, shutdown) = (self.store(), tasks.shutdown());
-        let (mut changes, mut last_cleanup) = (self.inner.remote_task_changes.subscribe(), Instant::now());
+        let store = self.store();
+        let shutdown = tasks.shutdown();
+        let mut changes = self.inner.remote_task_changes.subscribe();
+        let mut last_cleanup = Instant::now();
         // The offers that wait for a slot, by token hash.
         let mut running: HashMap<String, ShutdownTrigger> = HashMap::new();
         let working = async {
@@ -48,7 +50,8 @@ impl Executor {
         running: &mut HashMap<String, ShutdownTrigger>,
         tasks: &Tasks,
     ) -> Result<(), StoreError> {
-        let (store, me) = (self.store(), &self.inner.options.manager_name);
+        let store = self.store();
+        let me = &self.inner.options.manager_name;
         let open = store.remote_tasks_open(me).await?;
         let wanted_by_hash: HashMap<&String, bool> = open
             .iter()
@@ -98,7 +101,8 @@ impl Executor {
 
     /// Returns `None` if the operation is left to the management worker.
     async fn run_offer(&self, task: &RemoteTask, stop: &Shutdown) -> Result<Option<Outcome>, StoreError> {
-        let (store, hash) = (self.store(), &task.offer.token_hash);
+        let store = self.store();
+        let hash = &task.offer.token_hash;
         let Some(attempt) = stop
             .run_until(retry_on_unavailable(|| self.attempt_of(task, "")))
             .await

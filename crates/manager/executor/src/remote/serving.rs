@@ -36,7 +36,8 @@ impl Executor {
         token: &str,
         request: TaskRequest,
     ) -> Result<Bytes, DataError> {
-        let (store, offer) = (self.store(), &task.offer);
+        let store = self.store();
+        let offer = &task.offer;
         let attempt = self.attempt_of(task, token).await?;
         let response = match request {
             TaskRequest::Take(incarnation) => match agent {

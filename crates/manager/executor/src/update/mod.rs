@@ -55,7 +55,8 @@ impl Executor {
     /// # Errors
     /// See [`UpdateError`].
     pub async fn plan_update(&self, request: &UpdateDeploymentRequest) -> Result<UpdatePlan, UpdateError> {
-        let (store, reader) = (self.store(), &request.reader);
+        let store = self.store();
+        let reader = &request.reader;
         let rows = store.deployment_rows_get(&reader.tenant, &request.deployment).await?;
         let blueprint = request
             .parameters
@@ -96,7 +97,8 @@ impl Executor {
         plan: UpdatePlan,
         side_effects: SideEffects,
     ) -> Result<String, StoreError> {
-        let (tenant, deployment) = (&request.reader.tenant, &request.deployment);
+        let tenant = &request.reader.tenant;
+        let deployment = &request.deployment;
         let current = self.store().deployment_get(tenant, deployment).await?;
         let mut settings = request.parameters.clone();
         settings.update_plugins.get_or_insert(true);
@@ -160,7 +162,8 @@ impl Run {
     /// Applies an effect of an update. This is idempotent, because an earlier owner of the execution may already have
     /// applied it.
     pub(crate) async fn apply_update_effect(&self, effect: Effect) -> Result<Phase, StopReason> {
-        let (store, claim) = (self.store(), &self.claim);
+        let store = self.store();
+        let claim = &self.claim;
         let stored = || async {
             store
                 .update_for_execution(claim)

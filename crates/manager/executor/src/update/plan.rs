@@ -199,7 +199,8 @@ fn new_plan(
         let Some(old) = before.get(&*node.name) else { continue };
         let fixed_count = node.instances.get("deploy").filter(|count| !count.is_null()).cloned();
         let existing = |key: &str| old.scalable().get(key).cloned().unwrap_or_default();
-        let (current, planned) = (existing("current_instances"), existing("planned_instances"));
+        let current = existing("current_instances");
+        let planned = existing("planned_instances");
         let numbers = &mut node.capabilities.scalable.properties;
         numbers.insert("current_instances", current);
         numbers.insert("planned_instances", fixed_count.unwrap_or(planned));

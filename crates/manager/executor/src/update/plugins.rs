@@ -62,7 +62,8 @@ fn next_action(update: &ActivePluginsUpdate) -> PluginsUpdateAction<'_> {
             _ => None,
         })
         .collect();
-    let (count, all) = (failed.len(), update.deployments.len());
+    let count = failed.len();
+    let all = update.deployments.len();
     let error = (count > 0).then(|| format!("{count} of {all} deployments were not updated:\n{}", failed.join("\n")));
     let status = match (is_cancelled, count) {
         (true, _) => ExecutionStatus::Cancelled,
@@ -229,7 +230,8 @@ mod tests {
     #[test]
     fn plugins_update_limits_concurrency_and_reports_failures() {
         use DeploymentPluginsState::{Failed, Running, Updated, Waiting};
-        let (started, running) = (ExecutionStatus::Started, Running(ExecutionId(Uuid::nil())));
+        let started = ExecutionStatus::Started;
+        let running = Running(ExecutionId(Uuid::nil()));
         let action =
             |status: ExecutionStatus, parts: &[DeploymentPluginsState]| match next_action(&update(status, parts)) {
                 PluginsUpdateAction::Begin(all) => {

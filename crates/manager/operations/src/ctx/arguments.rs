@@ -63,7 +63,8 @@ impl Arguments {
         }
         let (bound, rest) = positional.split_at(positional.len().min(parameters.len()));
         if !rest.is_empty() && !matches!(function, Function::Log(_)) {
-            let (max, count) = (parameters.len(), positional.len());
+            let max = parameters.len();
+            let count = positional.len();
             return Err(CtxError::type_error(format!(
                 "takes {max} arguments at most but {count} were given"
             )));

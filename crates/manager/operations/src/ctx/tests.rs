@@ -241,7 +241,8 @@ fn requests_that_need_io_return_effects() {
             text: "100% done".into()
         })
     );
-    let (path, template) = (|| "a/b.txt".to_owned(), Some(Map::new()));
+    let path = || "a/b.txt".to_owned();
+    let template = Some(Map::new());
     for (arguments, effect) in [
         (
             json!(["download-resource", "a/b.txt"]),

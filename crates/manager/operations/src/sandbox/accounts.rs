@@ -75,7 +75,8 @@ impl TenantAccounts {
         if let Some(account) = cached {
             return Ok(account);
         }
-        let (accounts, tenant) = (Arc::clone(self), tenant.to_owned());
+        let accounts = Arc::clone(self);
+        let tenant = tenant.to_owned();
         tokio::task::spawn_blocking(move || accounts.get(&tenant)).await?
     }
 

@@ -70,7 +70,8 @@ pub(crate) fn confine(ids: Option<(u32, u32)>, rules: Option<LandlockRules>) -> 
         rules.enforce()?;
     }
     if let Some((user, group)) = ids {
-        let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
+        let user = Uid::from_raw(user);
+        let group = Gid::from_raw(group);
         rustix::thread::set_thread_groups(&[])?;
         rustix::thread::set_thread_res_gid(group, group, group)?;
         rustix::thread::set_thread_res_uid(user, user, user)?;

@@ -135,7 +135,9 @@ impl Sandboxes {
             missing.insert(name, format!("{consequence}: {error}"));
         };
         let account = options.accounts.default_account().clone();
-        let (mut mounts, mut hidden_aliases, mut hierarchies) = (Mounts::default(), Vec::new(), Vec::new());
+        let mut mounts = Mounts::default();
+        let mut hidden_aliases = Vec::new();
+        let mut hierarchies = Vec::new();
         if account.ids().is_none() {
             let error = io::Error::other("the manager does not run as root");
             note("accounts", "tenants share the manager's account", error);

@@ -310,7 +310,8 @@ impl Inner {
             processes.started(id, None);
         }
         let exited = CancellationToken::new();
-        let (log_stdout, log_stderr) = (inputs.process.log_stdout, inputs.process.log_stderr);
+        let log_stdout = inputs.process.log_stdout;
+        let log_stderr = inputs.process.log_stderr;
         let (stdout, stderr, script) = process.parts();
         let outputs = futures::future::join(
             consume(stdout, &exited, line_logger(services, log_stdout.then_some("<out>"))),

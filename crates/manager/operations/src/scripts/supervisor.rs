@@ -434,7 +434,8 @@ fn write_script(dir: &Path, spec: &ScriptSpec, text: &[u8]) -> io::Result<()> {
 /// Runs `work` with the permissions of the account that scripts run under.
 fn as_account<T>(ids: Option<(u32, u32)>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let Some((user, group)) = ids else { return work() };
-    let (own_user, own_group) = (Uid::current(), Gid::current());
+    let own_user = Uid::current();
+    let own_group = Gid::current();
     nix::unistd::setgroups(&[])?;
     nix::unistd::setegid(Gid::from_raw(group))?;
     nix::unistd::seteuid(Uid::from_raw(user))?;

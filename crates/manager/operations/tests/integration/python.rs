@@ -422,7 +422,9 @@ async fn timeout_and_cancel_kill_child_processes() {
     wait_until("the child process to exit", || !is_alive(child("a"))).await;
 
     let trigger = ShutdownTrigger::new();
-    let (own, signal, inputs) = (Arc::clone(&fixture), trigger.signal(), limited("b"));
+    let own = Arc::clone(&fixture);
+    let signal = trigger.signal();
+    let inputs = limited("b");
     let run = fixture.tasks.spawn("run", async move {
         own.run_with("plugin.waits", inputs, json!({}), signal).await
     });

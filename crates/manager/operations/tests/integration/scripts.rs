@@ -451,7 +451,8 @@ async fn script_server(tasks: &Tasks) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_are_downloaded_from_urls() {
-    let (fixture, tasks) = (Fixture::new(Recorder::default()), Tasks::new("server"));
+    let fixture = Fixture::new(Recorder::default());
+    let tasks = Tasks::new("server");
     let server = script_server(&tasks).await;
     let run = async |path: &str| {
         let inputs = json!({"script_path": format!("http://{path}"), "word": "you"});
@@ -559,7 +560,8 @@ async fn memory_and_process_limits_are_enforced() {
 #[tokio::test]
 async fn background_process_keeps_logging_after_manager_exit() {
     let fixture = Fixture::new(Recorder::default());
-    let (pid_file, go) = (fixture.path("pid"), fixture.path("go"));
+    let pid_file = fixture.path("pid");
+    let go = fixture.path("go");
     let script = format!(
         "(while [ ! -e {go} ]; do sleep 0.02; done; echo still here; echo and here >&2; exec sleep 300) &
         echo $! > {pid}; echo started",

@@ -102,10 +102,8 @@ async fn shared_account_files_are_migrated_to_tenant_account() {
     }
     let fixture = limited(LIMITS);
     let shared = Account::for_children("conclave-operations").unwrap();
-    let (home, outside) = (
-        data(fixture.root.path()).join("work/deployments/red/d1"),
-        fixture.path("outside"),
-    );
+    let home = data(fixture.root.path()).join("work/deployments/red/d1");
+    let outside = fixture.path("outside");
     std::fs::create_dir_all(&home).unwrap();
     for file in [&outside, &home.join("state")] {
         std::fs::write(file, "old").unwrap();

@@ -60,10 +60,8 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(all: &[Series]) -> Self {
-        let (dir, mut text) = (
-            tempfile::tempdir().expect("failed to create a temporary directory"),
-            String::new(),
-        );
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let mut text = String::new();
         for series in all {
             let labels = series.labels.iter().filter(|(name, _)| *name != NAME_LABEL);
             let labels = Vec::from_iter(labels.map(|(name, value)| format!("{name}={value:?}"))).join(",");
@@ -146,7 +144,9 @@ fn difference(ours: &Value, theirs: &Value) -> Option<String> {
 fn results_match_prometheus() {
     let all = sample_series();
     let prometheus = Prometheus::start(&all);
-    let (start, end, at) = (START / 1000 - 60, START / 1000 + 1900, START / 1000 + 1030);
+    let start = START / 1000 - 60;
+    let end = START / 1000 + 1900;
+    let at = START / 1000 + 1030;
     let mut mismatches = Vec::new();
     for text in include_str!("../expressions.txt")
         .lines()

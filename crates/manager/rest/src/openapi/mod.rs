@@ -24,7 +24,8 @@ pub fn openapi() -> &'static Value {
 fn document() -> Value {
     let settings =
         SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
-    let (mut generator, mut paths) = (settings.for_serialize().into_generator(), JsonObject::new());
+    let mut generator = settings.for_serialize().into_generator();
+    let mut paths = JsonObject::new();
     for route in crate::routes() {
         let mut operation = OperationDescription::new(route, &mut generator);
         (route.describe)(&mut operation);
@@ -95,7 +96,8 @@ impl<'g> OperationDescription<'g> {
     }
 
     pub(crate) fn path_parameter<T: JsonSchema>(&mut self) {
-        let (name, schema) = (self.path_names.next(), request_schema::<T>());
+        let name = self.path_names.next();
+        let schema = request_schema::<T>();
         let example = examples::example(&schema, name.unwrap_or_default(), self.generator.definitions(), true);
         self.parameters
             .push(json!({"name": name, "in": "path", "required": true, "schema": schema, "example": example}));

@@ -173,7 +173,8 @@ async fn receive_form(
     let invalid = |error: MultipartError| Error::bad_request(error.body_text());
     let (request, read_ahead) = ReadAhead::limit(request);
     let form = Multipart::from_request(request, &()).await;
-    let (mut form, mut has_archive) = (form.map_err(|error| Error::bad_request(error.body_text()))?, false);
+    let mut form = form.map_err(|error| Error::bad_request(error.body_text()))?;
+    let mut has_archive = false;
     while let Some(field) = form.next_field().await.map_err(invalid)? {
         match field.name() {
             Some("params") => {

@@ -105,10 +105,8 @@ impl Subscription {
         if positions.is_empty() && !is_heartbeat_due {
             return Ok(None);
         }
-        let (caller, mut events) = (
-            authenticate(&self.request, &self.state, PERMISSION.into()).await?,
-            Vec::new(),
-        );
+        let caller = authenticate(&self.request, &self.state, PERMISSION.into()).await?;
+        let mut events = Vec::new();
         for kind in self.kinds.iter().filter(|_| !positions.is_empty()) {
             let permission = match kind.name {
                 "deployments" => Permission::DeploymentList,

@@ -53,13 +53,11 @@ async fn export(
     options: ExportSecrets,
     selection: Selection<Secret>,
 ) -> Result<Rendered<Vec<ExportedSecret>>> {
-    let (include, query) = (
-        selection.include::<ExportedSecret>()?,
-        ListQuery {
-            size: None,
-            ..selection.query
-        },
-    );
+    let include = selection.include::<ExportedSecret>()?;
+    let query = ListQuery {
+        size: None,
+        ..selection.query
+    };
     let secrets = session
         .secrets_export(&query, options, include.names("value") != Some(false))
         .await?;

@@ -28,7 +28,8 @@ impl Keys {
                 .filter(|file| file.exists())
                 .map_or(Ok(Value::Null), |file| read_json(&file))
         };
-        let (security, salt) = (read(SECURITY_FILE)?, read(SALT_FILE)?);
+        let security = read(SECURITY_FILE)?;
+        let salt = read(SALT_FILE)?;
         let key = |text| {
             Passphrase::from_cloudify_key(text)
                 .ok_or_else(|| damaged(SECURITY_FILE, "encryption_key is not a valid key"))
@@ -74,10 +75,8 @@ impl Keys {
         secrets: &Secrets,
     ) -> Result<(), SnapshotError> {
         let text = |field: &str| object[field].as_str().map(str::to_owned);
-        let (tenant, name) = (
-            text("tenant_name").unwrap_or_default(),
-            ["key", "name", "id"].into_iter().find_map(text).unwrap_or_default(),
-        );
+        let tenant = text("tenant_name").unwrap_or_default();
+        let name = ["key", "name", "id"].into_iter().find_map(text).unwrap_or_default();
         for (field, field_kind) in [
             ("value", EncryptedValueKind::Value),
             ("provider_options", EncryptedValueKind::ProviderOptions),

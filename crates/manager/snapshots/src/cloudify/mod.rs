@@ -111,7 +111,8 @@ fn read_objects(
     plugins: &HashMap<String, Value>,
     sink: Sink<'_>,
 ) -> Result<Vec<String>, SnapshotError> {
-    let (mut repaired, mut dependencies) = (Vec::new(), DerivedDependencies::default());
+    let mut repaired = Vec::new();
+    let mut dependencies = DerivedDependencies::default();
     let mut handle_object = |kind: &str, mut object: Value| {
         if !object.is_object() || !kind.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             return Err(damaged(format!("{kind:?}"), "objects of a known kind are expected"));

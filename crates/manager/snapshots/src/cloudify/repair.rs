@@ -14,7 +14,8 @@ pub(super) fn parse_python_json(text: &str) -> serde_json::Result<Value> {
 
 fn to_standard_json(mut rest: &str) -> String {
     let code_unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
-    let (mut output, mut is_in_string) = (String::with_capacity(rest.len()), false);
+    let mut output = String::with_capacity(rest.len());
+    let mut is_in_string = false;
     while let Some(first) = rest.chars().next() {
         let special = SPECIAL_NUMBERS
             .iter()

@@ -98,14 +98,13 @@ impl Store {
         positions: &RangeInclusive<i64>,
     ) -> Result<Vec<(i64, Value)>, StoreError> {
         let visible = |resource| conditions(resource, &ListQuery::all(scope.clone()));
-        let (mut object, deployment) = (visible(kind.resource)?, visible(Resource::DEPLOYMENTS)?.where_clause());
+        let mut object = visible(kind.resource)?;
+        let deployment = visible(Resource::DEPLOYMENTS)?.where_clause();
         object.clauses.push(kind.key.into());
-        let (from, to, name, view) = (
-            object.bind(*positions.start()),
-            object.bind(*positions.end()),
-            kind.name,
-            kind.resource.view(),
-        );
+        let from = object.bind(*positions.start());
+        let to = object.bind(*positions.end());
+        let name = kind.name;
+        let view = kind.resource.view();
         // Other tenants can see a global deployment but not its executions.
         let sql = format!(
             "WITH c AS MATERIALIZED (SELECT * FROM changes WHERE position BETWEEN ${from} AND ${to} AND kind = '{name}')

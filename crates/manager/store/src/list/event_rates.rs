@@ -15,7 +15,8 @@ impl Store {
         let mut conditions = conditions(Resource::EVENTS, query)?;
         let in_minute = "reported_timestamp >= minute AND reported_timestamp < minute + interval '1 minute'";
         conditions.clauses.push(in_minute.into());
-        let (filter, limit) = (conditions.where_clause(), EventRate::MAX_COUNT);
+        let filter = conditions.where_clause();
+        let limit = EventRate::MAX_COUNT;
         let count =
             |more: &str| format!("(SELECT count(*) FROM (SELECT FROM api_events{filter}{more} LIMIT {limit}) counted)");
         let sql = format!(

@@ -26,7 +26,8 @@ impl Store {
             )
         };
         let running = newest("e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')");
-        let (queued, ended) = (newest("e.status = 'queued'"), newest("e.ended_at IS NOT NULL"));
+        let queued = newest("e.status = 'queued'");
+        let ended = newest("e.ended_at IS NOT NULL");
         // An execution without operations, such as one with a wrong parameter, has changed nothing.
         let last_change = newest(&format!(
             "e.ended_at IS NOT NULL AND e.total_operations > 0 AND e.workflow_id NOT IN ({CHECKS})"

@@ -77,7 +77,8 @@ impl Store {
             ..query.clone()
         };
         let mut conditions = conditions(resource, &objects)?;
-        let (object_filter, object_clause_count) = (conditions.where_clause(), conditions.clauses.len());
+        let object_filter = conditions.where_clause();
+        let object_clause_count = conditions.clauses.len();
         let (source, name, item) = kind.sql(&mut conditions);
         for (operator, values) in names {
             conditions.field_rule(name, *operator, values);
@@ -96,7 +97,8 @@ impl Store {
             NestedItem::Workflows => "DISTINCT ON (1)",
             _ => "DISTINCT",
         };
-        let (size, offset) = (conditions.bind(query.size), conditions.bind(query.offset));
+        let size = conditions.bind(query.size);
+        let offset = conditions.bind(query.offset);
         let sql = format!(
             "WITH found AS (SELECT {distinct} {sort_name} AS name, {item} AS item FROM {table} t, {source}
                 WHERE t.ctid IN (SELECT place FROM {view}{object_filter}){item_filter}{group_by} ORDER BY 1, 2),
@@ -110,7 +112,8 @@ impl Store {
             .query_one(&sql, &conditions.parameters())
             .await
             .map_err(classify_query_error)?;
-        let (items, total) = (row.get(0), row.get(1));
+        let items = row.get(0);
+        let total = row.get(1);
         Page {
             items,
             total,

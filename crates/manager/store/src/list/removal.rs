@@ -68,7 +68,8 @@ impl Store {
     ) -> Result<u64, StoreError> {
         let query = &within(scope, query);
         let mut conditions = conditions(Resource::EXECUTIONS, query)?;
-        let (until, keep) = (conditions.bind(until), conditions.bind(i64::from(keep)));
+        let until = conditions.bind(until);
+        let keep = conditions.bind(i64::from(keep));
         let sql = format!(
             "DELETE FROM executions WHERE id IN (SELECT e.id FROM executions e
                 WHERE e.id IN (SELECT id::uuid FROM api_executions{})

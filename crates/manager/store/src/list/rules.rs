@@ -93,7 +93,8 @@ impl Conditions {
             }
             FilterRule::Label { key, operator, values } => {
                 let condition = self.label_condition(key, *operator, values);
-                let (view, table) = (resource.view(), resource.table());
+                let view = resource.view();
+                let table = resource.table();
                 self.clauses.push(format!(
                     "{view}.place IN (SELECT t.ctid FROM {table} t WHERE {condition})"
                 ));

@@ -131,7 +131,8 @@ async fn check_list_costs(rows: u32) {
         .await
         .unwrap();
     drop(client);
-    let (execution, graph): (String, String) = (row.get(0), row.get(1));
+    let execution: String = row.get(0);
+    let graph: String = row.get(1);
     let uuid: String = store
         .client()
         .await
@@ -326,7 +327,8 @@ async fn objects_match_their_type(store: &Store, resource: Resource) {
     let typed = resource::round_trip(resource, object.clone());
     let typed = typed.unwrap_or_else(|error| panic!("{}: {error} in {object}", resource.view()));
     let names = |object: &Value| BTreeSet::from_iter(object.as_object().unwrap().keys().cloned());
-    let (stored, typed) = (names(&object), names(&typed));
+    let stored = names(&object);
+    let typed = names(&typed);
     // The service layer computes this field.
     let different = stored
         .symmetric_difference(&typed)
@@ -431,7 +433,8 @@ async fn last_page_of_large_execution_does_not_scan_later_events(store: &Store, 
             FROM generate_series(1, 50000)"
         )
     };
-    let (large, later) = (lines(&format!("'{execution}'")), lines("md5('e1.1')::uuid"));
+    let large = lines(&format!("'{execution}'"));
+    let later = lines("md5('e1.1')::uuid");
     let analyze = "SET default_statistics_target = 400; ANALYZE events";
     let changes = format!("TRUNCATE events, event_counts; {large}; {analyze}; {later}");
     store

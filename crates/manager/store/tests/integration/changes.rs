@@ -18,8 +18,10 @@ async fn begin_writing(address: &str, tasks: &Tasks) -> tokio_postgres::Client {
 
 #[tokio::test]
 async fn the_feed_waits_only_for_transactions_of_its_own_database() {
-    let (database, tasks) = (TestDatabase::create().await, Tasks::new("test"));
-    let (store, address) = (database.store().await, database.connection_string());
+    let database = TestDatabase::create().await;
+    let tasks = Tasks::new("test");
+    let store = database.store().await;
+    let address = database.connection_string();
     let _other = begin_writing(&address.replace(&database.name, TestPostgres::DATABASE), &tasks).await;
     let own = begin_writing(&address, &tasks).await;
     let mut beginning = std::pin::pin!(store.changes_begin());

@@ -59,7 +59,8 @@ impl Stamp {
             seconds: stat.st_ctime,
             nanoseconds: u32::try_from(stat.st_ctime_nsec).unwrap_or_default(),
         };
-        let (inode, mode) = (stat.st_ino, stat.st_mode & 0o777);
+        let inode = stat.st_ino;
+        let mode = stat.st_mode & 0o777;
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => Self::Directory { mode },
             FileType::Symlink => Self::Symlink { inode, changed },

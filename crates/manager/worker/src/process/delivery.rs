@@ -65,7 +65,8 @@ async fn send(
     pending: &Pending,
 ) -> io::Result<Infallible> {
     let mut handed_over = handed_over.unwrap_or_else(|| mpsc::channel(1).1);
-    let (mut sent, mut number) = (0, 0);
+    let mut sent = 0;
+    let mut number = 0;
     let outcome = loop {
         let message = tokio::select! {
             biased;
@@ -215,7 +216,8 @@ impl Worker {
             outcome: outcome.clone(),
             lines: task.output.unconfirmed(),
         };
-        let (path, directories) = (spool::path(&self.directory, &task.info), self.dispatcher.directories());
+        let path = spool::path(&self.directory, &task.info);
+        let directories = self.dispatcher.directories();
         let writing = tokio::task::spawn_blocking(move || spool::write(&path, &result, directories.root()));
         if let Err(error) = writing.await.unwrap_or_else(|panic| Err(panic.into())) {
             tracing::warn!(%error, "failed to save an operation's result; keeping it in memory");

@@ -180,7 +180,8 @@ impl Worker {
         let inherited = spool::take_over(&setup.data_dir, &directory)?;
         let authorities = CaBundle::new(&cluster.authorities)?;
         let access = || ApiAccess::new(cluster.rest_host.clone(), cluster.rest_port, authorities.clone());
-        let (api, tasks) = (access(), Tasks::new("management worker"));
+        let api = access();
+        let tasks = Tasks::new("management worker");
         let python = PythonOptions {
             environments: Arc::new(ManagerEnvironments),
             api: api.clone(),

@@ -62,7 +62,8 @@ impl Output {
     pub(super) fn batch(&self, from: u64) -> (Vec<TaskLogLine>, u64) {
         let buffer = self.0.borrow();
         let first = from.max(buffer.stored);
-        let (mut lines, mut bytes) = (Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut bytes = 0;
         for line in buffer.lines.iter().skip((first - buffer.stored) as usize) {
             if bytes >= MAX_BATCH_BYTES {
                 break;
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn a_full_buffer_blocks_the_operation_until_lines_are_stored() {
-        let (output, never) = (Output::default(), Shutdown::never());
+        let output = Output::default();
+        let never = Shutdown::never();
         output.restore(vec![line(&"x".repeat(MAX_BUFFER_BYTES))]);
         assert!(output.push(line("a"), &never).now_or_never().is_none());
         output.confirm(1);

@@ -21,7 +21,8 @@ const WORKFLOW_QUEUE_CAPACITY: usize = 256;
 
 impl Worker {
     pub(super) async fn accept(self: Arc<Self>, listener: UnixListener) {
-        let (shutdown, mut busy) = (self.tasks.shutdown(), self.busy.subscribe());
+        let shutdown = self.tasks.shutdown();
+        let mut busy = self.busy.subscribe();
         let mut stopped = std::pin::pin!(async {
             shutdown.requested().await;
             drop(busy.wait_for(|count| *count == 0).await);
@@ -39,7 +40,8 @@ impl Worker {
                     continue;
                 }
             };
-            let (worker, busy) = (Arc::clone(&self), self.busy());
+            let worker = Arc::clone(&self);
+            let busy = self.busy();
             self.tasks.spawn("worker connection", async move {
                 if let Err(error) = worker.serve(Connection::new(stream)).await {
                     tracing::debug!(%error, "a connection from the manager ended early");
@@ -153,13 +155,11 @@ impl Worker {
         let (message_sender, workflow_messages) = mpsc::channel(WORKFLOW_QUEUE_CAPACITY);
         let running = async {
             let _pausable = self.pauses.register(&task).await;
-            let (services, channels) = (
-                Arc::new(TaskServices(Arc::clone(&task))),
-                WorkflowChannels {
-                    operations,
-                    messages: workflow_messages,
-                },
-            );
+            let services = Arc::new(TaskServices(Arc::clone(&task)));
+            let channels = WorkflowChannels {
+                operations,
+                messages: workflow_messages,
+            };
             task.finish(
                 self.dispatcher
                     .run_workflow(call, services, channels, task.cancel.signal())
@@ -186,7 +186,8 @@ impl Worker {
         task.output.restore(result.lines);
         task.finish(result.outcome);
         self.register(&task);
-        let (worker, busy) = (Arc::clone(self), self.busy());
+        let worker = Arc::clone(self);
+        let busy = self.busy();
         self.tasks.spawn("spooled result", async move {
             worker.deliver(&task, None, attachments).await;
             drop(busy);

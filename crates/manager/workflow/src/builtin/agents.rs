@@ -51,7 +51,8 @@ pub(super) fn graph(
             "install_script is not supported: agents download their program from the managers".into(),
         ));
     }
-    let (hosts, mut graph) = (hosts(parameters, topology)?, Graph::default());
+    let hosts = hosts(parameters, topology)?;
+    let mut graph = Graph::default();
     let mut add = |name: &str, host: &str, after, tasks: Vec<Option<TaskKind>>| {
         let task = SubgraphTask {
             name: format!("{name}_{host}"),

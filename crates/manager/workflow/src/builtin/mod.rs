@@ -400,7 +400,9 @@ fn selected_instances<'t>(parameters: &Value, topology: &'t Topology) -> Vec<&'t
             .map(str::to_owned)
             .collect()
     };
-    let (nodes, instances, types) = (list("node_ids"), list("node_instance_ids"), list("type_names"));
+    let nodes = list("node_ids");
+    let instances = list("node_instance_ids");
+    let types = list("type_names");
     topology
         .instance_ids()
         .filter(|id| nodes.is_empty() || nodes.contains(topology.node_of(id)))

@@ -54,7 +54,8 @@ impl Engine {
                 preceding.entry(latest(*next)).or_default().push(task.id);
             }
         }
-        let (mut order, mut failed) = (Vec::new(), Vec::new());
+        let mut order = Vec::new();
+        let mut failed = Vec::new();
         for mut task in graph.tasks {
             if finished.contains(&task.id) {
                 if task.state == OperationState::Failed {
@@ -108,7 +109,9 @@ impl Engine {
         }
         for id in order {
             let Some(entry) = self.tasks.get(&id) else { continue };
-            let (blockers, state, parent) = (entry.blockers, entry.task.state, entry.task.parent);
+            let blockers = entry.blockers;
+            let state = entry.task.state;
+            let parent = entry.task.parent;
             // Only subgraphs are still in the started state here. They are queued so that the next step checks whether
             // they have finished.
             if state == OperationState::Started {

@@ -68,7 +68,8 @@ impl Engine {
         self.tasks.remove(&old);
         let dependents = self.dependents.remove(&old).unwrap_or_default();
         self.dependents.insert(next.id, dependents);
-        let (id, parent) = (next.id, next.parent);
+        let id = next.id;
+        let parent = next.parent;
         if let Some(members) = parent.and_then(|parent| self.members.get_mut(&parent)) {
             members.push(id);
         }

@@ -68,7 +68,8 @@ impl FakeDatabase {
     /// manager crashes after each step listed in `crashes`.
     fn run(&mut self, lifecycle_retries: i64, fails: impl Fn(&str, usize) -> bool, crashes: &[usize]) -> GraphOutcome {
         let mut engine = self.engine(lifecycle_retries);
-        let (mut now, mut count) = (0, 0);
+        let mut now = 0;
+        let mut count = 0;
         loop {
             let step = engine.advance(now, &mut self.ids);
             if step.is_empty() {

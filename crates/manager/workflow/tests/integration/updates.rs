@@ -149,7 +149,8 @@ impl Deployment {
     /// Runs the workflow as one owner, which resumes after the stored phases and crashes after `phases` more.
     fn run(&mut self, parameters: &Value, fail: &dyn Fn(&str) -> bool, mut phases: usize) -> Option<GraphOutcome> {
         let program = Program::update(parameters.clone());
-        let (mut completed, mut ids) = (Vec::new(), Ids(self.stored_phases.len() as u128 * 10_000));
+        let mut completed = Vec::new();
+        let mut ids = Ids(self.stored_phases.len() as u128 * 10_000);
         loop {
             let next = program.next(&completed);
             let name = match &next {

@@ -84,7 +84,8 @@ fn run(
         ..FakeDatabase::default()
     };
     let mut engine = Engine::new(graph, settings());
-    let (mut now, mut crash_point) = (0, 0);
+    let mut now = 0;
+    let mut crash_point = 0;
     loop {
         let step = engine.advance(now, &mut ids);
         if step.is_empty() {

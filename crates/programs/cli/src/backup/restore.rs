@@ -98,7 +98,8 @@ impl RestoreCommand {
         let keys = state::read_keys(&source.repository, source.system_id()).await?;
         let dir = lock_new_data_dir(config).await?;
         open_database(config)?.begin_replacing()?;
-        let (address, ports) = (config.node.address.to_string(), conclave_node::advertised_ports(config));
+        let address = config.node.address.to_string();
+        let ports = conclave_node::advertised_ports(config);
         conclave_consensus::restore(&config.data_dir, &config.node.name, &address, ports, keys.backup).await?;
         Ok((dir, keys.skipped))
     }
@@ -290,7 +291,9 @@ fn report(command: &RestoreCommand, source: &RestoreSource, prepared: &Prepared)
         Some(at) => format!("its last commit is from {at}"),
         None => "it has no commit after the backup".to_owned(),
     };
-    let (backup, reached, timeline) = (&source.plan.backup, restored.reached, restored.timeline);
+    let backup = &source.plan.backup;
+    let reached = restored.reached;
+    let timeline = restored.timeline;
     let mut lines = vec![format!(
         "restored the database from backup {backup}, up to {reached} on timeline {timeline}; {last}"
     )];

@@ -341,7 +341,8 @@ mod tests {
     fn the_operators_certificate_is_reported_after_tools_would_have_renewed_it() {
         let day = |number: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * number);
         let code = |lifetime, today| {
-            let (from, until) = (day(0), day(lifetime));
+            let from = day(0);
+            let until = day(lifetime);
             operator_certificate_problem(Validity { from, until }, day(today)).map(|(code, _)| code)
         };
         assert_eq!(code(365, 334), None);

@@ -21,7 +21,8 @@ async fn primary(site: &Site, via: u8) -> u8 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_survives_the_loss_of_its_node_and_a_database_failover() {
     let site = Site::start(3).await;
-    let (test, browser) = (&site.test, &site.browser);
+    let test = &site.test;
+    let browser = &site.browser;
     site.set_person("subject-1", ADA, json!(["Developers"]));
     let first = primary(&site, 1).await % 3 + 1;
     let second = first % 3 + 1;

@@ -24,10 +24,8 @@ async fn deployments_are_isolated_from_each_other_and_the_manager() {
         call.context.deployment_id = Some(deployment.into());
         fixture.run_call(call, Shutdown::never()).await
     };
-    let (note, record) = (
-        home(fixture.root.path(), "other").join("note"),
-        data(fixture.root.path()).join("record"),
-    );
+    let note = home(fixture.root.path(), "other").join("note");
+    let record = data(fixture.root.path()).join("record");
     std::fs::write(&record, "secret").unwrap();
     let pid_file = fixture.path("pid");
     let start_service = format!("echo secret > note; sleep 300 & echo $! > {}", pid_file.display());

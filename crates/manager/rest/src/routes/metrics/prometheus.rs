@@ -178,7 +178,9 @@ async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps)
         .get("query")
         .ok_or_else(|| bad_data("query is missing"))?
         .to_owned();
-    let (limit, has_stats, started_at) = (form.limit()?, form.get("stats").is_some(), std::time::Instant::now());
+    let limit = form.limit()?;
+    let has_stats = form.get("stats").is_some();
+    let started_at = std::time::Instant::now();
     let evaluating = async {
         let query = compute(move || Query::parse(&text, steps))
             .await?
@@ -200,7 +202,8 @@ async fn evaluate(state: &RestState, form: &Form<impl Parameters>, steps: Steps)
             let mut result = query.evaluate(&samples).map_err(promql_error)?;
             result.truncate(limit);
             let stats = has_stats.then(|| {
-                let (read, total) = (preparation.as_secs_f64(), started_at.elapsed().as_secs_f64());
+                let read = preparation.as_secs_f64();
+                let total = started_at.elapsed().as_secs_f64();
                 let count: usize = samples.iter().flatten().map(|series| series.samples.len()).sum();
                 json!({
                     "timings": {
@@ -245,10 +248,8 @@ async fn range(state: &RestState, form: Form<Range>) -> PrometheusResult {
 /// Returns the series that match any `match[]` selector, or all series if there is none.
 async fn matching_series(state: &RestState, form: &Form<Match>) -> Result<Vec<Labels>> {
     form.reject_unknown()?;
-    let (start, end) = (
-        form.milliseconds("start")?.unwrap_or(0),
-        form.milliseconds("end")?.unwrap_or_else(now),
-    );
+    let start = form.milliseconds("start")?.unwrap_or(0);
+    let end = form.milliseconds("end")?.unwrap_or_else(now);
     let matches = form.0.iter().filter(|(name, _)| name == "match[]");
     let mut selectors: Vec<String> = matches.map(|(_, selector)| selector.clone()).collect();
     match selectors.len() {

@@ -42,7 +42,8 @@ async fn every_stored_time_has_a_rule_for_a_clock_that_was_ahead() {
     let columns = connect(&server).await.query(sql, &[]).await.unwrap();
     let has = |list: &str, name: &str| list.split_whitespace().any(|listed| listed == name);
     let unclassified = columns.iter().filter_map(|row| {
-        let (table, column): (&str, &str) = (row.get(0), row.get(1));
+        let table: &str = row.get(0);
+        let column: &str = row.get(1);
         let name = format!("{table}.{column}");
         (!has(REPAIRED, &name) && !has(TOLERATED, &name) && !has(HISTORY, column)).then_some(name)
     });

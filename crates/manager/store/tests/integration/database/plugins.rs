@@ -41,7 +41,8 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
     store.tenant_create(&proofs::cluster(), &"other".into()).await.unwrap();
-    let (one, foreign) = (plugin(TENANT, "1.0"), plugin("other", "2.0"));
+    let one = plugin(TENANT, "1.0");
+    let foreign = plugin("other", "2.0");
     for new in [&one, &foreign] {
         let tenant = proofs::tenant(&new.plugin.tenant);
         store.plugins_create(&tenant, std::slice::from_ref(new)).await.unwrap();

@@ -23,7 +23,8 @@ async fn tokens_belong_to_users_and_expire() {
         description: Some(format!("for {id}")),
         expires_at: Some(expires_at.parse().unwrap()),
     };
-    let (past, future) = ("2001-02-03T04:05:06Z", "2121-02-03T04:05:06Z");
+    let past = "2001-02-03T04:05:06Z";
+    let future = "2121-02-03T04:05:06Z";
     let created = store.token_create(&account, &token("long", future)).await.unwrap();
     let expected = json!({
         "id": "long", "username": "guest", "value": "ctok-long-********", "role": "default",

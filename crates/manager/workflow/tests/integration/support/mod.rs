@@ -131,7 +131,9 @@ pub fn run_program_with_log(
     fail: impl Fn(&str) -> bool,
 ) -> (GraphOutcome, RunLog) {
     let program = Program::find(call).unwrap();
-    let (mut ids, mut completed, mut run_log) = (Ids(0), Vec::new(), RunLog::default());
+    let mut ids = Ids(0);
+    let mut completed = Vec::new();
+    let mut run_log = RunLog::default();
     loop {
         let name = match program.next(&completed) {
             NextAction::End(outcome) => return (outcome, run_log),
