@@ -4,8 +4,9 @@
 //! delays each of them, because a new session costs the server far more than a query. A pool therefore grows by slow
 //! start: it opens at most as many connections at a time as it already has, and the other callers share those.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use conclave_runtime::FailureTimeout;
 use deadpool::managed::{self, Metrics, PoolError, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
 use parking_lot::Mutex;
@@ -29,6 +30,8 @@ const HEALTH_CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(5);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a caller that may not open a connection waits before it looks for a free one again.
 const THROTTLE_DELAY: Duration = Duration::from_millis(4);
+/// An attempt that takes longer may hang, so it no longer holds back others.
+const SLOW_ATTEMPT: FailureTimeout = FailureTimeout::from_millis(500);
 
 pub(crate) type Pool = managed::Pool<ConnectionManager>;
 pub(crate) type Object = managed::Object<ConnectionManager>;
@@ -46,27 +49,35 @@ pub(crate) enum ConnectError {
 #[derive(Debug, Default)]
 struct Counts {
     open: usize,
-    opening: usize,
+    /// The start of each attempt that is in progress.
+    opening: Vec<Instant>,
 }
 
 /// Counts a connection as being opened until it is dropped.
-struct Opening<'a>(&'a Mutex<Counts>);
+struct Opening<'a> {
+    shared: &'a Mutex<Counts>,
+    started: Instant,
+}
 
 impl<'a> Opening<'a> {
     /// Returns `None` if too many connections are being opened.
-    fn begin(shared: &'a Mutex<Counts>) -> Option<Self> {
+    fn begin(shared: &'a Mutex<Counts>, now: Instant) -> Option<Self> {
         let mut counts = shared.lock();
-        if counts.opening >= counts.open.max(1) {
+        let is_recent = |started: &&Instant| now.saturating_duration_since(**started) < SLOW_ATTEMPT.get();
+        if counts.opening.iter().filter(is_recent).count() >= counts.open.max(1) {
             return None;
         }
-        counts.opening += 1;
-        Some(Self(shared))
+        counts.opening.push(now);
+        Some(Self { shared, started: now })
     }
 }
 
 impl Drop for Opening<'_> {
     fn drop(&mut self) {
-        self.0.lock().opening -= 1;
+        let opening = &mut self.shared.lock().opening;
+        if let Some(index) = opening.iter().position(|started| *started == self.started) {
+            opening.swap_remove(index);
+        }
     }
 }
 
@@ -89,7 +100,7 @@ impl managed::Manager for ConnectionManager {
     type Error = ConnectError;
 
     async fn create(&self) -> Result<ClientWrapper, ConnectError> {
-        let Some(_opening) = Opening::begin(&self.counts) else {
+        let Some(_opening) = Opening::begin(&self.counts, Instant::now()) else {
             // The caller holds a slot of the pool meanwhile, so the pool's size limits the number of callers that poll.
             tokio::time::sleep(THROTTLE_DELAY).await;
             return Err(ConnectError::Throttled);
@@ -148,12 +159,26 @@ mod tests {
 
     #[test]
     fn a_pool_opens_at_most_as_many_connections_as_it_has() {
+        let now = Instant::now();
         for (open, allowed) in [(0, 1), (1, 1), (4, 4)] {
-            let counts = Mutex::new(Counts { open, opening: 0 });
-            let mut opening: Vec<_> = std::iter::from_fn(|| Opening::begin(&counts)).collect();
+            let counts = Mutex::new(Counts::default());
+            counts.lock().open = open;
+            let mut opening: Vec<_> = std::iter::from_fn(|| Opening::begin(&counts, now)).collect();
             assert_eq!(opening.len(), allowed);
             opening.pop();
-            assert!(Opening::begin(&counts).is_some(), "a cancelled attempt frees its place");
+            let next = Opening::begin(&counts, now);
+            assert!(next.is_some(), "a cancelled attempt still counts");
         }
+    }
+
+    #[test]
+    fn a_hung_attempt_does_not_block_an_empty_pool() {
+        let counts = Mutex::new(Counts::default());
+        let start = Instant::now();
+        let hung = Opening::begin(&counts, start).unwrap();
+        let later = start + SLOW_ATTEMPT.get();
+        let _second = Opening::begin(&counts, later).unwrap();
+        drop(hung);
+        assert!(Opening::begin(&counts, later).is_none());
     }
 }

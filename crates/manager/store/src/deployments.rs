@@ -291,7 +291,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         .await?;
     let blueprint = blueprint.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
     let blueprint_row: i64 = blueprint.get(0);
-    let blueprint_visibility: _ = Visibility::from_stored(blueprint.get(1));
+    let blueprint_visibility = Visibility::from_stored(blueprint.get(1));
     let visibility = match new.visibility {
         Visibility::TENANT => blueprint_visibility.min(Visibility::TENANT),
         requested => requested,
