@@ -26,6 +26,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(3600);
 pub(crate) const MAX_ROUND_AGE: Duration = ROUND_INTERVAL.saturating_mul(3);
 /// Delay before the first round. It is short, so that chunks lost while the node was down are noticed early.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
+/// Number of rounds after which a failed scrub is repeated. Each attempt reads the whole store.
+const SCRUB_RETRY_ROUNDS: u64 = 24;
 /// Time for which an unreferenced chunk is kept, because an upload may be about to reference it.
 const GC_GRACE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 /// Number of chunks or files that a scrub reads before it pauses for other work.
@@ -102,6 +104,8 @@ impl Maintenance {
     /// Runs maintenance rounds until the node stops.
     pub(crate) async fn run(self, shutdown: Shutdown) {
         let mut pause = FIRST_ROUND_DELAY;
+        // The first round does not scrub, because the node may still be catching up.
+        let mut next_scrub_check = 2;
         for round in 1u64.. {
             if !shutdown.sleep(pause).await {
                 return;
@@ -109,9 +113,9 @@ impl Maintenance {
             pause = ROUND_INTERVAL;
             let done = async {
                 self.fetch_missing_and_sweep().await?;
-                // The first round does not scrub, because the node may still be catching up.
-                if round > 1 {
-                    self.scrub_if_due().await?;
+                if round >= next_scrub_check {
+                    let scrubbed = self.scrub_if_due().await;
+                    scrubbed.inspect_err(|_| next_scrub_check = round + SCRUB_RETRY_ROUNDS)?;
                 }
                 Ok::<_, FileSyncError>(())
             };
