@@ -98,7 +98,8 @@ impl DriverTask {
                     goal,
                     Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }
                 );
-            let is_draining = self.draining.is_some() && self.driver_state.drained.is_none();
+            let is_primary = server_state.is_some_and(|server| !server.in_recovery);
+            let is_draining = is_primary && self.draining.is_some() && self.driver_state.drained.is_none();
             let pause = match (urgent, idle) {
                 _ if is_draining => DRAIN_TICK,
                 (true, _) => FAST_TICK,

@@ -82,7 +82,7 @@ impl Recorder<'_> {
             return;
         }
         let mut previous: Option<Vec<Cause>> = None;
-        let mut next_sample: _ = Instant::now();
+        let mut next_sample = Instant::now();
         loop {
             let mut sample = None;
             if Instant::now() >= next_sample {

@@ -91,7 +91,7 @@ impl Session {
     /// Validates an update, and computes its plan and its changes to labels and schedules.
     async fn plan_update(&self, deployment: DeploymentId, parameters: StartUpdate) -> Result<PlannedUpdate> {
         let target = self.modifiable(&deployment).await?;
-        let reader: _ = self.reader()?;
+        let reader = self.reader()?;
         let current: Deployment = self.read(&deployment).await?;
         if let Some(blueprint) = &parameters.blueprint_id {
             self.usable_blueprint(blueprint).await?;

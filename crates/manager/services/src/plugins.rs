@@ -74,7 +74,7 @@ impl Session {
 
     pub async fn plugin_delete(&self, id: PluginId, options: Force) -> Result<Plugin> {
         let target = self.modifiable(&id).await?;
-        let row: _ = self.plugin_row(id).await?;
+        let row = self.plugin_row(id).await?;
         let plugin: Plugin = self.get(id).await?;
         if !options.force {
             self.reject_if_used(&row).await?;

@@ -26,7 +26,7 @@ impl Session {
     }
 
     pub async fn provider_get(&self, name: ProviderName) -> Result<SecretsProvider> {
-        let row: _ = self.provider_row(&name).await?;
+        let row = self.provider_row(&name).await?;
         let mut provider: SecretsProvider = self.get(name).await?;
         if self.authorize(Permission::SecretsProviderCredentials).is_ok() {
             provider.connection_parameters = Some(self.provider_connection(&row).await?);

@@ -127,7 +127,7 @@ fn node_with_a_full_disk_hands_over_and_recovers() {
 
         // Another program takes all space, including the reserve, until a write of Raft's log fails.
         let mut file = std::fs::OpenOptions::new().append(true).open(&filler).unwrap();
-        let consul: _ = test.consul(2);
+        let consul = test.consul(2);
         let value: &str = "x".repeat(400_000).leak();
         for _ in 0..1000 {
             while file.write_all(&[7; 1 << 16]).is_ok() {}
