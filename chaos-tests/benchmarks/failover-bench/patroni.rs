@@ -58,6 +58,15 @@ impl PatroniSubject {
         Ok(subject)
     }
 
+    /// Returns whether etcd names the node as the synchronous standby. Patroni stores that one loop after PostgreSQL
+    /// shows it, and promotes no node if the primary fails in between.
+    async fn is_failover_candidate(&self, node: u8) -> bool {
+        let url = format!("http://{}:8008/synchronous", self.patroni.address(node));
+        let mut curl = tokio::process::Command::new("curl");
+        curl.args(["--silent", "--fail", "--noproxy", "*", "--max-time", "2", &url]);
+        curl.output().await.is_ok_and(|output| output.status.success())
+    }
+
     fn base_config() -> Config {
         let mut config = Config::new();
         config.user("postgres").dbname("postgres");
@@ -89,7 +98,8 @@ impl Subject for PatroniSubject {
     }
 
     async fn wait_healthy(&self) -> Result<()> {
-        let sql = "SELECT NOT pg_is_in_recovery(), count(*), count(*) FILTER (WHERE sync_state = 'sync'),
+        let sql = "SELECT NOT pg_is_in_recovery(), count(*),
+            min(application_name) FILTER (WHERE sync_state = 'sync'),
             coalesce(max(pg_wal_lsn_diff(pg_current_wal_lsn(), flush_lsn)), 0)::bigint
             FROM pg_stat_replication WHERE state = 'streaming'";
         let fully_replicated = || async {
@@ -103,9 +113,12 @@ impl Subject for PatroniSubject {
                 };
                 let is_primary: bool = row.get(0);
                 let standbys: i64 = row.get(1);
-                let synchronous: i64 = row.get(2);
+                let synchronous: Option<String> = row.get(2);
                 let lag: i64 = row.get(3);
-                if is_primary && standbys == 2 && synchronous > 0 && lag < 1 << 20 {
+                let Some(synchronous) = NODES.into_iter().find(|node| Some(name(*node)) == synchronous) else {
+                    continue;
+                };
+                if is_primary && standbys == 2 && lag < 1 << 20 && self.is_failover_candidate(synchronous).await {
                     return Some(());
                 }
             }
