@@ -1,4 +1,4 @@
-"""Compares this build with release 3, each on a cluster of three nodes: releases.py BASELINE PROGRAM."""
+"""Measures several builds one after the other, each on a cluster of three nodes: releases.py PROGRAM..."""
 
 # The helper modules predate the type checker.
 # mypy: allow-untyped-calls
@@ -210,13 +210,13 @@ def format_cell(values: list[float]) -> str:
 
 
 def main() -> None:
-    baseline = measure(sys.argv[1])
-    current = measure(sys.argv[2])
-    print("| | Release 3 | This build | Ratio |\n| --- | --- | --- | ---: |")
-    for name, values in current.items():
-        before = statistics.median(baseline[name])
-        ratio = f"{statistics.median(values) / before:.2f}" if before else ""
-        print(f"| {name} | {format_cell(baseline[name])} | {format_cell(values)} | {ratio} |")
+    programs = sys.argv[1:]
+    results = [measure(program) for program in programs]
+    print("| |", " | ".join(programs), "|")
+    print("| --- |" + " --- |" * len(programs))
+    for name in results[0]:
+        cells = [format_cell(figures[name]) for figures in results]
+        print(f"| {name} |", " | ".join(cells), "|")
 
 
 if __name__ == "__main__":
