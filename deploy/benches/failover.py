@@ -2,10 +2,8 @@
 
 Standard library only.
 """
-import datetime
 import json
 import math
-import os
 import sys
 
 import page
@@ -44,7 +42,7 @@ def seconds(result, fault, key):
 
 def table(results):
     names = list(results)
-    lines = ['| s: p50, p99, max (trials) | ' + ' | '.join(names) + ' | goal |', '| --- |' + ' --- |' * (len(names) + 1)]
+    lines = ['| Seconds: p50, p99, maximum (trials) | ' + ' | '.join(names) + ' | Goal |', '| --- |' + ' --- |' * (len(names) + 1)]
 
     def row(what, cells, goal):
         lines.append(f'| {what} | ' + ' | '.join(cells) + f' | {goal} |')
@@ -107,12 +105,11 @@ def main():
     page.write_plot('failover', plot(results))
     page.write_part(
         'failover',
-        "## Failover\n\nThis manager and Debian's Patroni 3.0.2 with Debian's etcd 3.4, on the same machine in one run of `deploy/bench failover`: release "
-        'build, three nodes as network namespaces, a client on each that writes a row every 20 ms (here through its own node\'s proxy; '
-        "of Patroni's by a list of all hosts and `target_session_attrs=read-write`, with half a second to connect). A gap is the longest time in which no client "
-        "on another node than the old primary's had a write acknowledged. Patroni's default settings are a time to live of 30 s, a round every 10 s and "
-        '10 s for a retry; the tightest that it takes are 10, 2 and 3 s. Both are asynchronous, as Patroni is by default. '
-        f'{os.cpu_count()} processors, one virtual disk, {datetime.date.today().isoformat()}.\n\n' + table(results) +
+        '## Failover\n\n`deploy/bench failover` measures the pause **at the database**, for Conclave and for Patroni 4.1.5 with etcd 3.4. Both replicate\n'
+        'synchronously. Three network namespaces are the nodes, and a client on each inserts a row every 20 ms. The pause is the longest time in which no\n'
+        "client on the two other nodes had a write acknowledged. Conclave's clients use their node's proxy. Patroni's list all hosts with\n"
+        '`target_session_attrs=read-write`, and allow half a second to connect. Patroni has its shortest timings: a TTL of 20 s, a loop of 1 s and\n'
+        'a retry timeout of 3 s.\n\n' + table(results) +
         '\n\n![Time without an acknowledged write](benchmarks-failover.svg)\n')
 
 

@@ -168,6 +168,8 @@ def main():
         log_lines(manager, rounds)
         many_instances(manager)
         copies(facts)
+        # The server has closed the idle connection meanwhile.
+        manager = scripts.Manager(facts)
         last_page(manager)
         lists(manager)
         memory(facts)

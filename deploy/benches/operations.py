@@ -38,7 +38,7 @@ def cold(folder, context):
 
 
 def environment(folder):
-    return {'PATH': '/usr/bin:/bin', 'PYTHONPATH': folder, 'AGENT_LOG_LEVEL': 'INFO'}
+    return {'PATH': '/usr/bin:/bin', 'PYTHONPATH': f'{folder}:{SERVER.parent}', 'AGENT_LOG_LEVEL': 'INFO'}
 
 
 def main():

@@ -146,7 +146,14 @@ impl Subject for PatroniSubject {
         Ok(())
     }
 
-    async fn switch_over(&self, from: u8, to: u8) -> Result<()> {
+    /// In synchronous mode, Patroni hands over only to the synchronous standby.
+    async fn switch_over(&self, from: u8, preferred: u8) -> Result<()> {
+        let mut to = preferred;
+        for node in NODES {
+            if self.is_failover_candidate(node).await {
+                to = node;
+            }
+        }
         let output = tokio::process::Command::new(python_program(VIRTUALENV, "patronictl"))
             .arg("-c")
             .arg(self.patroni.config_file(to))
@@ -155,7 +162,8 @@ impl Subject for PatroniSubject {
             .output()
             .await?;
         let stdout = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "patronictl: {stdout}");
+        // `patronictl` also exits with 0 if Patroni rejects the request.
+        ensure!(stdout.contains("Successfully switched over"), "patronictl: {stdout}");
         Ok(())
     }
 
