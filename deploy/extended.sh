@@ -150,6 +150,7 @@ suite_install() {
     local suite postgres
     need_packaged_programs
     for suite in bookworm trixie; do chaos-tests/systems/install-guide "$suite" "$deb"; done
+    chaos-tests/systems/tutorial "$deb"
     postgres=$(find_newer postgresql 14 bin)
     if [ -n "$postgres" ]; then
         chaos-tests/systems/tarball "$tarball" "$postgres"

@@ -12,7 +12,9 @@ block() {
     awk -v heading="$2" -v number="$3" '
         /^ *```/ { language = $1; sub(/```/, "", language); count += (language != ""); next }
         !language && sub(/^#+ /, "") { is_current = index($0, heading) == 1; count = 0 }
-        language && is_current && count == number && (language != "console" || sub(/^\$ /, "")) { print; found = 1 }
+        language && is_current && count == number && (language != "console" || is_continued || sub(/^\$ /, "")) {
+            print; found = 1; is_continued = /\\$/
+        }
         END { exit !found }' "$repository/docs/operations/$1.md" || fail "section $2 of $1.md has no code block $3"
 }
 
