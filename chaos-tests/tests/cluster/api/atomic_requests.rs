@@ -16,12 +16,15 @@ inputs: {version: {default: 1}}
 node_templates: {app: {type: cloudify.nodes.Root}}
 ";
 
-/// Ends a request's connection when the sequence reaches zero. Each written row advances the sequence. Only the
-/// transactions of requests have a lock timeout, so background work is not interrupted.
+/// Ends the connection of each request that writes as many rows as the sequence says. Only the transactions of requests
+/// have this lock timeout, so background work is not interrupted.
 const INSTALL_FAULT: &str = "
-    CREATE SEQUENCE rows_until_fault MINVALUE -1000 START 1;
-    CREATE FUNCTION count_row() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-        IF current_setting('lock_timeout') <> '0' AND nextval('rows_until_fault') = 0 THEN
+    CREATE SEQUENCE rows_until_fault MINVALUE 0 START 0;
+    CREATE FUNCTION count_row() RETURNS trigger LANGUAGE plpgsql AS $$
+    DECLARE written int := coalesce(nullif(current_setting('test.rows', true), ''), '0')::int + 1;
+    BEGIN
+        PERFORM set_config('test.rows', written::text, true);
+        IF current_setting('lock_timeout') = '1min' AND written = (SELECT last_value FROM rows_until_fault) THEN
             PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60);
         END IF;
         RETURN NULL;
@@ -97,7 +100,7 @@ impl Interrupter {
         let before = self.checksums_when_idle().await;
         let mut rows = 1;
         let response = loop {
-            sql(&self.test, &format!("SELECT setval('rows_until_fault', -{rows})")).await;
+            sql(&self.test, &format!("SELECT setval('rows_until_fault', {rows})")).await;
             let response = send().await;
             if response.status != 503 {
                 break response;
@@ -105,7 +108,7 @@ impl Interrupter {
             assert_eq!(sql(&self.test, TABLE_CHECKSUMS).await, before, "{route}, row {rows}");
             rows += 1;
         };
-        sql(&self.test, "SELECT setval('rows_until_fault', 1)").await;
+        sql(&self.test, "SELECT setval('rows_until_fault', 0)").await;
         assert!(response.status < 300, "{route}, row {rows}: {response:?}");
         assert!(rows > 1, "{route} was never interrupted");
 
@@ -331,7 +334,8 @@ async fn files_of_an_abandoned_upload_are_removed_unless_it_was_repeated() {
     let interrupt_commit = "CREATE FUNCTION disconnect() RETURNS trigger LANGUAGE plpgsql AS
             'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60); RETURN NULL; END';
         CREATE CONSTRAINT TRIGGER fault AFTER INSERT ON blueprints INITIALLY DEFERRED
-            FOR EACH ROW EXECUTE FUNCTION disconnect()";
+            FOR EACH ROW EXECUTE FUNCTION disconnect();
+        ALTER TABLE requests.commit_markers ADD CONSTRAINT outcome_stays_unknown CHECK (is_committed)";
     sql(&test, interrupt_commit).await;
     for id in ["abandoned", "repeated"] {
         let error = api.try_upload(id, BLUEPRINT, &[]).await.unwrap_err();
@@ -346,4 +350,36 @@ async fn files_of_an_abandoned_upload_are_removed_unless_it_was_repeated() {
     wait_until(&test, "NOT EXISTS (SELECT FROM requests.file_cleanups)").await;
     assert!(!blueprints.join("abandoned").exists());
     assert!(blueprints.join("repeated/blueprint.yaml").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_that_loses_its_connection_once_succeeds_with_one_audit_record() {
+    let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    let fault = "CREATE SEQUENCE attempts;
+        CREATE FUNCTION disconnect_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF nextval('attempts') % 2 = 1 THEN
+                PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60);
+            END IF;
+            RETURN NULL;
+        END $$";
+    sql(&test, fault).await;
+    for (site, table, timing) in [
+        ("change", "sites", "IMMEDIATE"),
+        ("audit", "audit_log", "IMMEDIATE"),
+        ("commit", "sites", "DEFERRED"),
+    ] {
+        let install = format!(
+            "CREATE CONSTRAINT TRIGGER fault AFTER INSERT ON {table} INITIALLY {timing}
+                FOR EACH ROW EXECUTE FUNCTION disconnect_once()"
+        );
+        sql(&test, &install).await;
+        api.send(&format!("PUT /sites/{site}"), json!({})).await;
+        let records = format!(
+            "SELECT (status < 300)::text FROM audit_log, sites WHERE ref_identifier ->> 'id' = name AND name = '{site}'"
+        );
+        assert_eq!(sql(&test, &records).await, ["true"], "{site}");
+        sql(&test, &format!("DROP TRIGGER fault ON {table}")).await;
+    }
+    assert_eq!(sql(&test, "SELECT last_value FROM attempts").await, ["6"]);
 }

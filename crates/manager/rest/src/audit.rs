@@ -11,7 +11,7 @@ use conclave_auth::Permission;
 use conclave_model::{AuditSubject, ExecutionId};
 use conclave_services::Session;
 use conclave_store::request_transaction::{self, Outcome};
-use conclave_store::{AuditRecord, Store};
+use conclave_store::{AuditRecord, Store, StoreError};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
@@ -34,7 +34,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy)]
 pub(crate) struct UploadedIn(pub(crate) ExecutionId);
 
+/// A response extension which shows that the request's transaction contains its audit record.
+#[derive(Clone, Copy)]
+struct Audited;
+
 /// An audit record that is waiting for the response status.
+#[derive(Clone)]
 pub(crate) struct PendingAuditRecord(AuditRecord);
 
 impl PendingAuditRecord {
@@ -73,9 +78,43 @@ impl PendingAuditRecord {
         }))
     }
 
-    /// Completes the record from the response, stores it, and returns the response unchanged. The change has already
-    /// been made, so a record that cannot be stored is written to the manager log instead.
+    /// Adds the record to the request's transaction, so that no change commits without it. A request that has not
+    /// written to the database is left to [`Self::write`].
+    pub(crate) async fn write_with_changes(
+        mut self,
+        store: &Store,
+        response: Response,
+    ) -> Result<Response, StoreError> {
+        if !request_transaction::holds_connection() {
+            return Ok(response);
+        }
+        let mut response = self.complete(response).await;
+        store.audit_add(&self.0).await?;
+        response.extensions_mut().insert(Audited);
+        Ok(response)
+    }
+
+    /// Stores the record unless the request's transaction contains it. The request has already ended, so a record that
+    /// cannot be stored is written to the manager log instead.
     pub(crate) async fn write(mut self, store: &Store, response: Response) -> Response {
+        if response.extensions().get::<Audited>().is_some() {
+            return response;
+        }
+        let response = self.complete(response).await;
+        let store = store.clone();
+        let is_success = response.status().is_success();
+        // A console form can still roll back a successful request, which then has changed nothing.
+        let insert = move |outcome| async move {
+            if !is_success || outcome != Outcome::RolledBack {
+                self.insert(&store).await;
+            }
+        };
+        request_transaction::after_end(insert).await;
+        response
+    }
+
+    /// Completes the record from the response, and returns the response unchanged.
+    async fn complete(&mut self, response: Response) -> Response {
         self.0.status = response.status().as_u16();
         let (parts, mut body) = response.into_parts();
         let upload = parts.extensions.get::<UploadedIn>().map(|upload| upload.0);
@@ -93,15 +132,6 @@ impl PendingAuditRecord {
                 Err(error) => body = Body::from_stream(futures::stream::once(async { Err::<Vec<u8>, _>(error) })),
             }
         }
-        let store = store.clone();
-        let is_success = parts.status.is_success();
-        // A console form can still roll back a successful request, which then has changed nothing.
-        let insert = move |outcome| async move {
-            if !is_success || outcome != Outcome::RolledBack {
-                self.insert(&store).await;
-            }
-        };
-        request_transaction::after_end(insert).await;
         Response::from_parts(parts, body)
     }
 

@@ -10,6 +10,7 @@ use conclave_services::{Error, Result, Session};
 use conclave_store::request_transaction;
 
 use crate::maintenance;
+use crate::retry::retry_rolled_back;
 use crate::route_table::Access;
 use crate::state::RestState;
 
@@ -22,7 +23,7 @@ fn is_allowed_in_dry_run(method: &Method, path: &str) -> bool {
 
 pub(crate) async fn authenticate(parts: &Parts, state: &RestState, access: Access) -> Result<Session> {
     // Concurrent requests share these queries, which therefore must not see one request's uncommitted rows.
-    request_transaction::outside(create_session(parts, state, access)).await
+    request_transaction::outside(retry_rolled_back(|| create_session(parts, state, access))).await
 }
 
 async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Result<Session> {

@@ -34,6 +34,19 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
+    /// Returns a copy of the request for one attempt.
+    pub(crate) fn with_body(&self, body: Bytes) -> Self {
+        Self {
+            state: self.state.clone(),
+            route: self.route,
+            parts: self.parts.clone(),
+            body: body.into(),
+            session: self.session.clone(),
+            path: self.path.clone(),
+            query: self.query.clone(),
+        }
+    }
+
     pub(crate) async fn session(&mut self) -> Result<Session> {
         match &self.session {
             Some(session) => Ok(session.clone()),

@@ -1,5 +1,4 @@
-//! Retries read requests that lose their database connection. Clients would otherwise repeat the same request or give
-//! up.
+//! Retries requests that lose their database connection. Clients would otherwise repeat the same request or give up.
 
 use std::time::Duration;
 
@@ -8,7 +7,8 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
-use conclave_store::RetryPolicy;
+use conclave_services::Result;
+use conclave_store::{RetryPolicy, request_transaction};
 
 /// Marks a response whose only error is that the database became unavailable.
 #[derive(Debug, Clone, Copy)]
@@ -17,6 +17,27 @@ pub(crate) struct DatabaseUnavailable;
 /// Retry timeout, long enough for a failover. A request that had to wait for a connection has already exceeded it and
 /// is not retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Each attempt waits for a working connection, so a failover costs only one.
+const MAX_ATTEMPTS: u32 = 3;
+
+/// Repeats work that has changed nothing because the database became unavailable. An unknown outcome is never retried,
+/// and neither is one part of a larger transaction.
+pub(crate) async fn retry_rolled_back<T, F>(mut attempt: impl FnMut() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut retry = RetryPolicy::with_timeout(RETRY_TIMEOUT);
+    let mut attempts = 0;
+    loop {
+        let result = attempt().await;
+        attempts += 1;
+        let is_rolled_back = result.as_ref().is_err_and(|error| error.is_database_unavailable);
+        if !is_rolled_back || attempts == MAX_ATTEMPTS || retry.is_expired() || request_transaction::is_active() {
+            return result;
+        }
+        retry.wait().await;
+    }
+}
 
 pub(crate) async fn retry_reads(request: Request, next: Next) -> Response {
     if !matches!(*request.method(), Method::GET | Method::HEAD) || !request.body().is_end_stream() {
@@ -54,7 +75,24 @@ mod tests {
     use crate::error::Rejection;
 
     #[tokio::test]
-    async fn reads_are_retried_after_a_failover_and_writes_are_not() {
+    async fn only_a_write_that_was_rolled_back_is_retried() {
+        for (error, expected) in [
+            (StoreError::Unavailable("failover".into()), MAX_ATTEMPTS),
+            (StoreError::UnknownOutcome, 1),
+            (StoreError::Conflict("exists".into()), 1),
+        ] {
+            let mut calls = 0;
+            let attempt = || {
+                calls += 1;
+                std::future::ready(Result::<()>::Err(error.clone().into()))
+            };
+            assert!(retry_rolled_back(attempt).await.is_err());
+            assert_eq!(calls, expected, "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_middleware_retries_only_reads() {
         let calls = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&calls);
         let handler = async move || match counter.fetch_add(1, Ordering::Relaxed) % 3 {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::{Body, HttpBody as _};
+use axum::body::{Bytes, HttpBody as _};
 use axum::extract::{DefaultBodyLimit, RawPathParams, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -25,6 +25,7 @@ use crate::error::Rejection;
 use crate::input::{Incoming, Input, query_pairs};
 use crate::openapi::OperationDescription;
 use crate::reply::Reply;
+use crate::retry::retry_rolled_back;
 use crate::state::RestState;
 use crate::{idempotency, install_links};
 
@@ -216,14 +217,27 @@ impl Route {
     }
 
     async fn call(&self, request: Incoming) -> Response {
-        let result = if self.accepts_idempotency_key {
-            request_transaction::run(Box::pin(idempotency::call_once(request))).await
-        } else if self.is_atomic {
-            request_transaction::run(Box::pin(self.try_call(request))).await
-        } else {
-            self.try_call(request).await
-        };
+        let result = self.call_audited(request, None).await;
         result.map_err(Rejection).into_response()
+    }
+
+    /// Calls the handler. The changes of an atomic route commit together with the audit record.
+    async fn call_audited(&self, request: Incoming, audit_record: Option<PendingAuditRecord>) -> Result<Response> {
+        if !self.is_atomic {
+            return self.try_call(request).await;
+        }
+        let state = Arc::clone(&request.state);
+        let work = async {
+            let response = match self.accepts_idempotency_key {
+                true => idempotency::call_once(request).await?,
+                false => self.try_call(request).await?,
+            };
+            match audit_record {
+                Some(record) => Ok(record.write_with_changes(&state.store, response).await?),
+                None => Ok(response),
+            }
+        };
+        request_transaction::run(Box::pin(work)).await
     }
 }
 
@@ -302,23 +316,30 @@ async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<
     let audit_record = PendingAuditRecord::for_request(&request.parts, route, &session);
     let respond = async {
         (route.precondition)(&session)?;
-        let mut _charge = None;
-        if !route.is_file && !request.body.is_end_stream() {
-            let (bytes, charge) = state
-                .bodies
-                .read(Payer::User(user), request.body, route.body_limit)
-                .await?;
-            (request.body, _charge) = (Body::from(bytes), Some(charge));
+        // An upload spends most of its time without a connection, and its body cannot be read twice.
+        if route.is_file {
+            return route.call_audited(request, audit_record.clone()).await;
         }
-        // An upload spends most of its time without a connection, and a console form may already have one.
+        let mut bytes = Bytes::new();
+        let _charge;
+        if !request.body.is_end_stream() {
+            let body = std::mem::take(&mut request.body);
+            (bytes, _charge) = state.bodies.read(Payer::User(user), body, route.body_limit).await?;
+        }
+        // A console form may already have a connection.
         let mut _write_permit = None;
-        if route.is_atomic && !route.is_file && !request_transaction::holds_connection() {
+        if route.is_atomic && !request_transaction::holds_connection() {
             let is_execution = session.principal.execution.is_some();
             _write_permit = Some(state.admission.acquire_write(Writer { user, is_execution }).await?);
         }
-        Ok::<_, Rejection>(route.call(request).await)
+        let audit_record = &audit_record;
+        let attempt = move || route.call_audited(request.with_body(bytes.clone()), audit_record.clone());
+        match route.is_atomic {
+            true => retry_rolled_back(attempt).await,
+            false => attempt().await,
+        }
     };
-    let response = respond.await.into_response();
+    let response = respond.await.map_err(Rejection).into_response();
     drop(permit);
     match audit_record {
         Some(audit_record) => audit_record.write(&state.store, response).await,

@@ -10,7 +10,7 @@ use conclave_filesync::Expected;
 use conclave_runtime::{Tasks, progress};
 use conclave_snapshots::Snapshots;
 use conclave_store::request_transaction::{self, Outcome};
-use conclave_store::{FileCleanup, FileUsage, ResourceWithFiles};
+use conclave_store::{FileCleanup, FileUsage, MarkerExpiry, ResourceWithFiles};
 
 use crate::{Result, Services, Session};
 
@@ -69,7 +69,7 @@ impl Session {
 }
 
 impl Services {
-    /// Starts the task that finishes the cleanups of interrupted requests and deletes expired idempotency keys.
+    /// Starts the task that finishes the cleanups of interrupted requests and deletes expired keys and markers.
     pub fn start_cleanup(self: &Arc<Self>, tasks: &Tasks) {
         let services = Arc::clone(self);
         let shutdown = tasks.shutdown();
@@ -79,9 +79,10 @@ impl Services {
     }
 
     async fn clean_up_periodically(&self) {
+        let mut markers = MarkerExpiry::default();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            match progress::record(self.run_due_cleanups().await) {
+            match progress::record(self.run_due_cleanups(&mut markers).await) {
                 Ok(()) => {}
                 Err(error) if error.is_transient() => tracing::debug!(%error, "failed to poll for cleanups; retrying"),
                 Err(error) => tracing::warn!(%error, cause = error.cause, "failed to poll for cleanups; retrying"),
@@ -89,7 +90,8 @@ impl Services {
         }
     }
 
-    async fn run_due_cleanups(&self) -> Result<()> {
+    async fn run_due_cleanups(&self, markers: &mut MarkerExpiry) -> Result<()> {
+        self.store.commit_markers_expire(markers).await?;
         self.store.idempotency_keys_expire().await?;
         for cleanup in self.store.file_cleanups_due().await? {
             log_failure(&cleanup, self.clean_up_files(&cleanup).await);

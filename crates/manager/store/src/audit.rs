@@ -103,9 +103,10 @@ impl Store {
     }
 }
 
+/// The default time would be the start of the transaction, which an [`AuditCursor`] may have passed long ago.
 const INSERT: &str = "INSERT INTO audit_log
-        (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source)
-    VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
+        (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source, created_at)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, clock_timestamp())";
 
 impl AuditRecord {
     /// Returns the parameters of [`INSERT`].

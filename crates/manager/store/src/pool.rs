@@ -114,6 +114,9 @@ impl Store {
     /// Returns the connection of the current request's transaction if that has begun, and otherwise a pooled one.
     pub(crate) async fn client(&self) -> Result<Connection, StoreError> {
         let request = RequestTransaction::current();
+        if let Some(request) = &request {
+            request.store.get_or_init(|| self.clone());
+        }
         let client = match request.as_deref().and_then(RequestTransaction::connection) {
             Some(client) => Arc::clone(client),
             None => Arc::new(self.pooled_client().boxed().await?),

@@ -12,9 +12,10 @@ use conclave_runtime::FailureTimeout;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use crate::StoreError;
+use crate::commit_markers::CommitMarker;
 use crate::connection::send_without_waiting;
 use crate::connection_manager::Object;
+use crate::{Store, StoreError};
 
 /// PostgreSQL rolls back the transaction of a manager that is silent for this long, which releases its locks.
 const IDLE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
@@ -32,7 +33,7 @@ tokio::task_local! {
 pub enum Outcome {
     Committed,
     RolledBack,
-    /// The connection was lost during the commit.
+    /// The connection was lost during the commit, and the database has not responded since.
     Unknown,
 }
 
@@ -42,6 +43,8 @@ type Callback = Box<dyn FnOnce(Outcome) -> BoxFuture<'static, ()> + Send>;
 #[derive(Default)]
 pub(crate) struct RequestTransaction {
     connection: OnceLock<Arc<Object>>,
+    /// The store that the connection belongs to.
+    pub(crate) store: OnceLock<Store>,
     /// Serializes the request's concurrent calls, whose savepoints must not overlap.
     pub(crate) savepoint_lock: tokio::sync::Mutex<()>,
     callbacks: Mutex<Vec<Callback>>,
@@ -81,13 +84,20 @@ impl RequestTransaction {
     }
 
     async fn commit(&mut self) -> Result<(), StoreError> {
-        if let Some(connection) = self.connection() {
-            // In an aborted transaction, `COMMIT` alone would roll back and report no error.
-            let committed = connection.batch_execute("SELECT; COMMIT").await;
-            committed.map_err(StoreError::from_write)?;
+        let Some(connection) = self.connection() else {
+            return Ok(());
+        };
+        let marker = CommitMarker::new();
+        let Err(error) = connection.batch_execute(&marker.commit_sql()).await else {
+            self.connection.take();
+            return Ok(());
+        };
+        // A switchover waits until this manager has released its connections.
+        self.roll_back().await;
+        match (StoreError::from_write(error), self.store.get()) {
+            (StoreError::UnknownOutcome, Some(store)) => Box::pin(marker.resolve(store)).await,
+            (error, _) => Err(error),
         }
-        self.connection.take();
-        Ok(())
     }
 
     async fn roll_back(&mut self) {

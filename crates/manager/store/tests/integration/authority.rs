@@ -9,13 +9,14 @@ use conclave_testkit::{TestDatabase, proofs};
 /// The crates that serve users' requests.
 const REQUEST_CRATES: [&str; 4] = ["console", "fileserver", "rest", "services"];
 /// The writes that a request causes without a proof. None of them changes an object that a user owns.
-const WRITES_WITHOUT_PROOF: [&str; 11] = [
+const WRITES_WITHOUT_PROOF: [&str; 12] = [
     // An agent or a worker reports about itself and its own tasks, after it has authenticated.
     "agent_update",
     "leases_renew",
     "remote_task_take",
     // The manager keeps records about requests.
     "audit_add",
+    "commit_markers_expire",
     "file_cleanup_create",
     "file_cleanup_delete",
     "file_cleanup_make_due",

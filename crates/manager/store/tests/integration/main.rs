@@ -8,6 +8,7 @@
 
 mod authority;
 mod changes;
+mod commit_markers;
 mod database;
 mod filters;
 mod fixtures;

@@ -18,7 +18,8 @@ const OF_FIXED_SIZE: &str = "change_feed installation maintenance provider_conte
     recovery.held_executions recovery.hold requests.file_cleanups requests.id_locks upgrades.state";
 /// The tables that their owners prune or merge without any setting.
 const SELF_LIMITING: &str = "changes directories.objects directories.versions health.execution_counts
-    health.execution_results health.webhook_deliveries requests.idempotency_keys execution_secrets";
+    health.execution_results health.webhook_deliveries requests.commit_markers requests.idempotency_keys
+    execution_secrets";
 /// The former values of secrets, which runtime properties may contain for as long as their deployment exists.
 const KEPT_FOR_MASKING: &str = "used_secrets";
 /// The tables that `executions_expire` empties, and the parts of a log bundle.
