@@ -19,6 +19,7 @@ mod manager_role;
 mod network;
 mod offline;
 pub mod parameters;
+mod scram;
 mod service;
 #[cfg(test)]
 mod simulation;
@@ -165,6 +166,7 @@ impl Database {
             layout: layout.clone(),
             superuser_password: superuser_password(&options.identity).into(),
             password: password(&options.identity).into(),
+            replication_password: replication_password(&options.identity).into(),
         });
         let clients = Clients::new();
         let mut acceptor = Acceptor::new(&options.identity, RESERVED_USERS)?;

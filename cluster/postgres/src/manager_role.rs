@@ -2,7 +2,8 @@
 //! read files or passwords.
 
 use crate::driver::{Layout, Session};
-use crate::{DATABASE, DatabaseError};
+use crate::scram::set_derived_password_sql;
+use crate::{DATABASE, DatabaseError, REPLICATION_USER, USER};
 use conclave_types::Credential;
 
 /// Creates the role and makes it the owner of the manager's objects, which belong to the superuser in databases from
@@ -36,6 +37,7 @@ pub(crate) struct ManagerRole {
     pub(crate) layout: Layout,
     pub(crate) superuser_password: Credential,
     pub(crate) password: Credential,
+    pub(crate) replication_password: Credential,
 }
 
 impl ManagerRole {
@@ -58,9 +60,10 @@ impl ManagerRole {
         superuser: Session,
         connection_closed: impl Future<Output = ()>,
     ) -> Result<(), DatabaseError> {
-        let password = self.password.expose().replace('\'', "''");
+        let password = set_derived_password_sql(USER, &self.password);
+        let replication_password = set_derived_password_sql(REPLICATION_USER, &self.replication_password);
         let login_limits = crate::logins::default_limits_sql();
-        let statements = format!("{SET_UP_ROLE_SQL} {login_limits} ALTER ROLE conclave_manager PASSWORD '{password}';");
+        let statements = format!("{SET_UP_ROLE_SQL} {login_limits} {password} {replication_password}");
         tokio::select! {
             done = superuser.execute("set up the manager's role", &statements) => done,
             () = connection_closed => Err(DatabaseError::Timeout("setting up the manager's role")),
