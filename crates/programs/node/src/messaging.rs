@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use conclave_config::NodeConfig;
 use conclave_events::{EventPipeline, EventSink, PipelineOptions};
-use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState};
+use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState, BrokerStatus};
 use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
 use conclave_status::details::{BrokerDetails, SinkDetails};
@@ -72,23 +72,7 @@ impl Messaging {
         let broker = self.broker.status().borrow().clone();
         let sink = self.sink.status();
         let pipeline = self.pipeline.as_ref().map(EventPipeline::status).unwrap_or_default();
-        let cause = match (broker.state, &broker.cause) {
-            (BrokerState::Starting, None) => Some("it is starting".to_owned()),
-            (BrokerState::Starting, Some(reason)) => Some(format!("it is starting ({reason})")),
-            (BrokerState::Failed, None) => Some("it is not running".to_owned()),
-            (BrokerState::Failed | BrokerState::Running, Some(reason)) => Some(reason.clone()),
-            (BrokerState::Running, None) if !pipeline.consuming => {
-                Some("its logs and events have no consumer yet".to_owned())
-            }
-            (BrokerState::Running, None) => None,
-        };
-        let is_broker_healthy = broker.state == BrokerState::Running && broker.cause.is_none();
-        let code = if is_broker_healthy {
-            CauseCode::ConsumerDisconnected
-        } else {
-            CauseCode::BrokerUnavailable
-        };
-        let cause = cause.map(|cause| (code, cause));
+        let cause = broker_problem(&broker, pipeline.consuming);
         let sink = SinkDetails {
             connected: pipeline.consuming,
             pending: sink.pending,
@@ -96,5 +80,43 @@ impl Messaging {
             recorded: sink.recorded,
         };
         (cause, BrokerDetails { broker, sink, pipeline })
+    }
+}
+
+fn broker_problem(broker: &BrokerStatus, is_consuming: bool) -> Option<Problem> {
+    let cause = match (broker.state, &broker.cause) {
+        (BrokerState::Starting, None) => Some("it is starting".to_owned()),
+        (BrokerState::Starting, Some(reason)) => Some(format!("it is starting ({reason})")),
+        (BrokerState::Failed, None) => Some("it is not running".to_owned()),
+        (BrokerState::Failed | BrokerState::Running, Some(reason)) => Some(reason.clone()),
+        (BrokerState::Running, None) if !is_consuming => Some("its logs and events have no consumer yet".to_owned()),
+        (BrokerState::Running, None) => None,
+    };
+    let is_broker_healthy = broker.state == BrokerState::Running && broker.cause.is_none();
+    let code = if is_broker_healthy {
+        CauseCode::ConsumerDisconnected
+    } else {
+        CauseCode::BrokerUnavailable
+    };
+    cause.map(|cause| (code, cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disconnected_consumer_is_the_cause_only_while_the_broker_runs() {
+        let code = |state, is_consuming| {
+            let broker = BrokerStatus {
+                state,
+                ..BrokerStatus::default()
+            };
+            broker_problem(&broker, is_consuming).map(|(code, _)| code)
+        };
+        assert_eq!(code(BrokerState::Running, true), None);
+        assert_eq!(code(BrokerState::Running, false), Some(CauseCode::ConsumerDisconnected));
+        assert_eq!(code(BrokerState::Starting, false), Some(CauseCode::BrokerUnavailable));
+        assert_eq!(code(BrokerState::Failed, false), Some(CauseCode::BrokerUnavailable));
     }
 }

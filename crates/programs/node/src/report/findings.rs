@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use conclave_cluster_state::ClusterState;
 use conclave_net::Validity;
 use conclave_runtime::clock;
 use conclave_status::details::{
@@ -47,19 +48,10 @@ impl HealthReporter {
         Finding::new("broker", problem, Optional::Enabled(details))
     }
 
-    /// Reports the certificates' validity. The renewal of the node's own is due long before expiry, so it is considered
-    /// to have failed once half of the time between the two has passed.
     pub(super) fn certificate(&self) -> Finding<CertificateDetails> {
         let now = clock::now();
         let validity = self.identity.credentials.validity();
-        let overdue = validity.renewal_time() + (validity.until.duration_since(validity.renewal_time())) / 2;
-        let own_problem = (now > overdue).then(|| {
-            let cause = format!(
-                "it expires at {} and has not been renewed; the manager's log has the cause",
-                validity.until
-            );
-            (CauseCode::CertificateExpiring, cause)
-        });
+        let own_problem = own_certificate_problem(validity, now);
         let operators = self
             .operator_certificate
             .as_ref()
@@ -75,8 +67,7 @@ impl HealthReporter {
     }
 
     pub(super) fn configuration(&self) -> Finding<ConfigurationDetails> {
-        let error = self.consensus.state().borrow().setting_errors().pop();
-        let problem = error.map(|error| (CauseCode::SettingUndecodable, error.to_string()));
+        let problem = setting_problem(&self.consensus.state().borrow());
         Finding::new(condition::TASK, problem, self.configuration.clone())
     }
 
@@ -135,29 +126,9 @@ impl HealthReporter {
         } else {
             backlog.is_late(Instant::now(), status.applied, latest)
         };
-        let cause = match &status.error {
-            Some(error) => Some(error.clone()),
-            None if is_late && status.missing_chunks > 0 && self.consensus.state().borrow().nodes().len() == 1 => {
-                Some(format!(
-                    "the contents of {} files are lost, because no other node can provide them: stop this node \
-                     and run `conclave backup restore`",
-                    status.missing
-                ))
-            }
-            None if is_late && status.missing > 0 => {
-                Some(format!("{} files are still being replicated", status.missing))
-            }
-            None if status.watch_failure.is_some() => status.watch_failure.clone(),
-            None if is_late => Some("the resource directory has not caught up with recent changes".to_owned()),
-            None => None,
-        };
-        let is_failing = status.error.is_some() || cause == status.watch_failure;
-        let code = if is_failing {
-            CauseCode::FilesFailing
-        } else {
-            CauseCode::FilesMissing
-        };
-        Finding::new(file_probe::TASK, cause.map(with_code(code)), status)
+        let node_count = self.consensus.state().borrow().nodes().len();
+        let problem = files_problem(&status, is_late, node_count);
+        Finding::new(file_probe::TASK, problem, status)
     }
 
     pub(super) fn ldap(&self) -> Finding<()> {
@@ -206,20 +177,10 @@ impl HealthReporter {
             Some(_) => RaftRole::Learner,
             None => RaftRole::Changing,
         };
-        let problem = if !leadership.has_quorum {
-            Some((
-                CauseCode::NodeWithoutQuorum,
-                "no quorum: a majority of the nodes is unreachable",
-            ))
-        } else if self.consensus.is_leader_unreachable() {
-            Some((
-                CauseCode::LeaderUnreachable,
-                "its requests to the leader fail, although the leader's heartbeats arrive",
-            ))
-        } else if voters.is_none() {
-            Some((CauseCode::MembershipChange, "a membership change is in progress"))
-        } else {
-            None
+        let condition = RaftCondition {
+            has_quorum: leadership.has_quorum,
+            is_leader_unreachable: self.consensus.is_leader_unreachable(),
+            is_membership_changing: voters.is_none(),
         };
         let elections = self.elections.borrow();
         let details = RaftDetails {
@@ -230,11 +191,7 @@ impl HealthReporter {
             leader_changes: elections.leader_changes,
             recent_leadership_losses: elections.recent_losses(),
         };
-        Finding::new(
-            "leadership",
-            problem.map(|(code, cause)| (code, cause.to_owned())),
-            details,
-        )
+        Finding::new("leadership", condition.problem(), details)
     }
 
     /// While the database is unreachable, requests also wait and fail, but the `store` component names that cause.
@@ -288,17 +245,8 @@ impl HealthReporter {
     }
 
     pub(super) fn store(&self) -> Finding<StoreDetails> {
-        let problem = if !*self.schema.borrow() {
-            Some((CauseCode::NodeStarting, "the database schema is being prepared"))
-        } else if !self.monitors.store.responds() {
-            Some((
-                CauseCode::DatabaseUnreachable,
-                "the database is not responding through this node",
-            ))
-        } else {
-            None
-        };
-        let problem = problem.map(|(code, cause)| (code, cause.to_owned()));
+        let has_schema = *self.schema.borrow();
+        let problem = store_problem(has_schema, self.monitors.store.responds());
         Finding::new(store_probe::TASK, problem, self.monitors.store.details())
     }
 
@@ -309,6 +257,88 @@ impl HealthReporter {
             (),
         )
     }
+}
+
+/// The facts that decide the health of the `raft` component.
+struct RaftCondition {
+    has_quorum: bool,
+    is_leader_unreachable: bool,
+    is_membership_changing: bool,
+}
+
+impl RaftCondition {
+    fn problem(&self) -> Option<Problem> {
+        let problem = if !self.has_quorum {
+            Some((
+                CauseCode::NodeWithoutQuorum,
+                "no quorum: a majority of the nodes is unreachable",
+            ))
+        } else if self.is_leader_unreachable {
+            Some((
+                CauseCode::LeaderUnreachable,
+                "its requests to the leader fail, although the leader's heartbeats arrive",
+            ))
+        } else if self.is_membership_changing {
+            Some((CauseCode::MembershipChange, "a membership change is in progress"))
+        } else {
+            None
+        };
+        problem.map(|(code, cause)| (code, cause.to_owned()))
+    }
+}
+
+fn store_problem(has_schema: bool, responds: bool) -> Option<Problem> {
+    let problem = if !has_schema {
+        Some((CauseCode::NodeStarting, "the database schema is being prepared"))
+    } else if !responds {
+        Some((
+            CauseCode::DatabaseUnreachable,
+            "the database is not responding through this node",
+        ))
+    } else {
+        None
+    };
+    problem.map(|(code, cause)| (code, cause.to_owned()))
+}
+
+fn setting_problem(state: &ClusterState) -> Option<Problem> {
+    let error = state.setting_errors().pop()?;
+    Some((CauseCode::SettingUndecodable, error.to_string()))
+}
+
+fn files_problem(status: &FilesDetails, is_late: bool, node_count: usize) -> Option<Problem> {
+    let cause = match &status.error {
+        Some(error) => Some(error.clone()),
+        None if is_late && status.missing_chunks > 0 && node_count == 1 => Some(format!(
+            "the contents of {} files are lost, because no other node can provide them: stop this node \
+             and run `conclave backup restore`",
+            status.missing
+        )),
+        None if is_late && status.missing > 0 => Some(format!("{} files are still being replicated", status.missing)),
+        None if status.watch_failure.is_some() => status.watch_failure.clone(),
+        None if is_late => Some("the resource directory has not caught up with recent changes".to_owned()),
+        None => None,
+    };
+    let is_failing = status.error.is_some() || cause == status.watch_failure;
+    let code = if is_failing {
+        CauseCode::FilesFailing
+    } else {
+        CauseCode::FilesMissing
+    };
+    cause.map(with_code(code))
+}
+
+/// The renewal of the node's certificate is due long before expiry, so it is considered to have failed once half of the
+/// time between the two has passed.
+fn own_certificate_problem(validity: Validity, now: Timestamp) -> Option<Problem> {
+    let overdue = validity.renewal_time() + (validity.until.duration_since(validity.renewal_time())) / 2;
+    (now > overdue).then(|| {
+        let cause = format!(
+            "it expires at {} and has not been renewed; the manager's log has the cause",
+            validity.until
+        );
+        (CauseCode::CertificateExpiring, cause)
+    })
 }
 
 fn operator_certificate_problem(validity: Validity, now: Timestamp) -> Option<Problem> {
@@ -335,11 +365,94 @@ fn with_code(code: CauseCode) -> impl Fn(String) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use conclave_cluster_state::settings::FAILOVER_PAUSED;
+    use conclave_cluster_state::{Command, Proposal, RequestId};
+
     use super::*;
+
+    fn day(number: i64) -> Timestamp {
+        Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * number)
+    }
+
+    fn code_of(problem: Option<Problem>) -> Option<CauseCode> {
+        problem.map(|(code, _)| code)
+    }
+
+    #[test]
+    fn a_node_is_starting_until_the_schema_is_ready() {
+        for responds in [false, true] {
+            assert_eq!(code_of(store_problem(false, responds)), Some(CauseCode::NodeStarting));
+        }
+        assert_eq!(
+            code_of(store_problem(true, false)),
+            Some(CauseCode::DatabaseUnreachable)
+        );
+        assert_eq!(code_of(store_problem(true, true)), None);
+    }
+
+    #[test]
+    fn raft_reports_its_most_serious_problem() {
+        let mut condition = RaftCondition {
+            has_quorum: true,
+            is_leader_unreachable: false,
+            is_membership_changing: false,
+        };
+        assert_eq!(code_of(condition.problem()), None);
+        condition.is_membership_changing = true;
+        assert_eq!(code_of(condition.problem()), Some(CauseCode::MembershipChange));
+        condition.is_leader_unreachable = true;
+        assert_eq!(code_of(condition.problem()), Some(CauseCode::LeaderUnreachable));
+        condition.has_quorum = false;
+        assert_eq!(code_of(condition.problem()), Some(CauseCode::NodeWithoutQuorum));
+    }
+
+    #[test]
+    fn an_undecodable_setting_is_reported_by_name() {
+        let mut state = ClusterState::default();
+        assert_eq!(code_of(setting_problem(&state)), None);
+        let command = Command::PutSetting {
+            key: FAILOVER_PAUSED.key().into(),
+            value: "not a boolean".into(),
+        };
+        let request = RequestId(uuid::Uuid::from_u128(1));
+        state.apply(1, Proposal::new(request, Timestamp::UNIX_EPOCH, command));
+        let (code, cause) = setting_problem(&state).unwrap();
+        assert_eq!(code, CauseCode::SettingUndecodable);
+        assert!(cause.contains(FAILOVER_PAUSED.key()), "{cause}");
+    }
+
+    #[test]
+    fn missing_files_are_reported_once_they_are_late() {
+        let mut status = FilesDetails {
+            missing: 2,
+            missing_chunks: 5,
+            ..FilesDetails::default()
+        };
+        assert_eq!(code_of(files_problem(&status, false, 3)), None);
+        for (node_count, expected) in [(3, "2 files are still being replicated"), (1, "2 files are lost")] {
+            let (code, cause) = files_problem(&status, true, node_count).unwrap();
+            assert_eq!(code, CauseCode::FilesMissing);
+            assert!(cause.contains(expected), "{cause}");
+        }
+        status.error = Some("the disk is full".into());
+        assert_eq!(code_of(files_problem(&status, true, 3)), Some(CauseCode::FilesFailing));
+    }
+
+    #[test]
+    fn the_nodes_certificate_is_reported_when_its_renewal_is_overdue() {
+        // The renewal is due on day 60.
+        let validity = Validity {
+            from: day(0),
+            until: day(90),
+        };
+        let code_on = |today| code_of(own_certificate_problem(validity, day(today)));
+        assert_eq!(code_on(75), None);
+        assert_eq!(code_on(76), Some(CauseCode::CertificateExpiring));
+        assert_eq!(code_on(91), Some(CauseCode::CertificateExpiring));
+    }
 
     #[test]
     fn the_operators_certificate_is_reported_after_tools_would_have_renewed_it() {
-        let day = |number: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * number);
         let code = |lifetime, today| {
             let from = day(0);
             let until = day(lifetime);
