@@ -139,6 +139,11 @@ async fn a_rebuild_gives_way_when_commits_need_the_node() {
         command.join().unwrap().unwrap_err()
     });
     assert!(error.contains("the copy was interrupted"), "{error}");
+    let is_pending_rebuild = |cause: &Value| cause["code"] == "replication_change" && cause["what"] == "node2/postgres";
+    test.wait_for_status(1, "the pending rebuild", |status| {
+        status["causes"].as_array().unwrap().iter().any(is_pending_rebuild)
+    })
+    .await;
     test.conclave(1, &["database", "rebuild", "node2", "--cancel"]).unwrap();
     test.cluster.start(3).await.unwrap();
     wait_for_healthy(&test, 1).await;
@@ -150,4 +155,25 @@ async fn a_rebuild_gives_way_when_commits_need_the_node() {
             .join("postgres/data.before-rebuild")
             .exists()
     );
+    assert_lagging_standby_is_reported(&test).await;
+}
+
+/// Suspends one WAL sender of a healthy cluster while the primary advances by more than 64 MB.
+async fn assert_lagging_standby_is_reported(test: &TestCluster) {
+    let database = test.database(1);
+    let find_sender = || async {
+        let sql = "SELECT pid FROM pg_stat_replication WHERE application_name = 'node3' AND flush_lsn IS NOT NULL";
+        database.run(sql).await.ok()?.pop()
+    };
+    let sender = wait_for("the WAL sender of node3", TIMEOUT, find_sender).await;
+    let mut frozen = FrozenProcesses::default();
+    frozen.freeze(Process::running(sender.parse().unwrap()).unwrap());
+    for _ in 0..6 {
+        let next_segment = "INSERT INTO treasure VALUES (0); SELECT pg_switch_wal()";
+        database.run(next_segment).await.unwrap();
+    }
+    let cause = test.wait_for_cause(1, "replication_lag").await;
+    assert!(cause["why"].as_str().unwrap().contains("node3 is"), "{cause}");
+    frozen.resume();
+    wait_for_healthy(test, 1).await;
 }
