@@ -206,3 +206,39 @@ async fn a_protection_that_is_set_during_an_update_stops_it_and_survives_the_rol
     api.assert_rejected("DELETE /deployments/shop?force=true", Value::Null, &[REFUSAL])
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_install_deletes_the_failed_instance_only_without_the_protection() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let blueprint = "
+node_templates:
+  db:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create: {implementation: create.sh, executor: central_deployment_agent, max_retries: 0}
+        delete: {implementation: delete.sh, executor: central_deployment_agent}
+";
+    for (deployment, is_protected) in [("unprotected", false), ("protected", true)] {
+        let repaired = test.dir().join(format!("{deployment}-repaired"));
+        let create = format!("#!/bin/sh\n[ -e {} ]", repaired.display());
+        let files = [
+            ("create.sh", create.as_str()),
+            ("delete.sh", "#!/bin/sh\necho deleting the data"),
+        ];
+        api.deploy(deployment, blueprint, &files).await;
+        let install = api.run_failing(deployment, "install", json!({}), "create").await;
+        if is_protected {
+            protect(&api, deployment).await;
+        }
+
+        std::fs::write(repaired, "").unwrap();
+        let request = format!("POST /executions/{}", install["id"].as_str().unwrap());
+        api.send(&request, json!({"action": "resume"})).await;
+        api.succeed(&install["id"]).await;
+        assert_eq!(api.instances(deployment, "db").await[0]["state"], "started");
+        let log = api.log(&install).await;
+        assert_eq!(log.contains("deleting the data"), !is_protected, "{deployment}: {log}");
+    }
+}
