@@ -3,6 +3,7 @@
 mod clock;
 mod hold;
 mod plugins;
+mod policies;
 mod retention;
 mod safeguards;
 mod schema;
