@@ -28,6 +28,7 @@ def _steps(ctx, steps, seconds):
 def steps(ctx, steps, seconds, **_):
     """Its stored graph is what it goes on with when its manager is gone."""
     ctx.logger.info("%d steps", steps)
+    ctx.logger.info("resume is %s", ctx.resume)
     _steps(ctx, steps, seconds, name="steps").execute()
 
 

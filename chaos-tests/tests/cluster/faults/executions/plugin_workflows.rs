@@ -40,6 +40,12 @@ async fn another_node_installs_the_plugin_and_resumes_its_workflow() {
             );
         }
     }
+    for expected in ["resume is False", "resume is True"] {
+        assert!(
+            logged.iter().any(|line| line.contains(expected)),
+            "{expected}: {logged:#?}"
+        );
+    }
     assert_eq!(operation_counts(&execution), (Some(16), Some(16)));
     assert!(
         logged.contains(&"Resuming 'steps' workflow execution".to_owned()),

@@ -325,7 +325,8 @@ async fn a_cut_off_worker_stops_its_operation_before_another_node_repeats_it() {
     let Some(hosts) = Hosts::new(3) else { return };
     let test = TestCluster::on_hosts(&hosts, 2048, database_only()).await;
     // The ticks come from a process outside the script's process group.
-    let script = "node=$(echo $0 | grep -o '/node./'); echo $node >> SIGNALS.starts; echo $$ >> SIGNALS.pids
+    let script = "echo $(ctx --json-output resume) >> SIGNALS.resume
+        node=$(echo $0 | grep -o '/node./'); echo $node >> SIGNALS.starts; echo $$ >> SIGNALS.pids
         timeout 600 sh -c 'until [ -e SIGNALS.go ]; do echo $0 >> SIGNALS.ticks; sleep 0.1; done' $node";
     let operation = GatedExecution::start(&test, 1, "ticking", script).await;
     let first = operation.starts()[0];
@@ -363,6 +364,7 @@ async fn a_cut_off_worker_stops_its_operation_before_another_node_repeats_it() {
         "{run:?}"
     );
     assert_eq!(operation.starts(), [first, second]);
+    assert_eq!(operation.read("resume"), "false\ntrue\n");
 }
 
 /// Returns a node's workers and all of their descendants, parents first.
