@@ -7,7 +7,7 @@ use std::time::Duration;
 use conclave_auth::Permission;
 use conclave_blueprint::compare_versions;
 use conclave_model::{ErrorCode, UploadPlugin};
-use conclave_net::{DownloadLimits, EgressFilter, download};
+use conclave_net::{DownloadLimits, EgressFilter, download, resolve_url};
 use conclave_plugins::UploadJob;
 use conclave_store::request_transaction;
 use parking_lot::Mutex;
@@ -86,12 +86,14 @@ impl Session {
         self.authorize(Permission::PluginUpload)?;
         let files = work_dir.path().join("plugin");
         tokio::fs::create_dir(&files).await?;
-        fetch(&resolve(url, &entry.wagon), &files.join("plugin.wgn"), PLUGIN_BYTES_MAX).await?;
+        let wagon_url = resolve(url, &entry.wagon)?;
+        fetch(&wagon_url, &files.join("plugin.wgn"), PLUGIN_BYTES_MAX).await?;
         for yaml in &entry.yaml {
             let name = Path::new(yaml)
                 .file_name()
                 .ok_or_else(|| unusable(url, &format!("{yaml:?} names no file")))?;
-            fetch(&resolve(url, yaml), &files.join(name), INDEX_BYTES_MAX).await?;
+            let yaml_url = resolve(url, yaml)?;
+            fetch(&yaml_url, &files.join(name), INDEX_BYTES_MAX).await?;
         }
         let job = UploadJob {
             source: files,
@@ -109,11 +111,9 @@ impl Session {
     }
 }
 
-fn resolve(catalog: &str, file: &str) -> String {
-    match catalog.rsplit_once('/') {
-        Some((directory, _)) if !file.contains("://") => format!("{directory}/{file}"),
-        _ => file.to_owned(),
-    }
+/// Returns the URL of a file that the catalog lists.
+fn resolve(catalog: &str, file: &str) -> Result<String> {
+    resolve_url(catalog, file).ok_or_else(|| unusable(catalog, &format!("{file:?} is not a valid URL or path")))
 }
 
 fn unusable(url: &str, reason: &dyn std::fmt::Display) -> Error {
@@ -132,4 +132,35 @@ async fn fetch(url: &str, destination: &Path, max_bytes: u64) -> Result<()> {
     };
     let downloaded = download(url, None, limits, EgressFilter::default(), &mut file).await;
     downloaded.map_err(|error| unusable(url, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CATALOG: &str = "https://host/plugins/catalog.json";
+
+    #[test]
+    fn files_resolve_against_the_catalog_url() {
+        for (file, expected) in [
+            ("x.wgn", "https://host/plugins/x.wgn"),
+            ("/x.wgn", "https://host/x.wgn"),
+            ("http://other/x.wgn", "http://other/x.wgn"),
+            ("/get?from=http://other/x", "https://host/get?from=http://other/x"),
+        ] {
+            assert_eq!(resolve(CATALOG, file).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn slash_in_the_catalog_query_is_not_a_path_separator() {
+        let catalog = format!("{CATALOG}?mirror=eu/west");
+        assert_eq!(resolve(&catalog, "x.wgn").unwrap(), "https://host/plugins/x.wgn");
+    }
+
+    #[test]
+    fn invalid_file_url_is_rejected() {
+        let error = resolve(CATALOG, "http://[").unwrap_err();
+        assert!(error.to_string().contains("is not a valid URL or path"), "{error}");
+    }
 }
