@@ -5,6 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::sync::Arc;
 
+use conclave_model::TenantName;
 use conclave_types::ExecutionId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -87,7 +88,7 @@ impl<T: Eq + Hash + Clone, K: Eq + Hash + Clone, W> FairQueue<T, K, W> {
     }
 }
 
-type OperationQueue = FairQueue<String, ExecutionId, oneshot::Sender<Permit>>;
+type OperationQueue = FairQueue<TenantName, ExecutionId, oneshot::Sender<Permit>>;
 
 /// Concurrency limiter for operations. Cheap to clone.
 #[derive(Clone)]
@@ -99,7 +100,7 @@ pub(crate) struct Admission {
 pub(crate) struct Permit {
     admission: Admission,
     /// The tenant and execution that hold the permit, or `None` once it is released.
-    holder: Option<(String, ExecutionId)>,
+    holder: Option<(TenantName, ExecutionId)>,
 }
 
 impl Admission {
@@ -111,10 +112,10 @@ impl Admission {
     }
 
     /// Waits for a permit.
-    pub(crate) async fn acquire(&self, tenant: &str, execution: ExecutionId) -> Permit {
+    pub(crate) async fn acquire(&self, tenant: &TenantName, execution: ExecutionId) -> Permit {
         loop {
             let (sender, receiver) = oneshot::channel();
-            self.lock().enqueue((tenant.to_owned(), execution), sender);
+            self.lock().enqueue((tenant.clone(), execution), sender);
             self.admit();
             // A sender is dropped unused only if its receiver is gone, so this always receives a permit.
             if let Ok(permit) = receiver.await {
@@ -211,13 +212,14 @@ mod tests {
     #[tokio::test]
     async fn abandoned_waiters_pass_their_permit_on() {
         let admission = Admission::new(1);
+        let tenant = TenantName::from("tenant");
         let id = |n: u128| ExecutionId(uuid::Uuid::from_u128(n));
-        let held = admission.acquire("tenant", id(1)).await;
+        let held = admission.acquire(&tenant, id(1)).await;
         for _ in 0..50_000 {
-            let mut abandoned = Box::pin(admission.acquire("tenant", id(2)));
+            let mut abandoned = Box::pin(admission.acquire(&tenant, id(2)));
             assert!(futures::poll!(&mut abandoned).is_pending());
         }
-        let mut waiting = Box::pin(admission.acquire("tenant", id(3)));
+        let mut waiting = Box::pin(admission.acquire(&tenant, id(3)));
         assert!(futures::poll!(&mut waiting).is_pending());
         drop(held);
         drop(waiting.await);

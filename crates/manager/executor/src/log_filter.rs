@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use conclave_events::LineFilter;
+use conclave_model::TenantName;
 use conclave_secrets::Secrets;
 use conclave_store::{Store, StoreError};
 use conclave_types::{EventKind, EventRecord};
@@ -21,7 +22,7 @@ pub struct LogFilter {
     store: Store,
     secrets: Secrets,
     bytes_per_hour: u64,
-    buckets: Mutex<HashMap<String, TokenBucket>>,
+    buckets: Mutex<HashMap<TenantName, TokenBucket>>,
 }
 
 /// A token bucket that holds an hour's volume.
@@ -98,7 +99,7 @@ impl LogFilter {
         }
     }
 
-    fn notice(&self, tenant: &str, dropped: &EventRecord) -> EventRecord {
+    fn notice(&self, tenant: &TenantName, dropped: &EventRecord) -> EventRecord {
         let kind = EventKind::Log {
             logger: "conclave".into(),
             level: "warning".into(),
@@ -142,9 +143,7 @@ impl LineFilter for LogFilter {
             let Some((tenant, mask)) = contexts.get(&line.execution_id) else {
                 return false;
             };
-            let bucket = buckets
-                .entry(tenant.to_string())
-                .or_insert_with(|| TokenBucket::full(now));
+            let bucket = buckets.entry(tenant.clone()).or_insert_with(|| TokenBucket::full(now));
             match (bucket.take(size(line), self.bytes_per_hour, now), mask) {
                 (LineAction::Drop, _) => return false,
                 (LineAction::Notice, _) => *line = self.notice(tenant, line),
