@@ -10,6 +10,7 @@ use conclave_model::DeploymentId;
 use conclave_store::{DeploymentRows, NewInstance, NewModification, WritableResource};
 use conclave_workflow::rows::{Node, NodeInstance, ScalingGroups, null_as_default};
 use conclave_workflow::{Effect, Phase, Program, Scaling, Topology};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -256,6 +257,17 @@ pub(crate) fn plan_map(value: &Value) -> Map {
 
 /// Returns a deployment's node instances in the form that plans have.
 pub(crate) fn plan_instances(rows: &DeploymentRows) -> Result<Vec<Instance>, UpdateError> {
-    let instances = rows.instances.iter().map(|row| serde_json::from_value(json!(row)));
+    let instances = rows.instances.iter().map(to_plan_instance);
     instances.collect::<Result<_, _>>().map_err(internal_error)
+}
+
+/// Converts an instance's row. It fails if the relationships or scaling groups, which are JSON columns, are malformed.
+fn to_plan_instance(row: &conclave_model::NodeInstance) -> Result<Instance, serde_json::Error> {
+    Ok(Instance {
+        id: row.id.as_str().into(),
+        node_id: row.node_id.as_str().into(),
+        host_id: row.host_id.as_deref().map(Into::into),
+        relationships: Vec::deserialize(&row.relationships)?,
+        scaling_groups: Vec::deserialize(&row.scaling_groups)?,
+    })
 }
