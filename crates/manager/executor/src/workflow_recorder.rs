@@ -176,7 +176,9 @@ impl WorkflowRecorder {
             self.operations.stop(OPERATION_STOP_TIMEOUT).await;
             let stored = self.workdirs.commit_workflow(&self.claim).await;
             let (to, error) = match &stored {
-                Err(reason) if to == ExecutionStatus::Terminated => (ExecutionStatus::Failed, Some(reason.as_str())),
+                Err(failure) if to == ExecutionStatus::Terminated => {
+                    (ExecutionStatus::Failed, Some(failure.message.as_str()))
+                }
                 _ => (to, error),
             };
             self.logs.flush().await;

@@ -81,7 +81,7 @@ impl Workdirs {
     ///
     /// # Errors
     /// Returns the reason why the workflow must not succeed.
-    pub async fn commit_workflow(&self, claim: &ClaimedExecution) -> std::result::Result<(), String> {
+    pub async fn commit_workflow(&self, claim: &ClaimedExecution) -> std::result::Result<(), OperationError> {
         let Some(deployment) = self
             .deployments
             .get(&DirectoryName::new(&claim.tenant, &claim.deployment))
@@ -93,8 +93,11 @@ impl Workdirs {
             match (delivery(files), problem) {
                 (Delivery::Record, _) => return Ok(()),
                 (Delivery::Wait, _) => tokio::time::sleep(WORKFLOW_RETRY_DELAY).await,
-                (_, Some(error)) => return Err(error.message),
-                (_, None) => return Err("another node took the directories before the files were stored".into()),
+                (_, Some(error)) => return Err(error),
+                (_, None) => {
+                    let message = "another node took the directories before the files were stored";
+                    return Err(OperationError::non_recoverable(message));
+                }
             }
         }
     }
