@@ -168,8 +168,7 @@ pub(crate) fn start_probe(worker: ManagementWorker, tasks: &Tasks) {
 pub fn run_worker() -> Result<()> {
     conclave_net::install_crypto_provider();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let setup = |config| worker_setup(config).map_err(|error| format!("{error:#}"));
-    let result = runtime.block_on(conclave_worker::process::run(setup));
+    let result = runtime.block_on(conclave_worker::process::run(worker_setup));
     // The deletion of an unused directory must not delay the exit.
     runtime.shutdown_background();
     result.context("the management worker must be started by `conclave manager`")

@@ -13,6 +13,7 @@ mod spool;
 mod task;
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -133,7 +134,7 @@ impl Environments for ManagerEnvironments {
 ///
 /// # Errors
 /// Returns an error if the manager cannot be reached. Other errors are reported to the manager.
-pub async fn run<C: DeserializeOwned>(setup: impl FnOnce(C) -> Result<Setup, String>) -> io::Result<()> {
+pub async fn run<C: DeserializeOwned, E: Display>(setup: impl FnOnce(C) -> Result<Setup, E>) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     // At the end of a shutdown, systemd sends both signals.
     let mut hangup = signal(SignalKind::hangup())?;
@@ -141,13 +142,15 @@ pub async fn run<C: DeserializeOwned>(setup: impl FnOnce(C) -> Result<Setup, Str
     socket.set_nonblocking(true)?;
     let Connection { mut reader, mut writer } = Connection::new(UnixStream::from_std(socket)?);
     let (bootstrap, _) = reader.receive::<Bootstrap<C>>().await?;
-    let started = setup(bootstrap.config).and_then(|setup| {
-        Worker::start(setup, bootstrap.secret.expose().to_owned(), &bootstrap.cluster)
-            .map_err(|error| error.to_string())
-    });
-    let worker = match started {
+    let setup = match setup(bootstrap.config) {
+        Ok(setup) => setup,
+        // The alternate format includes the causes of an `anyhow` error.
+        Err(error) => return writer.send(&Started::Err(format!("{error:#}"))).await,
+    };
+    let secret = bootstrap.secret.expose().to_owned();
+    let worker = match Worker::start(setup, secret, &bootstrap.cluster) {
         Ok(worker) => worker,
-        Err(reason) => return writer.send(&Started::Err(reason)).await,
+        Err(error) => return writer.send(&Started::Err(error.to_string())).await,
     };
     writer.send(&Started::Ok(worker.directory.path().to_owned())).await?;
     tokio::select! {
