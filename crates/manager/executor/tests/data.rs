@@ -13,6 +13,7 @@ use conclave_store::{
     Store, StoreError, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::fixtures::new_deployment;
 use conclave_testkit::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
 use imbl::OrdMap;
@@ -91,13 +92,8 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
     let mut instances: Vec<NewInstance> = (1..=3).map(|index| instance("bed", index, on_host.clone())).collect();
     instances.push(instance("host", 1, json!([])));
     let deployment = NewDeployment {
-        tenant: proofs::tenant(tenant),
-        id: id.into(),
         display_name: format!("The {id}"),
-        blueprint: "bp".into(),
         visibility,
-        creator: 0,
-        description: None,
         inputs: json!({"wish": "roses"}),
         outputs: json!({
             "ip": {"value": {"get_attribute": ["host", "ip"]}},
@@ -105,19 +101,11 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
             "lost": {"value": {"get_capability": ["nowhere", "soil"]}},
         }),
         capabilities,
-        workflows: json!({}),
-        groups: json!({}),
-        scaling_groups: json!({}),
-        site: None,
         labels: serde_json::from_value(json!([{"key": "csys-obj-parent", "value": "env"}])).unwrap(),
         resource_tags: json!({"by": {"get_sys": ["deployment", "owner"]}}),
-        runtime_only_evaluation: false,
-        create_execution: ExecutionId(Uuid::now_v7()),
         nodes: vec![node("host", 1, json!([])), node("bed", 3, contained)],
         instances,
-        dependencies: Vec::new(),
-        schedules: Vec::new(),
-        default_groups: Vec::new(),
+        ..new_deployment(tenant, id, "bp")
     };
     store.deployment_create(&deployment).await.unwrap();
     let patch = InstancePatch {

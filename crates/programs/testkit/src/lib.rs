@@ -8,6 +8,8 @@ mod broker;
 mod capability;
 #[cfg(feature = "store")]
 mod database;
+#[cfg(feature = "store")]
+pub mod fixtures;
 mod postgres;
 mod process;
 #[cfg(feature = "store")]

@@ -11,7 +11,6 @@ mod changes;
 mod commit_markers;
 mod database;
 mod filters;
-mod fixtures;
 mod pause;
 mod request_transactions;
 mod snapshots;

@@ -6,13 +6,12 @@ use conclave_store::{
     StoreError, TableRows, TenantScope, TenantUser, Visibility,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::fixtures::new_deployment;
 use conclave_testkit::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use uuid::Uuid;
-
-use crate::fixtures::new_deployment;
 
 const TENANT: &str = "default_tenant";
 

@@ -8,12 +8,11 @@ use conclave_store::{
     Visibility, WritableTenant,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::fixtures::new_deployment;
 use conclave_testkit::proofs;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use uuid::Uuid;
-
-use crate::fixtures::new_deployment;
 
 const NORTH: &str = "north";
 const SOUTH: &str = "south";

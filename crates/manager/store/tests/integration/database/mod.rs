@@ -19,12 +19,11 @@ use conclave_store::{
     request_transaction,
 };
 use conclave_testkit::TestDatabase;
+use conclave_testkit::fixtures::new_deployment;
 use conclave_testkit::proofs;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
 use serde_json::{Value, json};
 use uuid::Uuid;
-
-use crate::fixtures::new_deployment;
 
 const TENANT: &str = "default_tenant";
 

@@ -1,14 +1,16 @@
-//! Test data that several test modules share.
+//! Test data that the tests of several crates share.
 
 use conclave_store::{NewDeployment, Visibility};
-use conclave_testkit::proofs;
 use conclave_types::ExecutionId;
 use serde_json::json;
 use uuid::Uuid;
 
+use crate::proofs;
+
 /// Returns an empty deployment that the first administrator creates, with tenant visibility. Use struct update syntax
 /// to set other fields.
-pub(crate) fn new_deployment(tenant: &str, id: &str, blueprint: &str) -> NewDeployment {
+#[must_use]
+pub fn new_deployment(tenant: &str, id: &str, blueprint: &str) -> NewDeployment {
     NewDeployment {
         tenant: proofs::tenant(tenant),
         id: id.into(),
