@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use conclave_testkit::wait_until_async;
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, DEADLINE, wait_for_response, wait_until};
+use crate::support::{Client, Cluster, DEADLINE, wait_for_response};
 
 /// Retries a write until it succeeds and returns the elapsed time.
 async fn write_with_retry(client: &Client, key: &str) -> Duration {
@@ -113,7 +114,7 @@ async fn every_node_serves_requests_and_cluster_survives_leader_loss() {
     // A second failure leaves a minority. The node reports that immediately, and stale reads still work.
     let third = (0..3).find(|number| *number != leader && *number != follower).unwrap();
     cluster.nodes[third].kill();
-    wait_until("the loss of quorum", || {
+    wait_until_async("the loss of quorum", || {
         !cluster.nodes[follower].consensus.leadership().borrow().has_quorum
     })
     .await;
@@ -285,7 +286,7 @@ async fn operator_transfers_leadership_and_removes_a_peer_only_if_a_quorum_remai
     assert!(rejected.text().contains("request to the leader"), "{rejected:?}");
     let transferred = cluster.nodes[old_leader].client().send("POST", &transfer, "").await;
     assert_eq!(transferred.json(), json!({"Success": true}));
-    wait_until("the leadership transfer", || cluster.nodes[new_leader].is_leader()).await;
+    wait_until_async("the leadership transfer", || cluster.nodes[new_leader].is_leader()).await;
 
     let live_server = raft_server(&client, follower).await.unwrap();
     let dead_server = raft_server(&client, old_leader).await.unwrap();

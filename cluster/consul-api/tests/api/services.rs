@@ -7,10 +7,11 @@ use conclave_cluster_state::consul::{
 };
 use conclave_cluster_state::{Command, Rejection};
 use conclave_consensus::ConsensusError;
+use conclave_testkit::wait_until_async;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::support::{Client, Cluster, DEADLINE, TestResponse, wait_for_response, wait_until};
+use crate::support::{Client, Cluster, DEADLINE, TestResponse, wait_for_response};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn services_are_registered_found_and_deregistered() {
@@ -416,7 +417,7 @@ async fn critical_services_are_deregistered_after_leader_change() {
     let started = Instant::now();
     cluster.nodes[first].kill();
     let others: Vec<usize> = (0..3).filter(|node| *node != first).collect();
-    wait_until("the election of a new leader", || {
+    wait_until_async("the election of a new leader", || {
         others.iter().any(|node| cluster.nodes[*node].is_leader())
     })
     .await;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_cluster_state::NodePorts;
@@ -14,6 +14,7 @@ use conclave_consul_api::{ConsulApi, ConsulApiOptions, token};
 use conclave_net::{HttpsClient, NodeIdentity, ServerTls, install_crypto_provider, serve};
 use conclave_runtime::Tasks;
 use conclave_status_api::StatusApi;
+use conclave_testkit::{wait_for_value, wait_until_async};
 use http::HeaderMap;
 use http_body_util::Full;
 use serde_json::Value;
@@ -159,7 +160,7 @@ impl Cluster {
         install_crypto_provider();
         let dir = tempfile::tempdir().unwrap();
         let mut nodes = vec![bootstrap_node(dir.path())];
-        wait_until("the cluster bootstrap", || {
+        wait_until_async("the cluster bootstrap", || {
             let state = nodes[0].consensus.state().borrow().clone();
             state.facts().is_some() && nodes[0].is_leader()
         })
@@ -167,7 +168,7 @@ impl Cluster {
         for number in 2..=count {
             nodes.push(join_node(dir.path(), &nodes[0], number).await);
         }
-        wait_until("the convergence of the membership", || {
+        wait_until_async("the convergence of the membership", || {
             nodes.iter().all(|node| {
                 let voters = node.consensus.voters().map_or(0, |voters| voters.len());
                 let node_count = node.consensus.state().borrow().nodes().len();
@@ -223,14 +224,6 @@ async fn join_node(root: &Path, first: &Node, number: usize) -> Node {
     Node::start(dir, listeners)
 }
 
-pub(crate) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{description} did not happen in time");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// Polls `path` until the response satisfies `predicate`.
 pub(crate) async fn wait_for_response(
     client: &Client,
@@ -238,18 +231,7 @@ pub(crate) async fn wait_for_response(
     description: &str,
     predicate: impl Fn(&TestResponse) -> bool,
 ) -> TestResponse {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        let response = client.get(path).await;
-        if predicate(&response) {
-            return response;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "{description} did not happen in time; last: {response:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_value(description, || client.get(path), predicate).await
 }
 
 /// A client for one node.

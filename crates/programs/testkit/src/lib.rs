@@ -25,4 +25,4 @@ pub use database::TestDatabase;
 pub use postgres::TestPostgres;
 pub use process::TestServer;
 pub use shared::{SharedFixture, lock_file};
-pub use wait::{free_port, wait_until};
+pub use wait::{free_port, wait_for_value, wait_until, wait_until_async};

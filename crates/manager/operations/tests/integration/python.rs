@@ -14,10 +14,10 @@ use conclave_operations::{
     ServiceError, Subject,
 };
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
-use conclave_testkit::{Capability, require};
+use conclave_testkit::{Capability, require, wait_until_async};
 use serde_json::{Map, Value, json};
 
-use crate::support::{create_test_root, data, execution_environment_options, home, shared, wait_until};
+use crate::support::{create_test_root, data, execution_environment_options, home, shared};
 
 /// Plugin functions, one for each way in which an operation can finish.
 const PLUGIN: &str = r#"
@@ -354,7 +354,7 @@ async fn fork_unsafe_modules_run_in_new_interpreters() {
     };
     let pid = nix::unistd::Pid::from_raw(i32::try_from(server.as_i64().unwrap()).unwrap());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-    wait_until("the fork server to exit", || !is_alive(pid.as_raw())).await;
+    wait_until_async("the fork server to exit", || !is_alive(pid.as_raw())).await;
     let other = fixture.run("plugin.who", json!({})).await;
     assert!(
         matches!(&other, Outcome::Succeeded(other) if *other != server),
@@ -419,7 +419,7 @@ async fn timeout_and_cancel_kill_child_processes() {
             .parse()
             .unwrap()
     };
-    wait_until("the child process to exit", || !is_alive(child("a"))).await;
+    wait_until_async("the child process to exit", || !is_alive(child("a"))).await;
 
     let trigger = ShutdownTrigger::new();
     let own = Arc::clone(&fixture);
@@ -428,13 +428,13 @@ async fn timeout_and_cancel_kill_child_processes() {
     let run = fixture.tasks.spawn("run", async move {
         own.run_with("plugin.waits", inputs, json!({}), signal).await
     });
-    wait_until("the operation to start", || {
+    wait_until_async("the operation to start", || {
         shared(fixture.root.path()).join("b").exists()
     })
     .await;
     trigger.fire();
     assert_eq!(run.join().await.unwrap(), Outcome::Cancelled);
-    wait_until("the child process to exit", || !is_alive(child("b"))).await;
+    wait_until_async("the child process to exit", || !is_alive(child("b"))).await;
 }
 
 fn is_alive(pid: i32) -> bool {

@@ -18,14 +18,12 @@ use conclave_operations::{
 };
 use conclave_runtime::account::Account;
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
-use conclave_testkit::{Capability, require};
+use conclave_testkit::{Capability, require, wait_until_async};
 use conclave_types::Credential;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
-use crate::support::{
-    create_test_root, data, execution_environment_options, home, is_alive, kill, read, shared, wait_until,
-};
+use crate::support::{create_test_root, data, execution_environment_options, home, is_alive, kill, read, shared};
 
 /// Mock services that serve files from memory and record all other calls.
 #[derive(Default)]
@@ -575,7 +573,7 @@ async fn background_process_keeps_logging_after_manager_exit() {
     drop(runner);
     std::fs::write(&go, "").unwrap();
     let log = home(root.path(), "d1").join("services.log");
-    wait_until("the service to write its log lines", || read(&log).lines().count() == 2).await;
+    wait_until_async("the service to write its log lines", || read(&log).lines().count() == 2).await;
     let pid = read(&pid_file);
     assert!(is_alive(&pid), "the background service keeps running");
     kill(&pid);
@@ -592,7 +590,7 @@ async fn timeout_kills_the_process_group() {
     assert_eq!(error.kind, ErrorKind::NonRecoverable);
     assert_eq!(error.message, "Process killed due to timeout of 0.5 seconds");
     let pid = read(&pid_file);
-    wait_until("the process group to exit", || !is_alive(&pid)).await;
+    wait_until_async("the process group to exit", || !is_alive(&pid)).await;
 }
 
 #[tokio::test]
@@ -610,7 +608,7 @@ async fn cancelled_script_cleans_up_and_saves_runtime_properties() {
     let trigger = ShutdownTrigger::new();
     let shutdown = trigger.signal();
     let started = async {
-        wait_until("the script to start", || !read(&pid_file).is_empty()).await;
+        wait_until_async("the script to start", || !read(&pid_file).is_empty()).await;
         trigger.fire();
     };
     let (outcome, ()) = tokio::join!(
@@ -639,12 +637,12 @@ async fn dropping_the_future_kills_the_script() {
         tokio::pin!(run);
         tokio::select! {
             outcome = &mut run => panic!("ended early: {outcome:?}"),
-            () = wait_until("the script to start", || !read(&pid_file).is_empty()) => {}
+            () = wait_until_async("the script to start", || !read(&pid_file).is_empty()) => {}
         }
         // The future is dropped here, as if the caller had been cancelled.
     }
     let pid = read(&pid_file);
-    wait_until("the script to exit", || !is_alive(&pid)).await;
+    wait_until_async("the script to exit", || !is_alive(&pid)).await;
 }
 
 #[tokio::test]
@@ -740,12 +738,12 @@ async fn killing_the_worker_kills_unfinished_operations() {
             .stdout(std::process::Stdio::null())
             .spawn()
             .unwrap();
-        wait_until("the first script to start", || scripts() > 0 && supervisors() > 0).await;
+        wait_until_async("the first script to start", || scripts() > 0 && supervisors() > 0).await;
         // Each round kills the worker at a different moment, because the test looks for races.
         tokio::time::sleep(Duration::from_millis(round * 7)).await;
         worker.kill().unwrap();
         worker.wait().unwrap();
         // During `exec`, a process briefly matches neither count. An orphaned script would still outlast the wait.
-        wait_until("all supervisors and scripts to exit", || supervisors() + scripts() == 0).await;
+        wait_until_async("all supervisors and scripts to exit", || supervisors() + scripts() == 0).await;
     }
 }

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use conclave_operations::{Area, DirectoryName, Outcome};
 use conclave_runtime::Shutdown;
-use conclave_testkit::{Capability, require};
+use conclave_testkit::{Capability, require, wait_until_async};
 use serde_json::{Value, json};
 
 use super::{Fixture, Recorder, call, failure};
-use crate::support::{data, home, is_alive, read, wait_until};
+use crate::support::{data, home, is_alive, read};
 
 #[tokio::test]
 async fn deployments_are_isolated_from_each_other_and_the_manager() {
@@ -67,7 +67,7 @@ async fn deployments_are_isolated_from_each_other_and_the_manager() {
     // A deployment can kill a process that it started earlier.
     let stop_service = json!({"script_source": format!("cat note && kill {service}")});
     assert_eq!(run("other", stop_service).await, Outcome::Succeeded(Value::Null));
-    wait_until("the service to exit", || !is_alive(&service)).await;
+    wait_until_async("the service to exit", || !is_alive(&service)).await;
 }
 
 #[tokio::test]
