@@ -171,7 +171,9 @@ fn timeline(step: &StepReport, longest: f64) -> Markup {
     let height = ROW_HEIGHT * step.phases.len() as f64;
     html! { svg viewBox={ "0 0 " (WIDTH) " " (height) } role="img" aria-label={ "Phases of " (step.step) } {
         @for (row, phase) in (0..).zip(&step.phases) {
-            @let (top, start, end) = (ROW_HEIGHT * f64::from(row), x(phase.start_seconds), x(phase.end_seconds));
+            @let top = ROW_HEIGHT * f64::from(row);
+            @let start = x(phase.start_seconds);
+            @let end = x(phase.end_seconds);
             text x=(MARGIN - 8.0) y=(top + 16.0) text-anchor="end" { (label(&phase.name)) }
             rect.phase.recovery[phase.name == "recovery"] x=(start) y=(top + 5.0)
                 width=(round(end - start).max(2.0)) height="14" rx="2" {}

@@ -51,7 +51,9 @@ impl Metrics {
             may_have_missed_points,
         }: &PolicyFiring,
     ) -> Result<(), StartError> {
-        let (store, policy, (creator, username)) = (&self.options.store, &firing.policy, &deployment.creator);
+        let store = &self.options.store;
+        let policy = &firing.policy;
+        let (creator, username) = &deployment.creator;
         // This manager may have missed points. Heartbeats take a different route, so they show whether the host is
         // really down.
         if *may_have_missed_points {

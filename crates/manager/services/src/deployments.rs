@@ -62,10 +62,8 @@ impl Session {
             creator: self.new_owner(request.creator.as_ref()).await?,
         };
         if let Some(labels) = &request.labels {
-            let (labels, current) = (
-                Labels::from_request(labels)?,
-                self.read::<Deployment>(&id).await?.labels,
-            );
+            let labels = Labels::from_request(labels)?;
+            let current = self.read::<Deployment>(&id).await?.labels;
             self.check_parents(&labels.clone().without(&current)).await?;
             change.labels = Some(labels.replace_stored(current, self.username()));
         } else if change.display_name.is_none() && change.creator.is_none() {

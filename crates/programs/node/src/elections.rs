@@ -24,7 +24,8 @@ impl Elections {
 }
 
 pub(crate) fn watch(consensus: Consensus, tasks: &Tasks) -> watch::Receiver<Elections> {
-    let ((publish, elections), shutdown) = (watch::channel(Elections::default()), tasks.shutdown());
+    let (publish, elections) = watch::channel(Elections::default());
+    let shutdown = tasks.shutdown();
     tasks.spawn_event_loop("election count", async move {
         let mut leadership = consensus.leadership();
         let mut last = None;

@@ -17,7 +17,8 @@ const MAX_FAILURES: u32 = 3;
 
 /// Returns a flag that is set while this node has a quorum, but reaches no majority on the file port.
 pub(crate) fn watch(files: FileSync, consensus: Consensus, tasks: &Tasks) -> watch::Receiver<bool> {
-    let ((publish, is_blocked), shutdown) = (watch::channel(false), tasks.shutdown());
+    let (publish, is_blocked) = watch::channel(false);
+    let shutdown = tasks.shutdown();
     tasks.spawn_periodic(TASK, progress::MAX_AGE, async move {
         let mut failures = 0_u32;
         while let Some(reaches_majority) = shutdown.run_until(files.reaches_majority()).await {

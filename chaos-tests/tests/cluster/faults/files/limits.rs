@@ -229,10 +229,8 @@ async fn an_inotify_overflow_loses_no_files() {
         std::fs::write(burst_dir.join(format!("watched/file{number}")), number.to_string()).unwrap();
     }
     drop(open);
-    let (unseen, inside) = (
-        burst_dir.join("unseen/below"),
-        "global-resources/burst/unseen/below/file",
-    );
+    let unseen = burst_dir.join("unseen/below");
+    let inside = "global-resources/burst/unseen/below/file";
     std::fs::create_dir_all(&unseen).unwrap();
     std::fs::write(unseen.join("file"), "unseen").unwrap();
     frozen.resume();

@@ -109,7 +109,8 @@ async fn interrupted_logins_with_the_right_password_do_not_lock_the_user() {
 async fn unknown_user_can_retry_until_the_bootstrap_has_finished() {
     let server = TestDatabase::create().await;
     let store = server.store().await;
-    let (tasks, (bootstrap, is_bootstrapped)) = (Tasks::new("test"), tokio::sync::watch::channel(false));
+    let tasks = Tasks::new("test");
+    let (bootstrap, is_bootstrapped) = tokio::sync::watch::channel(false);
     let authenticator = Authenticator::new(store.clone(), &tasks, Vec::new()).with_bootstrap(is_bootstrapped);
     let log_in = async |password: &str| {
         let headers = basic_auth_headers("first", password);

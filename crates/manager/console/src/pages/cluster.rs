@@ -219,7 +219,8 @@ fn render_restart(restart: &RollingRestart) -> Markup {
 }
 
 fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, buttons: &Markup) -> Markup {
-    let ((icon, caption), now) = (node_status(node), clock::now());
+    let (icon, caption) = node_status(node);
+    let now = clock::now();
     let down_since = node
         .causes
         .iter()

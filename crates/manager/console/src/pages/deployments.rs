@@ -203,7 +203,8 @@ fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_
 }
 
 fn render_row(visitor: &Visitor, health: &DeploymentHealth, is_selectable: bool) -> Markup {
-    let ((icon, caption), deployment) = (health_status(health.status), &health.deployment);
+    let (icon, caption) = health_status(health.status);
+    let deployment = &health.deployment;
     html! { tr id={"row-" (encode(&deployment.tenant_name)) "/" (encode(&deployment.id))} {
         @if is_selectable {
             td.tickcol {

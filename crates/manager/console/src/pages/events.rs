@@ -69,7 +69,8 @@ fn render_histogram(rates: &[EventRate]) -> Markup {
         svg height="80" role="img" aria-label="Events per minute over the last hour, with errors below the axis" {
             @for (at, rate) in rates.iter().enumerate().filter(|(_, rate)| rate.events > 0) {
                 @let left = format!("{:.2}%", at as f64 * 100.0 / rates.len() as f64 + 0.3);
-                @let (up, down) = (height(|rate| rate.events, rate, 42), height(|rate| rate.errors, rate, 14));
+                @let up = height(|rate| rate.events, rate, 42);
+                @let down = height(|rate| rate.errors, rate, 14);
                 g {
                     title {
                         (capitalize(&pluralize(rate.events, "event")))

@@ -40,7 +40,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         visitor.permissions(),
         log::section(&visitor, &log_filters)
     );
-    let (mut details, (attempts, total_attempts), permissions, log) = (details?, attempts?, permissions?, log?);
+    let mut details = details?;
+    let (attempts, total_attempts) = attempts?;
+    let permissions = permissions?;
+    let log = log?;
     if let Some(retry) = details
         .execution
         .retry

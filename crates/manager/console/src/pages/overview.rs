@@ -122,7 +122,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 
 /// `resume` is whether a Resume button is the page's main one, or `None` if the user may not resume.
 fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<bool>, now: Timestamp) -> Markup {
-    let ((icon, caption), deployment) = (health_status(health.status), &health.deployment);
+    let (icon, caption) = health_status(health.status);
+    let deployment = &health.deployment;
     let url = visitor.resource_url("deployments", &deployment.id);
     let execution = deployment
         .execution
@@ -203,7 +204,8 @@ fn render_execution_chart(executions: &[Outcome], now: Timestamp) -> Markup {
             figure.picture {
                 svg height="110" role="img" aria-label={"Executions per hour: " (good) " succeeded, " (bad) " failed"} {
                     @for (hour, (good, bad)) in hours.iter().enumerate() {
-                        @let (up, down) = (height(*good, 62), height(*bad, 20));
+                        @let up = height(*good, 62);
+                        @let down = height(*bad, 20);
                         @if *good > 0 { rect.good x=(left(hour)) y=(72 - up) width="3.1%" height=(up) rx="1.5" {} }
                         @if *bad > 0 { rect.bad x=(left(hour)) y="75" width="3.1%" height=(down) rx="1.5" {} }
                     }

@@ -391,7 +391,8 @@ impl<T: DeserializeOwned> ResourceType<T> {
                                 }
                             }
                             tbody { @for item in &list.items {
-                                @let (keys, name) = (self.key_query(item), (self.keys)(item).swap_remove(0).1);
+                                @let keys = self.key_query(item);
+                                @let name = (self.keys)(item).swap_remove(0).1;
                                 tr {
                                     @for (_, cell) in self.columns { td { (cell(item, visitor)) } }
                                     @if may_act { td { div.row.acts {

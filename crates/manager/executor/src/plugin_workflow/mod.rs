@@ -90,8 +90,8 @@ impl Run {
     /// Starts the workflow process. Its context is described in
     /// docs/reference/operation-protocol.md#workflow-processes.
     fn start_process(&self, call: OperationCall, process_tasks: &Tasks) -> WorkflowProcess {
-        let ((operation_sender, operations), (messages, message_receiver)) =
-            (mpsc::channel(CHANNEL_CAPACITY), mpsc::channel(CHANNEL_CAPACITY));
+        let (operation_sender, operations) = mpsc::channel(CHANNEL_CAPACITY);
+        let (messages, message_receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let (ended, outcome) = oneshot::channel();
         let worker = self.executor.worker().clone();
         let stop = process_tasks.shutdown();

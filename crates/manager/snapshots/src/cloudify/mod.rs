@@ -152,7 +152,9 @@ pub(crate) async fn convert(
         writeln!(file, "{kind}\t{}", object.to_string().replace('\\', "\\\\"))
             .map_err(SnapshotError::system("write", output))
     };
-    let (keys, mut secret_objects, mut skipped) = (Keys::read(unpacked)?, Vec::new(), BTreeMap::<_, u64>::new());
+    let keys = Keys::read(unpacked)?;
+    let mut secret_objects = Vec::new();
+    let mut skipped = BTreeMap::<_, u64>::new();
     let repaired = read_objects(unpacked, plugins, &mut |kind, mut object| {
         match kind {
             _ if SKIPPED_KINDS.contains(&kind) => *skipped.entry(kind.replace('_', " ")).or_default() += 1,

@@ -293,7 +293,8 @@ proptest! {
             let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
             (database.run(retries, fails, deaths), database)
         };
-        let ((calm, before), (outcome, after)) = (run(&[]), run(&deaths));
+        let (calm, before) = run(&[]);
+        let (outcome, after) = run(&deaths);
         prop_assert_eq!(&calm, &outcome);
         prop_assert_eq!(&before.instances, &after.instances);
         prop_assert_eq!(&before.attempts, &after.attempts, "an operation interrupted by a crash has no result");

@@ -463,7 +463,8 @@ proptest! {
         };
         let fail = |name: &str, attempt: i64| (attempt < wanted(name)).then_some(FailureKind::Recoverable);
         let graph = || planned(&chain(count, "uninitialized"), "install", json!({}));
-        let ((calm, without), (outcome, record)) = (run(graph(), fail, &[]), run(graph(), fail, &deaths));
+        let (calm, without) = run(graph(), fail, &[]);
+        let (outcome, record) = run(graph(), fail, &deaths);
         prop_assert_eq!(calm, outcome);
         let recorded = |record: &FakeDatabase| {
             let is_result = |note: &str| note.starts_with("Task failed") || note.starts_with("Task succeeded");
