@@ -8,7 +8,7 @@ use std::time::Duration;
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::DatabaseState;
 use conclave_runtime::process::StartGuard;
-use conclave_runtime::{FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
+use conclave_runtime::{Backoff, FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
 use tokio::time::Instant;
 
 use super::decide::{DriverState, DriverView, Gates, ShutdownState, Step};
@@ -351,13 +351,15 @@ impl DriverTask {
         self.expects_server = true;
         self.driver_state.record_quorum_loaded(quorum);
         let deadline = Instant::now() + READY_TIMEOUT;
+        // The server forks a process to reject each attempt, which slows down its recovery.
+        let mut backoff = Backoff::new(Duration::from_millis(10), TICK);
         while self.view().await.is_none() {
             let (_, promised_epoch) = self.shared.goal();
             let superseded = promised_epoch != self.shared.observation.borrow().promised_epoch;
             if Instant::now() >= deadline || superseded || self.programs.postmaster().is_none() {
                 return Ok(());
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
         self.shared.wake.notify_one();
         Ok(())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_runtime::Shutdown;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::sync::{Notify, watch};
 
 use super::protocol::InDoubtCommit;
@@ -12,6 +12,9 @@ pub(crate) use super::protocol::ProtocolState;
 
 /// Buffer size, the same as Tokio uses for copying.
 const BUFFER_BYTES: usize = 8 << 10;
+/// Buffer size for replication, which is the size of PostgreSQL's largest WAL message. A new primary cannot commit
+/// until it has sent its current segment twice, which is up to 32 MiB.
+const WAL_BUFFER_BYTES: usize = 128 << 10;
 /// Time that a client gets to read the termination error and disconnect.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a newly connected client gets to send its first query during a drain, since it logged in for that query.
@@ -125,7 +128,7 @@ pub(crate) async fn forward_bidirectional<A, B>(
         () = closed => {}
         () = shutdown.requested() => {}
         // A reset by either side counts as a normal disconnect.
-        _ended = copy_bidirectional(left, right) => {}
+        _ended = copy_bidirectional_with_sizes(left, right, WAL_BUFFER_BYTES, WAL_BUFFER_BYTES) => {}
     }
 }
 
