@@ -13,19 +13,26 @@ use parking_lot::Mutex;
 use tokio_postgres::{Config, NoTls};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
-/// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans are only cached for
-/// [`PLAN_CACHE_TTL`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
+/// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans expire; see
+/// [`HAS_DATA_GROWN`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
 /// plans look alike.
 const PLANNER_SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
 /// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction
 /// that its manager has abandoned is rolled back.
 const TIMEOUT_SETTINGS: &str = "SET lock_timeout = '30s'; SET idle_in_transaction_session_timeout = '10min'";
-const PLAN_CACHE_TTL: Duration = Duration::from_secs(2);
+/// Returns whether the WAL has passed a multiple of 4 MiB since the session last asked. Otherwise no table has grown by
+/// much, and the cached plans still fit.
+const HAS_DATA_GROWN: &str = "WITH previous AS MATERIALIZED (SELECT current_setting('conclave.wal_step', true) AS step)
+    SELECT step IS DISTINCT FROM
+        set_config('conclave.wal_step', div(pg_current_wal_lsn() - '0/0', 4 << 20)::text, false)
+    FROM previous";
+const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any
 /// number of distinct statements.
-const MAX_CACHED_STATEMENTS: usize = 128;
-/// A connection that was last checked out within this interval is reused without a health check.
-const HEALTH_CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(5);
+const MAX_CACHED_STATEMENTS: usize = 256;
+/// A connection that was last checked out within this interval is reused without a health check. A closed
+/// connection is noticed without one.
+const HEALTH_CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(250);
 /// Timeout for the statements that configure and check a connection.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a caller that may not open a connection waits before it looks for a free one again.
@@ -124,9 +131,9 @@ impl managed::Manager for ConnectionManager {
         }
         let age = metrics.age();
         let idle = metrics.last_used();
-        let period = |age: Duration| age.as_millis() / PLAN_CACHE_TTL.as_millis();
+        let period = |age: Duration| age.as_millis() / GROWTH_CHECK_INTERVAL.as_millis();
         if period(age) != period(age.saturating_sub(idle)) {
-            run_statement(client, "DISCARD PLANS").await?;
+            expire_plans(client).await?;
         } else if idle > HEALTH_CHECK_IDLE_THRESHOLD {
             run_statement(client, "").await?;
         }
@@ -148,6 +155,15 @@ pub(crate) async fn check_out(pool: &Pool) -> Result<Object, PoolError<ConnectEr
     }
 }
 
+async fn expire_plans(client: &ClientWrapper) -> Result<(), ConnectError> {
+    let response = tokio::time::timeout(STATEMENT_TIMEOUT, client.query_typed(HAS_DATA_GROWN, &[])).await;
+    match response.map_err(|_| ConnectError::Timeout)? {
+        Ok(rows) if rows.iter().all(|row| !row.get::<_, bool>(0)) => Ok(()),
+        // An external server may not report its WAL position. A lost connection fails the next statement too.
+        Ok(_) | Err(_) => run_statement(client, "DISCARD PLANS").await,
+    }
+}
+
 async fn run_statement(client: &ClientWrapper, sql: &str) -> Result<(), ConnectError> {
     let result = tokio::time::timeout(STATEMENT_TIMEOUT, client.batch_execute(sql)).await;
     Ok(result.map_err(|_| ConnectError::Timeout)??)
@@ -155,7 +171,35 @@ async fn run_statement(client: &ClientWrapper, sql: &str) -> Result<(), ConnectE
 
 #[cfg(test)]
 mod tests {
+    use conclave_testkit::TestPostgres;
+
     use super::*;
+
+    #[tokio::test]
+    async fn cached_plans_expire_only_after_the_wal_has_grown() {
+        let server = TestPostgres::start().await;
+        let mut config = Config::new();
+        config
+            .host("127.0.0.1")
+            .port(server.port)
+            .dbname(TestPostgres::DATABASE);
+        config.user(TestPostgres::USER).password(TestPostgres::PASSWORD);
+        let client = managed::Manager::create(&ConnectionManager::new(config)).await.unwrap();
+        // The planner evaluates an immutable function, so its result shows when the plan was made.
+        let setup = "CREATE FUNCTION planned_at() RETURNS text IMMUTABLE LANGUAGE plpgsql
+            AS 'BEGIN RETURN clock_timestamp(); END'; SELECT pg_switch_wal()";
+        client.batch_execute(setup).await.unwrap();
+        let statement = client.prepare("SELECT planned_at()").await.unwrap();
+        let planned_at = async || -> String {
+            expire_plans(&client).await.unwrap();
+            client.query_one(&statement, &[]).await.unwrap().get(0)
+        };
+        let first = planned_at().await;
+        assert_eq!(planned_at().await, first);
+        let grow = "CREATE TABLE numbers AS SELECT generate_series(1, 200000)";
+        client.batch_execute(grow).await.unwrap();
+        assert_ne!(planned_at().await, first);
+    }
 
     #[test]
     fn a_pool_opens_at_most_as_many_connections_as_it_has() {
