@@ -11,6 +11,7 @@ from concurrent.futures import Future, wait
 from typing import Any
 from urllib.parse import urlsplit
 
+from conclave_connections import share_connections
 from conclave_retries import make_retries_safe
 
 # The interval between health checks, and the timeout of each. `timeout_scale` multiplies it.
@@ -108,6 +109,7 @@ def install() -> None:
     make_retries_safe(getattr(sys.modules.get("cloudify.cluster"), "ClusterHTTPClient", None))
     requests = sys.modules.get("requests")
     if requests is not None:
+        share_connections(requests, lambda url: urlsplit(url).netloc in manager_addresses())
         failover = ManagerFailover(requests)
         requests.Session.send = lambda session, request, **options: failover.send(session, request, options)
 

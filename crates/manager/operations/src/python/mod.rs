@@ -96,6 +96,7 @@ const MODULES: &[(&str, &str)] = &[
     ("cloudify_agent/installer/script.py", include_str!("agent_script.py")),
     ("conclave_hook.py", include_str!("conclave_hook.py")),
     ("conclave_retries.py", include_str!("conclave_retries.py")),
+    ("conclave_connections.py", include_str!("conclave_connections.py")),
     ("conclave_failover.py", include_str!("conclave_failover.py")),
 ];
 

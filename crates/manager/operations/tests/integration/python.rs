@@ -101,6 +101,35 @@ def updates_instance(loses_response, stored, **_):
         return client.node_instances.update('web', runtime_properties={'ports': (80,)}, version=1).version
     except CloudifyClientError as error:
         return error.status_code
+
+def shares_connections(**_):
+    import http.server, requests
+    ports = []
+
+    class Manager(http.server.BaseHTTPRequestHandler):
+        protocol_version = 'HTTP/1.1'
+
+        def do_GET(self):
+            ports.append(self.client_address[1])
+            self.send_response(204)
+            self.end_headers()
+
+    server = http.server.ThreadingHTTPServer(('127.0.0.1', 0), Manager)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    url = 'http://127.0.0.1:%d/' % server.server_port
+    sys.modules['conclave_connections'].MAX_AGE_SECONDS = 1000
+    os.environ.update(REST_PORT=str(server.server_port), no_proxy='*')
+    requests.get(url)
+    requests.get(url)
+    requests.get(url, verify=False)
+    if os.fork() == 0:
+        requests.get(url)
+        os._exit(0)
+    os.wait()
+    os.environ['REST_PORT'] = '1'
+    requests.get(url)
+    cases = ['new session', 'other options', 'forked', 'not a manager']
+    return {case: port == ports[0] for case, port in zip(cases, ports[1:])}
 "#;
 
 /// A module that starts a thread at import time, so the fork server must not import it.
@@ -454,4 +483,11 @@ async fn instance_update_retried_after_a_lost_response_does_not_conflict_with_it
         let outcome = fixture.run("plugin.updates_instance", inputs.clone()).await;
         assert_eq!(outcome, Outcome::Succeeded(json!(expected)), "{inputs}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_to_a_manager_share_a_connection_within_one_process() {
+    let outcome = Fixture::new().run("plugin.shares_connections", json!({})).await;
+    let is_shared = json!({"new session": true, "other options": false, "forked": false, "not a manager": false});
+    assert_eq!(outcome, Outcome::Succeeded(is_shared));
 }
