@@ -27,6 +27,8 @@ pub(crate) struct Deployment {
     writers: Mutex<Vec<Arc<StoredDirectories>>>,
     /// The last generation in which all open sessions had their leases.
     generation: AtomicI64,
+    /// The start of the last preparation, if it succeeded.
+    prepared_at: Mutex<Option<Instant>>,
     next_checkpoint: tokio::sync::Mutex<CheckpointSchedule>,
 }
 
@@ -50,6 +52,7 @@ impl Workdirs {
                 checkout: Arc::new(self.shared.node.checkout(directories, key)?.into()),
                 writers: Mutex::default(),
                 generation: AtomicI64::new(-1),
+                prepared_at: Mutex::default(),
                 next_checkpoint: CheckpointSchedule::new(Instant::now()).into(),
             })
         };
@@ -60,10 +63,21 @@ impl Workdirs {
 impl Deployment {
     /// Brings the directories up to date, and opens a session. Also returns warnings for the operation's log.
     pub(crate) async fn begin(self: &Arc<Self>, lease: Option<Lease>) -> Result<(Session, Vec<String>)> {
-        self.locked(move |deployment, checkout| {
-            let others = deployment.writers().clone();
+        let called_at = Instant::now();
+        let deployment = Arc::clone(self);
+        let mut checkout = Arc::clone(&self.checkout).lock_owned().await;
+        let others = self.writers().clone();
+        // Concurrent operations share a preparation, but only one that started after they had their leases.
+        let is_prepared = self.prepared_at.lock().is_some_and(|start| start > called_at);
+        if is_prepared && !others.is_empty() {
+            return Ok((self.open_session(lease), Vec::new()));
+        }
+        run_blocking(move || {
+            let start = Instant::now();
             let session = deployment.open_session(lease);
-            deployment.prepare(checkout, &session.writer, &others)?;
+            let prepared = deployment.prepare(&mut checkout, &session.writer, &others);
+            *deployment.prepared_at.lock() = prepared.is_ok().then_some(start);
+            prepared?;
             Ok((session, checkout.take_warnings()))
         })
         .await
