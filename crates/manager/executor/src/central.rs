@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use conclave_auth::{new_secret, secret_hash};
 use conclave_operations::{OperationCall, Outcome};
 use conclave_runtime::{Shutdown, ShutdownTrigger};
-use conclave_store::{StoreError, TaskOffer, retry_on_unavailable};
+use conclave_store::{StoreError, TaskLease, TaskOffer, retry_on_unavailable};
 use conclave_workdirs::Inherited;
 use conclave_worker::WorkerTask;
 use serde_json::json;
@@ -121,18 +121,23 @@ impl Supervision {
         // The lease counts from the request, because this manager may be paused before it reads the response.
         let leased_at = Instant::now();
         let leasing = self.create_lease(&requester);
-        let preparing = async { tokio::join!(leasing, retry_on_unavailable(|| attempt.call())) };
-        let Some((leased, call)) = cancel.run_until(preparing).await else {
-            return;
+        let (leased, call) = tokio::join!(leasing, cancel.run_until(retry_on_unavailable(|| attempt.call())));
+        // The task is created despite a cancellation, because its lease could not be released while still in transit.
+        let Some(call) = call else {
+            return self.release_directories().await;
         };
         let owner = match requester {
             Requester::Owner(owner) => Some(owner),
             Requester::Peer(_) => None,
         };
         let leased = match leased {
-            Ok(true) if call.is_ok() => self.acquire_directories().await,
-            leased => leased,
+            Ok(TaskLease::TaskOnly) if call.is_ok() => self.acquire_directories().await,
+            leased => leased.map(|lease| lease != TaskLease::Refused),
         };
+        // A request that lost its response may have created the lease, even if its retry has failed.
+        if leased.is_err() || call.is_err() {
+            self.release_directories().await;
+        }
         let outcome = match (leased, call) {
             // The operation has another task, or the directories are in use elsewhere. The owner finds out which.
             (Ok(false), _) => return,
@@ -163,12 +168,17 @@ impl Supervision {
         }
     }
 
-    async fn create_lease(&self, requester: &Requester) -> Result<bool, StoreError> {
+    async fn create_lease(&self, requester: &Requester) -> Result<TaskLease, StoreError> {
         let attempt = &self.attempt;
         let store = attempt.executor.store();
         let token_hash = secret_hash(attempt.token.expose());
         if let Requester::Peer(offer) = requester {
-            return retry_on_unavailable(|| store.lease_take(offer, &token_hash)).await;
+            let is_taken = retry_on_unavailable(|| store.lease_take(offer, &token_hash)).await?;
+            return Ok(if is_taken {
+                TaskLease::TaskOnly
+            } else {
+                TaskLease::Refused
+            });
         }
         let task = TaskOffer {
             id: attempt.id,
@@ -190,6 +200,15 @@ impl Supervision {
             retry_on_unavailable(|| executor.store().lease_abandon(&token_hash)).await?;
         }
         Ok(is_granted)
+    }
+
+    /// Releases the directories of an operation that will not start.
+    async fn release_directories(&self) {
+        let store = self.attempt.executor.store();
+        let token_hash = secret_hash(self.attempt.token.expose());
+        if let Err(error) = retry_on_unavailable(|| store.directory_release(&token_hash)).await {
+            tracing::warn!(%error, "failed to release a deployment's directories; the lease will expire");
+        }
     }
 
     async fn run_call(&mut self, call: OperationCall, leased_at: Instant) -> Outcome {

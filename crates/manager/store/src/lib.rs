@@ -6,7 +6,8 @@
 //! decodes into a type of the model ([`View`]).
 //!
 //! A connection that is lost during a commit is an *unknown outcome* ([`StoreError::UnknownOutcome`]). It is never
-//! treated as a success or as a failure. This crate does not depend on HTTP, workflows or Raft.
+//! assumed to be a success or a failure; only a [`request_transaction`] can look it up. This crate does not depend on
+//! HTTP, workflows or Raft.
 
 #[macro_use]
 mod connection;
@@ -156,3 +157,4 @@ pub use users::{AccountSource, UserChange, UserRow};
 pub use webhook_deliveries::{AttemptResult, ClaimedDelivery};
 pub use webhooks::{NewWebhook, StoredWebhook};
 pub use work_statistics::{ExecutionResults, WorkStatistics};
+pub use worker_leases::TaskLease;

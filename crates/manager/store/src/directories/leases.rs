@@ -33,13 +33,10 @@ const SELECT_LEASES: &str = "SELECT e.is_forced, e.status NOT IN ('terminated', 
         LEFT JOIN remote_tasks t ON t.token_hash = l.token_hash
     WHERE e.id = $2";
 
-/// Creates a lease if the last one went to the same node and claim. No conflicting lease can exist then.
-const JOIN_HOLDER: &str =
-    "INSERT INTO directories.leases AS l (deployment, execution_id, token_hash, node, owner_epoch)
-    SELECT h.deployment, e.id, $3, $4, $5 FROM directories.heads h, executions e
-    WHERE h.deployment = $1 AND e.id = $2 AND e.status NOT IN ('terminated', 'failed', 'cancelled')
-        AND h.holder = $4 AND h.holder_claim = e.id || ' ' || e.owner_epoch FOR SHARE OF h
-    ON CONFLICT (token_hash) DO UPDATE SET renewals = l.renewals + 1";
+/// SQL condition: the last lease on head `h` went to the current claim of the active execution `e`. If it also went to
+/// the same node, no conflicting lease can exist.
+pub(crate) const IS_HOLDING_CLAIM: &str =
+    "e.status NOT IN ('terminated', 'failed', 'cancelled') AND h.holder_claim = e.id || ' ' || e.owner_epoch";
 
 /// A request for a lease.
 #[derive(Debug, Clone, Copy)]
@@ -118,9 +115,15 @@ impl Store {
             ..
         } = request;
         let execution = &request.execution.0;
+        let join_holder = format!(
+            "INSERT INTO directories.leases AS l (deployment, execution_id, token_hash, node, owner_epoch)
+            SELECT h.deployment, e.id, $3, $4, $5 FROM directories.heads h, executions e
+            WHERE h.deployment = $1 AND e.id = $2 AND h.holder = $4 AND {IS_HOLDING_CLAIM} FOR SHARE OF h
+            ON CONFLICT (token_hash) DO UPDATE SET renewals = l.renewals + 1"
+        );
         let mut client = self.writer(&Bookkeeping).await?;
         if client
-            .write(JOIN_HOLDER, &[deployment, execution, token_hash, node, owner_epoch])
+            .write(&join_holder, &[deployment, execution, token_hash, node, owner_epoch])
             .await?
             > 0
         {
@@ -137,7 +140,7 @@ impl Store {
             .await?;
         if decide(request, &rows) != Admission::Granted
             || transaction
-                .write(JOIN_HOLDER, &[deployment, execution, token_hash, node, owner_epoch])
+                .write(&join_holder, &[deployment, execution, token_hash, node, owner_epoch])
                 .await?
                 == 0
         {

@@ -7,5 +7,6 @@ mod leases;
 mod objects;
 
 pub use heads::{DirectoryCommit, DirectoryHead, DirectoryMirror};
+pub(crate) use leases::IS_HOLDING_CLAIM;
 pub use leases::{DirectoryLease, DirectoryRequest};
 pub use objects::StoredObject;

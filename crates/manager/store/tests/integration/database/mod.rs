@@ -2,6 +2,7 @@
 
 mod clock;
 mod hold;
+mod leases;
 mod plugins;
 mod policies;
 mod retention;
