@@ -32,6 +32,7 @@ STORED = 100000
 # Copies of the first hello world. Lists don't read plans, and nobody has to check references.
 COPIES = f'''
 SET session_replication_role = replica;
+ALTER TABLE executions ENABLE ALWAYS TRIGGER more_executions;
 CREATE TEMPORARY TABLE made AS SELECT 1000000 + n AS id, 'copy-' || n AS name, now() + n * interval '1 ms' AS at FROM generate_series(1, {STORED}) n;
 CREATE TEMPORARY TABLE first AS SELECT row_id AS id, blueprint_row_id AS blueprint FROM deployments WHERE id = 'hello-0';
 ''' + ''.join(f'''

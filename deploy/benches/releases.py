@@ -1,4 +1,4 @@
-"""Measures several builds one after the other, each on a cluster of three nodes: releases.py PROGRAM..."""
+"""Compares several builds, each on a cluster of three nodes: releases.py PROGRAM..."""
 
 # The helper modules predate the type checker.
 # mypy: allow-untyped-calls
@@ -18,7 +18,7 @@ import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,6 +34,7 @@ FAULTS = ("switchover:standby", "kill:primary", "freeze:primary", "cut:primary")
 PYTHON_SCRIPT = 'from cloudify import ctx\nctx.logger.info("hello")\n'
 SHELL_SCRIPT = "#!/bin/sh\necho hello\n"
 
+Sample = dict[str, float]
 Figures = dict[str, list[float]]
 
 
@@ -56,11 +57,12 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def start_cluster(program: str) -> Iterator[Cluster]:
+def start_cluster(program: str, index: int = 0) -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(dir=scripts.PLACE) as parent:
         os.chmod(parent, 0o755)
         directory = pathlib.Path(parent, "cluster")
-        up = [program, "local", "up", "--first-address", "127.0.0.41", "--no-demo", "--json", "--dir", str(directory)]
+        address = f"127.0.0.{41 + 3 * index}"
+        up = [program, "local", "up", "--first-address", address, "--no-demo", "--json", "--dir", str(directory)]
         try:
             output = subprocess.run(up, check=True, stdout=subprocess.PIPE).stdout
             yield Cluster(program, directory, json.loads(output.splitlines()[-1]))
@@ -82,57 +84,48 @@ def measure_idle(cluster: Cluster) -> Figures:
     return {"idle leader (% of a core)": [100 * (cpu_seconds(pid) - before) / IDLE_SECONDS]}
 
 
-def measure_python(cluster: Cluster) -> Figures:
+def upload_blueprints(cluster: Cluster) -> None:
     client = cluster.client()
     python_blueprint = manager.HELLO.replace("hello.sh", "hello.py")
     client.upload_files("python", {"blueprint.yaml": python_blueprint, "hello.py": PYTHON_SCRIPT})
     client.upload_files("shell", {"blueprint.yaml": manager.HELLO, "hello.sh": SHELL_SCRIPT})
-    python: list[float] = []
-    shell: list[float] = []
-    for number in range(SMALL_INSTALLS):
-        python.append(client.install("python", f"python-{number}"))
-        shell.append(client.install("shell", f"shell-{number}"))
+    client.upload_files("talk", {"blueprint.yaml": manager.HELLO, "hello.sh": manager.TALK})
+    client.upload("scripts", SCRIPTS)
+
+
+def measure_python(cluster: Cluster, round_number: int) -> Sample:
+    client = cluster.client()
+    python = client.install("python", f"python-{round_number}")
+    shell = client.install("shell", f"shell-{round_number}")
     return {
         "install with a shell script (s)": shell,
         "install with a Python script (s)": python,
-        "Python relative to shell": [statistics.median(python) / statistics.median(shell)],
+        "Python relative to shell": python / shell,
     }
 
 
-def measure_scripts(cluster: Cluster) -> Figures:
+def measure_scripts(cluster: Cluster, round_number: int) -> Sample:
     script = cluster.directory.parent / "true.sh"
     script.write_text(scripts.SCRIPT)
     script.chmod(0o755)
-    client = cluster.client()
-    client.upload("scripts", SCRIPTS)
-    installed: list[float] = []
-    ratios: list[float] = []
-    for number in range(ROUNDS):
-        direct = scripts.start_alone(script, SCRIPTS)
-        installed.append(client.install("scripts", f"scripts-{number}"))
-        ratios.append(direct / installed[-1])
-    return {f"{SCRIPTS} scripts (s)": installed, "their rate relative to running them directly": ratios}
+    direct = scripts.start_alone(script, SCRIPTS)
+    installed = cluster.client().install("scripts", f"scripts-{round_number}")
+    return {f"{SCRIPTS} scripts (s)": installed, "their rate relative to running them directly": direct / installed}
 
 
-def measure_log_lines(cluster: Cluster) -> Figures:
-    client = cluster.client()
-    client.upload_files("talk", {"blueprint.yaml": manager.HELLO, "hello.sh": manager.TALK})
-    rates = [manager.LINES / client.install("talk", f"talk-{number}") for number in range(ROUNDS)]
-    return {"log lines per second": rates}
+def measure_log_lines(cluster: Cluster, round_number: int) -> Sample:
+    return {"log lines per second": manager.LINES / cluster.client().install("talk", f"talk-{round_number}")}
 
 
-def measure_concurrent(cluster: Cluster) -> Figures:
+def measure_concurrent(cluster: Cluster, round_number: int) -> Sample:
     def install(name: str) -> None:
         cluster.client().install("shell", name)
 
-    times: list[float] = []
-    for round_number in range(ROUNDS):
-        names = [f"many-{round_number}-{number}" for number in range(manager.DEPLOYMENTS)]
-        started = time.perf_counter()
-        with concurrent.futures.ThreadPoolExecutor(len(names)) as pool:
-            list(pool.map(install, names))
-        times.append(time.perf_counter() - started)
-    return {f"{manager.DEPLOYMENTS} concurrent deployments (s)": times}
+    names = [f"many-{round_number}-{number}" for number in range(manager.DEPLOYMENTS)]
+    started = time.perf_counter()
+    with concurrent.futures.ThreadPoolExecutor(len(names)) as pool:
+        list(pool.map(install, names))
+    return {f"{manager.DEPLOYMENTS} concurrent deployments (s)": time.perf_counter() - started}
 
 
 @dataclass
@@ -192,13 +185,30 @@ def measure_faults(cluster: Cluster) -> Figures:
     return figures
 
 
-def measure(program: str) -> Figures:
+def measure_alone(program: str) -> Figures:
     with start_cluster(program) as cluster:
-        figures = measure_idle(cluster) | measure_faults(cluster)
-    with start_cluster(program) as cluster:
-        for part in (measure_python, measure_scripts, measure_concurrent, measure_log_lines):
-            figures |= part(cluster)
-    return figures
+        return measure_idle(cluster) | measure_faults(cluster)
+
+
+def measure_workloads(programs: list[str]) -> list[Figures]:
+    """Alternates between the builds in each round, because the speed of a virtual machine varies over time."""
+    workloads: list[tuple[Callable[[Cluster, int], Sample], int]] = [
+        (measure_python, SMALL_INSTALLS),
+        (measure_scripts, ROUNDS),
+        (measure_concurrent, ROUNDS),
+        (measure_log_lines, ROUNDS),
+    ]
+    results: list[Figures] = [{} for _ in programs]
+    with contextlib.ExitStack() as stack:
+        clusters = [stack.enter_context(start_cluster(program, index)) for index, program in enumerate(programs)]
+        for cluster in clusters:
+            upload_blueprints(cluster)
+        for workload, rounds in workloads:
+            for round_number in range(rounds):
+                for cluster, figures in zip(clusters, results, strict=True):
+                    for name, value in workload(cluster, round_number).items():
+                        figures.setdefault(name, []).append(value)
+    return results
 
 
 def format_cell(values: list[float]) -> str:
@@ -211,7 +221,8 @@ def format_cell(values: list[float]) -> str:
 
 def main() -> None:
     programs = sys.argv[1:]
-    results = [measure(program) for program in programs]
+    alone = [measure_alone(program) for program in programs]
+    results = [first | second for first, second in zip(alone, measure_workloads(programs), strict=True)]
     print("| |", " | ".join(programs), "|")
     print("| --- |" + " --- |" * len(programs))
     for name in results[0]:
