@@ -89,7 +89,9 @@ impl PendingAuditRecord {
             return Ok(response);
         }
         let mut response = self.complete(response).await;
-        store.audit_add(&self.0).await?;
+        let store = store.clone();
+        // The stream of the audit log would miss a record that commits long after it was written.
+        request_transaction::before_commit(Box::pin(async move { store.audit_add(&self.0).await })).await?;
         response.extensions_mut().insert(Audited);
         Ok(response)
     }

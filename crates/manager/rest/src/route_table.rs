@@ -105,6 +105,7 @@ pub struct Route {
     pub(crate) body_limit: usize,
     pub(crate) describe: fn(&mut OperationDescription<'_>),
     is_expensive: bool,
+    is_retried: bool,
     is_file: bool,
     is_list: bool,
     precondition: fn(&Session) -> Result<()>,
@@ -146,6 +147,7 @@ impl Route {
                 R::describe(operation);
             },
             is_expensive: false,
+            is_retried: true,
             is_file: I::IS_FILE,
             is_list: I::IS_LIST,
             precondition: |_| Ok(()),
@@ -196,6 +198,14 @@ impl Route {
     pub(crate) fn without_transaction(self) -> Self {
         Self {
             is_atomic: false,
+            ..self
+        }
+    }
+
+    /// Responds with 503 after a failover instead of running the handler again, because it has external effects.
+    pub(crate) fn without_retry(self) -> Self {
+        Self {
+            is_retried: false,
             ..self
         }
     }
@@ -333,8 +343,21 @@ async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<
             _write_permit = Some(state.admission.acquire_write(Writer { user, is_execution }).await?);
         }
         let audit_record = &audit_record;
-        let attempt = move || route.call_audited(request.with_body(bytes.clone()), audit_record.clone());
-        match route.is_atomic {
+        let mut first_session = request.session.take();
+        let mut attempt = move || {
+            let mut request = request.with_body(bytes.clone());
+            request.session = first_session.take();
+            async move {
+                // A snapshot restore may have interrupted the earlier attempt, or the user may have lost a role.
+                if request.session.is_none() {
+                    let session = authenticate(&request.parts, &request.state, route.access).await?;
+                    (route.precondition)(&session)?;
+                    request.session = Some(session);
+                }
+                route.call_audited(request, audit_record.clone()).await
+            }
+        };
+        match route.is_atomic && route.is_retried {
             true => retry_rolled_back(attempt).await,
             false => attempt().await,
         }

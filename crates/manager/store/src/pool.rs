@@ -15,7 +15,7 @@ use tokio_postgres::Config;
 use crate::connection::{Connection, Writer};
 use crate::connection_manager::{ConnectionManager, Object, Pool, check_out};
 use crate::list::TotalsCache;
-use crate::request_transaction::RequestTransaction;
+use crate::request_transaction::{self, RequestTransaction};
 use crate::sessions::APPLICATION_NAME;
 use crate::{Authority, Coalescer, RequestPreconditions, StoreError};
 
@@ -129,12 +129,21 @@ impl Store {
         Ok(self.client().await?.into_writer(authority))
     }
 
+    /// Authentication borrows a connection for requests while most of those are free. After a failover, a write then
+    /// needs one new session instead of two, and does not wait behind the background tasks.
+    fn pool_of_caller(&self) -> &Pool {
+        let has_room = || {
+            let status = self.request_pool.status();
+            status.size - status.available + status.waiting < status.max_size / 2
+        };
+        if request_transaction::is_active() || request_transaction::is_outside() && has_room() {
+            return &self.request_pool;
+        }
+        &self.pool
+    }
+
     /// Returns a pooled connection. During a failover, it retries with backoff until the store's timeout expires.
     pub(crate) async fn pooled_client(&self) -> Result<Object, StoreError> {
-        let pool = match RequestTransaction::current() {
-            Some(_) => &self.request_pool,
-            None => &self.pool,
-        };
         let deadline = Instant::now() + self.timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
         loop {
@@ -145,7 +154,7 @@ impl Store {
                     "a failover or switchover is in progress".into(),
                 ));
             }
-            let error = match tokio::time::timeout_at(deadline, check_out(pool)).await {
+            let error = match tokio::time::timeout_at(deadline, check_out(self.pool_of_caller())).await {
                 // The pause began while the connection was being opened, and this process may have been reported as
                 // idle since.
                 Ok(Ok(_)) if *pause.borrow() && pause.has_changed().is_ok() => continue,

@@ -47,6 +47,7 @@ pub(crate) struct RequestTransaction {
     pub(crate) store: OnceLock<Store>,
     /// Serializes the request's concurrent calls, whose savepoints must not overlap.
     pub(crate) savepoint_lock: tokio::sync::Mutex<()>,
+    last_writes: Mutex<Vec<BoxFuture<'static, Result<(), StoreError>>>>,
     callbacks: Mutex<Vec<Callback>>,
 }
 
@@ -139,6 +140,14 @@ pub async fn run<T, E: From<StoreError>>(work: BoxFuture<'_, Result<T, E>>) -> R
         return work.await;
     }
     let shared = Arc::new(RequestTransaction::default());
+    let work = async {
+        let value = work.await?;
+        let last_writes = std::mem::take(&mut *shared.last_writes.lock());
+        for write in last_writes {
+            write.await?;
+        }
+        Ok::<T, E>(value)
+    };
     let result = tokio::select! {
         result = CURRENT.scope(Some(Arc::clone(&shared)), work) => result,
         never = shared.send_heartbeats() => match never {},
@@ -166,6 +175,11 @@ pub fn is_active() -> bool {
     RequestTransaction::current().is_some()
 }
 
+/// Returns whether the caller works for a request, but [`outside`] its transaction.
+pub(crate) fn is_outside() -> bool {
+    CURRENT.try_with(Option::is_none).unwrap_or(false)
+}
+
 /// Returns whether the caller's transaction has begun, and so holds one of the connections for requests.
 pub fn holds_connection() -> bool {
     RequestTransaction::current().is_some_and(|request| request.connection().is_some())
@@ -179,6 +193,18 @@ pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
 /// Runs `work` outside the caller's transaction. It sees only committed data, and its writes commit immediately.
 pub fn outside<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(None, Box::pin(work))
+}
+
+/// Runs `write` just before the caller's transaction commits, or immediately if there is none.
+///
+/// # Errors
+/// Returns the error of an immediate write. That of a deferred write fails the transaction.
+pub async fn before_commit(write: BoxFuture<'static, Result<(), StoreError>>) -> Result<(), StoreError> {
+    let Some(transaction) = RequestTransaction::current() else {
+        return write.await;
+    };
+    transaction.last_writes.lock().push(write);
+    Ok(())
 }
 
 /// Runs `callback` when the caller's transaction has ended, or immediately if there is none. The callback is lost if

@@ -27,12 +27,12 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/plugins/{id}", PluginGet => Session::get<Plugin>(id: Path);
         /// Deletes a plugin. With `force`, blueprints may still use it.
         DELETE "/plugins/{id}", PluginDelete =>
-            Session::plugin_delete(id: Path, options: OptionalBody).errors(&[ErrorCode::PluginInUse]);
+            Session::plugin_delete(id: Path, options: OptionalBody).errors(&[ErrorCode::PluginInUse]).without_retry();
         /// Changes the owner, labels or resource tags of a plugin.
         PATCH "/plugins/{id}", PluginUpload => Session::plugin_update(id: Path, request: Body);
         /// Installs a plugin on managers and agents before its first use.
         POST "/plugins/{id}", PluginUpload =>
-            Session::plugin_install(id: Path, request: Body).errors(&[ErrorCode::UnknownAction]);
+            Session::plugin_install(id: Path, request: Body).errors(&[ErrorCode::UnknownAction]).without_retry();
         /// Stores the state of a plugin on one manager or agent.
         PUT "/plugins/{id}", Access::Handler(PluginUpload, "not for executions") =>
             Session::plugin_state_set(id: Path, report: Body).precondition(may_report_state);

@@ -19,6 +19,6 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists the last 1,000 deliveries of a webhook, newest first.
         GET "/webhooks/{name}/deliveries", WebhookList => Session::webhook_deliveries(name: Path);
         /// Sends a test event, and returns the result.
-        POST "/webhooks/{name}/test", WebhookCreate => Session::webhook_test(name: Path).expensive();
+        POST "/webhooks/{name}/test", WebhookCreate => Session::webhook_test(name: Path).expensive().without_retry();
     }
 }
