@@ -36,7 +36,7 @@ async fn configure(test: &TestCluster, keys: &str) -> PathBuf {
     let passphrase = test.dir().join("passphrase");
     std::fs::write(&passphrase, "correct horse battery\n").unwrap();
     let section = format!(
-        "backup: {{segment_seconds: 1, passphrase_file: {}, {keys}}}\n",
+        "backup: {{segment_seconds: 3, passphrase_file: {}, {keys}}}\n",
         passphrase.display()
     );
     for node in 1..=test.cluster.size() {
