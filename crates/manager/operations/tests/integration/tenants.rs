@@ -117,3 +117,21 @@ async fn shared_account_files_are_migrated_to_tenant_account() {
     );
     assert_eq!(outside.metadata().unwrap().uid(), shared.ids().unwrap().0);
 }
+
+#[test]
+fn concurrent_operations_of_a_new_tenant_get_the_same_account() {
+    if !require(Capability::Root) {
+        return;
+    }
+    let suffix = conclave_runtime::clock::now().as_millisecond();
+    let name = format!("conclave-test-{suffix}");
+    let create = || Account::for_tenant(&name).unwrap();
+    let accounts = std::thread::scope(|scope| {
+        let threads = [(); 4].map(|()| scope.spawn(create));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    let stored = Account::for_children(&name).unwrap();
+    let removed = std::process::Command::new("userdel").args(["--force", &name]).output();
+    assert!(accounts.iter().all(|account| *account == stored), "{accounts:?}");
+    assert!(removed.as_ref().unwrap().status.success(), "{removed:?}");
+}
