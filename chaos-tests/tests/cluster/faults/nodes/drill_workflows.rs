@@ -25,7 +25,9 @@ async fn assert_nothing_is_left(api: &Api) {
 
 async fn assert_drill_passes(test: &TestCluster, plan: &[&str]) {
     let output = drill(test, plan).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    if !output.status.success() {
+        test.fail(&format!("the drill failed: {output:?}"));
+    }
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     for name in ["lost_writes", "repeated_operations", "lost_files"] {
         let expected = json!({"name": name, "limit": 0.0, "measured": 0.0, "passed": true});

@@ -151,7 +151,7 @@ impl Workload {
             executions.push(self.start(deployment, OPERATION_SECONDS).await?);
         }
         for execution in &executions {
-            retry(|| self.read_log(*execution)).await?;
+            self.wait_for_operation(*execution).await?;
         }
         let trigger = ShutdownTrigger::new();
         let recovered = trigger.signal();
@@ -201,6 +201,21 @@ impl Workload {
             return Err(error);
         }
         Ok(id)
+    }
+
+    /// Waits until an execution's operation has started. Fails at once if the execution fails before that.
+    async fn wait_for_operation(&self, id: Uuid) -> Result<()> {
+        let poll = || async {
+            if self.read_ended_execution(id).await.is_ok() {
+                return Ok(true);
+            }
+            self.read_log(id).await.map(|_| false)
+        };
+        let has_ended = retry(poll).await?;
+        if has_ended {
+            self.finish(id).await?;
+        }
+        Ok(())
     }
 
     /// Waits until an execution has succeeded.
