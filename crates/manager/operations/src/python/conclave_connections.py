@@ -33,11 +33,13 @@ def share_connections(requests: Any, is_manager: "Callable[[str], bool]") -> Non
     """Replaces the default adapter for the managers' URLs. An adapter that a plugin has configured stays in use."""
     adapter_class = requests.adapters.HTTPAdapter
     shared = SharedAdapter(adapter_class)
+    default_options = adapter_class().poolmanager.connection_pool_kw
     get_own_adapter = requests.Session.get_adapter
 
     def get_adapter(session: Any, url: str) -> Any:
         own = get_own_adapter(session, url)
-        is_default = type(own) is adapter_class and own.max_retries.total == 0
+        is_plain = type(own) is adapter_class and own.max_retries.total == 0
+        is_default = is_plain and own.poolmanager.connection_pool_kw == default_options
         return shared if is_default and is_manager(url) else own
 
     requests.Session.get_adapter = get_adapter

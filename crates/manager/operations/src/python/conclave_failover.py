@@ -84,6 +84,9 @@ class ManagerFailover:
             self.replacement = None
         if is_handshake_timeout(error):
             raise self.requests.ConnectionError(f"the TLS handshake with {address} timed out") from error
+        # A shared connection needs no handshake, so a hung manager causes a read timeout, which no client retries.
+        if isinstance(error, self.requests.ReadTimeout) and not self.responds(address, options):
+            raise self.requests.ConnectionError(f"the manager at {address} is not responding") from error
         return pending.result()
 
     def find_replacement(self, address: str, options: Any) -> "str | None":

@@ -102,6 +102,17 @@ def updates_instance(loses_response, stored, **_):
     except CloudifyClientError as error:
         return error.status_code
 
+def calls_hung_manager(**_):
+    import socket, requests
+    listener = socket.create_server(('127.0.0.1', 0))
+    port = listener.getsockname()[1]
+    sys.modules['conclave_failover'].HEALTH_CHECK_SECONDS = 0.1
+    os.environ.update(REST_HOST='127.0.0.1', REST_PORT=str(port), no_proxy='*')
+    try:
+        requests.get('http://127.0.0.1:%d/' % port, timeout=(60, 0.1))
+    except requests.RequestException as error:
+        return type(error).__name__
+
 def shares_connections(**_):
     import http.server, requests
     ports = []
@@ -126,9 +137,12 @@ def shares_connections(**_):
         requests.get(url)
         os._exit(0)
     os.wait()
+    configured = requests.Session()
+    configured.adapters['http://'].init_poolmanager(10, 10, source_address=('127.0.0.1', 0))
+    configured.get(url)
     os.environ['REST_PORT'] = '1'
     requests.get(url)
-    cases = ['new session', 'other options', 'forked', 'not a manager']
+    cases = ['new session', 'other options', 'forked', 'own adapter', 'not a manager']
     return {case: port == ports[0] for case, port in zip(cases, ports[1:])}
 "#;
 
@@ -488,6 +502,14 @@ async fn instance_update_retried_after_a_lost_response_does_not_conflict_with_it
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_to_a_manager_share_a_connection_within_one_process() {
     let outcome = Fixture::new().run("plugin.shares_connections", json!({})).await;
-    let is_shared = json!({"new session": true, "other options": false, "forked": false, "not a manager": false});
+    let is_shared = json!({
+        "new session": true, "other options": false, "forked": false, "own adapter": false, "not a manager": false
+    });
     assert_eq!(outcome, Outcome::Succeeded(is_shared));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_timeout_of_the_only_manager_is_retryable_if_it_hangs() {
+    let outcome = Fixture::new().run("plugin.calls_hung_manager", json!({})).await;
+    assert_eq!(outcome, Outcome::Succeeded(json!("ConnectionError")));
 }
