@@ -53,9 +53,10 @@ impl CommitMarker {
     }
 }
 
-/// The state of [`Store::commit_markers_expire`]: the newest marker's number, and the time at which it was read.
+/// The state of [`Store::commit_markers_expire`]: the newest marker's ID, and the time at which it was read. Its number
+/// would not do, because a restored database uses the same numbers again.
 #[derive(Debug, Default)]
-pub struct MarkerExpiry(Option<(i64, Instant)>);
+pub struct MarkerExpiry(Option<(Option<Uuid>, Instant)>);
 
 impl Store {
     async fn commit_marker_claim(&self, id: Uuid) -> Result<bool, StoreError> {
@@ -72,12 +73,13 @@ impl Store {
     pub async fn commit_markers_expire(&self, expiry: &mut MarkerExpiry) -> Result<(), StoreError> {
         let last_expired = match expiry.0 {
             Some((_, read_at)) if read_at.elapsed() < RETENTION => return Ok(()),
-            Some((number, _)) => number,
-            None => 0,
+            Some((id, _)) => id,
+            None => None,
         };
         let sql = "WITH expired AS (DELETE FROM requests.commit_markers WHERE ctid = ANY (ARRAY(
-                SELECT ctid FROM requests.commit_markers WHERE number <= $1 FOR UPDATE SKIP LOCKED)))
-            SELECT coalesce(max(number), 0) FROM requests.commit_markers";
+                SELECT ctid FROM requests.commit_markers
+                WHERE number <= (SELECT number FROM requests.commit_markers WHERE id = $1) FOR UPDATE SKIP LOCKED)))
+            SELECT (SELECT id FROM requests.commit_markers ORDER BY number DESC LIMIT 1)";
         let client = self.writer(&Bookkeeping).await?;
         let newest = client.write_one(sql, &[&last_expired]).await?.get(0);
         expiry.0 = Some((newest, Instant::now()));

@@ -91,7 +91,17 @@ async fn a_marker_expires_ten_minutes_after_it_was_seen() {
     let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
     Tasks::new("test").spawn("connection", connection);
     let mut expiry = MarkerExpiry::default();
-    for (name, minutes_later, expected) in [("a", 0, vec![1]), ("b", 5, vec![1, 2]), ("c", 5, vec![2, 3])] {
+    let steps = [
+        ("a", 0, vec![1]),
+        ("b", 5, vec![1, 2]),
+        ("c", 5, vec![2, 3]),
+        ("restored", 10, vec![1]),
+    ];
+    for (name, minutes_later, expected) in steps {
+        if name == "restored" {
+            let restore = "TRUNCATE requests.commit_markers RESTART IDENTITY";
+            client.batch_execute(restore).await.unwrap();
+        }
         create_tenant(&store, name).await.unwrap();
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(60 * minutes_later)).await;
