@@ -29,8 +29,9 @@ impl DriverTask {
     ) -> Result<(), DatabaseError> {
         // This is the last observation that the coordinator receives until the upgrade ends. It applies a longer
         // timeout to a promoted candidate.
-        let (server_state, (goal, promised_epoch), database) =
-            (self.view().await, self.shared.goal(), self.shared.database_state());
+        let server_state = self.view().await;
+        let (goal, promised_epoch) = self.shared.goal();
+        let database = self.shared.database_state();
         self.publish_observation(
             &self.build_view(&goal, server_state.as_ref(), &database),
             promised_epoch,
