@@ -9,6 +9,7 @@
 //! See docs/operations/backup.md for usage, and decisions 20, 65 and 72 for the design.
 
 mod archive;
+mod archive_slot;
 mod claim;
 mod create;
 mod encryption;
@@ -27,6 +28,7 @@ mod schedule;
 mod scheduler;
 mod scratch;
 mod session;
+mod slot_maintenance;
 pub mod state;
 mod storage;
 mod target;
@@ -47,6 +49,7 @@ pub use restore::{
 pub use retention::{Pruned, prune};
 pub use schedule::Schedule;
 pub use scratch::ScratchDirectory;
+pub use slot_maintenance::start_slot_maintenance;
 pub use storage::MissingFeature;
 pub use target::{BackupTarget, TargetUser};
 pub use target_check::CheckedTarget;

@@ -169,6 +169,7 @@ impl Monitor {
             system_id: system_id.to_owned(),
             backup_created_at: newest.map(|backup| backup.ended_at),
             recovery_point: candidates.latest(&coverage, previous),
+            archived_until: wal.archived_until,
             max_lag_seconds: max_lag.as_secs().cast_signed(),
         };
         if recorded.as_ref() != Some(&current) && self.options.database.serving_epoch().is_some() {

@@ -43,17 +43,24 @@ pub(crate) async fn connect(server: &LocalServer) -> Result<Client, BackupError>
     Ok(client)
 }
 
+/// Awaits a query with a timeout. `action` describes it in the error.
+pub(crate) async fn query<T>(
+    action: &'static str,
+    response: impl Future<Output = Result<T, tokio_postgres::Error>>,
+) -> Result<T, BackupError> {
+    let result = tokio::time::timeout(QUERY_TIMEOUT, response).await;
+    let result = result.map_err(|_| BackupError::Timeout(action))?;
+    result.map_err(BackupError::query(action))
+}
+
 /// Commits an empty transaction. Returns a time before the commit and a position after it. A restore can reach that
 /// time once the WAL is archived up to that position, because PostgreSQL stops at the first later commit.
 pub(crate) async fn commit_marker(database: &Client) -> Result<RecoveryPoint, BackupError> {
-    const ACTION: &str = "mark the WAL";
     // PostgreSQL does not flush the commit of a transaction that wrote nothing, so the flush position may precede it.
     let sql = "BEGIN; SET LOCAL synchronous_commit = local;
         SELECT ceil(extract(epoch FROM clock_timestamp()))::bigint - 1, txid_current();
         COMMIT; SELECT pg_current_wal_insert_lsn()";
-    let messages = tokio::time::timeout(QUERY_TIMEOUT, database.simple_query(sql)).await;
-    let messages = messages.map_err(|_| BackupError::Timeout(ACTION))?;
-    let messages = messages.map_err(BackupError::query(ACTION))?;
+    let messages = query("mark the WAL", database.simple_query(sql)).await?;
     let mut values = messages.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.get(0),
         _ => None,

@@ -9,8 +9,8 @@ use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD};
 use conclave_runtime::{Tasks, progress};
 use tokio::sync::watch;
 
+use crate::archive_slot::ArchiveSlot;
 use crate::session::connect;
-use crate::wal_archiver::{SLOT, own_slot_marker};
 use crate::{ArchiveOptions, BackupError, BackupRepository, TargetUser};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -168,10 +168,11 @@ async fn reject_emptied_target(options: &ArchiveOptions) -> Result<(), BackupErr
         return Ok(());
     }
     let client = connect(options.database.local()).await?;
-    let sql = "SELECT FROM pg_replication_slots WHERE slot_name = $1";
-    let slot = client.query_opt(sql, &[&SLOT]).await;
-    let slot = slot.map_err(BackupError::query("find the archive's slot"))?;
-    if slot.is_none() || own_slot_marker(options.database.local()).exists() {
+    let slot = ArchiveSlot {
+        client: &client,
+        server: options.database.local(),
+    };
+    if !slot.is_from_old_release().await? {
         return Ok(());
     }
     Err(BackupError::Target {

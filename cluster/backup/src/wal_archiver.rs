@@ -14,32 +14,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_cluster_state::database::Lsn;
-use conclave_postgres::coordinator::Role;
 use conclave_postgres::{Database, LocalServer};
 use conclave_runtime::{Shutdown, Tasks, clock, progress};
 use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
 use tokio_postgres::Client;
 
+use crate::archive_slot::ArchiveSlot;
 use crate::plan::next_segment;
 use crate::repository::run_blocking;
-use crate::session::{QUERY_TIMEOUT, connect, parse_lsn};
+use crate::session::{connect, parse_lsn, query};
 use crate::state::StateArchiver;
 use crate::target_check::CheckedTarget;
 use crate::wal::{History, Segment, history_name};
 use crate::{ArchiveOptions, BackupError, BackupRepository, OwnerNameFn};
 
-/// Replication slot that retains WAL until it is archived.
-pub(crate) const SLOT: &str = "conclave_archive";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a cluster that does not own the repository checks whether it has become the owner.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Returns the file that exists unless the slot was created by releases 1 to 3, which did so only after claiming a
-/// target.
-pub(crate) fn own_slot_marker(server: &LocalServer) -> std::path::PathBuf {
-    server.data.with_file_name("archive-slot")
-}
 
 /// Starts the task. `files` archives the cluster state before each segment.
 pub(crate) fn start(
@@ -59,7 +51,6 @@ pub(crate) fn start(
         files,
         client: None,
         progress: None,
-        slot_dropped: false,
     };
     tasks.spawn_periodic("WAL archiver", crate::MAX_UPLOAD_AGE, task.run(tasks.shutdown()));
 }
@@ -74,8 +65,6 @@ struct WalArchiver {
     client: Option<Client>,
     /// State of the archive for the current epoch's timeline.
     progress: Option<TimelineProgress>,
-    /// Whether the slot has been dropped since this server became a standby.
-    slot_dropped: bool,
 }
 
 struct TimelineProgress {
@@ -90,11 +79,13 @@ impl WalArchiver {
     async fn run(mut self, shutdown: Shutdown) {
         loop {
             let outcome = match self.database.serving_epoch() {
-                Some(epoch) => {
-                    self.slot_dropped = false;
-                    shutdown.run_until(self.archive(epoch)).await
+                Some(epoch) => shutdown.run_until(self.archive(epoch)).await,
+                None => {
+                    self.progress = None;
+                    self.client = None;
+                    self.update_status(|status| status.active = false);
+                    Some(Ok(()))
                 }
-                None => shutdown.run_until(self.idle()).await,
             };
             let mut pause = POLL_INTERVAL;
             match outcome.map(progress::record) {
@@ -128,15 +119,11 @@ impl WalArchiver {
         });
     }
 
-    async fn query<T>(
-        &self,
-        action: &'static str,
-        query_future: impl Future<Output = Result<T, tokio_postgres::Error>>,
-    ) -> Result<T, BackupError> {
-        tokio::time::timeout(QUERY_TIMEOUT, query_future)
-            .await
-            .map_err(|_| BackupError::Timeout(action))?
-            .map_err(BackupError::query(action))
+    fn slot<'a>(&'a self, client: &'a Client) -> ArchiveSlot<'a> {
+        ArchiveSlot {
+            client,
+            server: &self.server,
+        }
     }
 
     async fn connect(&mut self) -> Result<&Client, BackupError> {
@@ -146,21 +133,6 @@ impl WalArchiver {
         self.client
             .as_ref()
             .ok_or(BackupError::Timeout("connecting to the server"))
-    }
-
-    /// Runs while this server is not the primary. Drops the slot on a standby, where it would retain WAL that the
-    /// primary archives.
-    async fn idle(&mut self) -> Result<(), BackupError> {
-        self.progress = None;
-        self.update_status(|status| status.active = false);
-        if self.slot_dropped || self.database.status().observation.role != Role::Standby {
-            self.client = None;
-            return Ok(());
-        }
-        self.connect().await?;
-        self.drop_slot().await?;
-        (self.client, self.slot_dropped) = (None, true);
-        Ok(())
     }
 
     #[tracing::instrument(name = "archive_wal", skip_all, fields(epoch = epoch))]
@@ -178,9 +150,7 @@ impl WalArchiver {
                 return Ok(());
             }
             let sql = "SELECT pg_current_wal_flush_lsn()::text";
-            let row = self
-                .query("read the current WAL position", client.query_one(sql, &[]))
-                .await?;
+            let row = query("read the current WAL position", client.query_one(sql, &[])).await?;
             let flushed = parse_lsn(row.get(0))?;
             let dir = self.server.data.join("pg_wal");
             let present = list_segments(&dir)?;
@@ -199,17 +169,9 @@ impl WalArchiver {
                 .repository
                 .put_segment(&progress.system_id, next.segment, content)
                 .await?;
-            let sql = "SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)";
-            let end = next.segment.end().to_string();
-            let advanced = self
-                .query("advance the archive's slot", client.execute(sql, &[&SLOT, &end]))
-                .await;
-            if let Err(error) = advanced {
-                // The slot was invalidated while the repository was unreachable.
-                tracing::info!(%error, "recreating the archiver's replication slot");
-                self.recreate_slot().await?;
-            }
+            let advanced = self.slot(client).retain_from(next.segment.end()).await;
             self.archived(next.segment, next.lost);
+            advanced?;
             progress::record_success();
         }
     }
@@ -236,22 +198,6 @@ impl WalArchiver {
         });
     }
 
-    async fn drop_slot(&self) -> Result<(), BackupError> {
-        let Some(client) = &self.client else { return Ok(()) };
-        let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-        let dropped = self.query("drop the archive's slot", client.query(sql, &[&SLOT]));
-        dropped.await.map(drop_rows)
-    }
-
-    async fn recreate_slot(&self) -> Result<(), BackupError> {
-        self.drop_slot().await?;
-        let Some(client) = &self.client else { return Ok(()) };
-        let create = "SELECT pg_create_physical_replication_slot($1, true)";
-        self.query("create the archive's slot", client.query(create, &[&SLOT]))
-            .await
-            .map(drop_rows)
-    }
-
     /// Claims the repository, prepares the slot, archives the timeline history files and finds the last archived
     /// segment.
     async fn init_epoch(&self, epoch: u64) -> Result<TimelineProgress, BackupError> {
@@ -260,25 +206,16 @@ impl WalArchiver {
             .as_ref()
             .ok_or(BackupError::Timeout("connecting to the server"))?;
         let sql = "SELECT (SELECT system_identifier::text FROM pg_control_system()),
-            ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int,
-            (SELECT wal_status FROM pg_replication_slots WHERE slot_name = $1)";
-        let row = self.query("inspect the WAL", client.query_one(sql, &[&SLOT])).await?;
+            ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int";
+        let row = query("inspect the WAL", client.query_one(sql, &[])).await?;
         let system_id: String = row.get(0);
         let timeline: i32 = row.get(1);
-        let slot: Option<String> = row.get(2);
         // The slot comes first, so that it retains the WAL while the target is unreachable.
-        if slot.is_none() {
-            let marker = own_slot_marker(&self.server);
-            let written = tokio::fs::write(&marker, "").await;
-            written.map_err(BackupError::file("write", &marker))?;
-        }
-        if slot.is_none_or(|status| status == "lost") {
-            self.recreate_slot().await?;
-        }
+        self.slot(client).ensure().await?;
         let repository = match self.claim(&system_id).await {
             Err(rejected @ BackupError::Claimed { .. }) => {
                 // The slot would retain WAL that is never archived.
-                self.drop_slot().await?;
+                self.slot(client).remove().await?;
                 return Err(rejected);
             }
             claimed => claimed?,
@@ -309,8 +246,6 @@ impl WalArchiver {
         Ok(repository)
     }
 }
-
-fn drop_rows(_: Vec<tokio_postgres::Row>) {}
 
 /// Archives the history files of a timeline and its ancestors, skipping files that do not exist.
 async fn archive_histories(

@@ -37,6 +37,9 @@ pub struct BackupProgress {
     /// The completion time of the newest base backup.
     pub backup_created_at: Option<Timestamp>,
     pub recovery_point: Option<RecoveryPoint>,
+    /// The end of the archived WAL. Standbys retain the WAL after it.
+    #[serde(default)]
+    pub archived_until: Lsn,
     /// The age from which the recovery point counts as late.
     pub max_lag_seconds: i64,
 }

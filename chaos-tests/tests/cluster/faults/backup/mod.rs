@@ -3,6 +3,7 @@
 mod complete;
 mod database;
 mod disaster_recovery;
+mod failover;
 mod hold;
 mod keys;
 mod random;
@@ -105,6 +106,13 @@ fn assert_fails(test: &TestCluster, node: u8, arguments: &[&str], expected: &str
 
 async fn wait_for_condition(description: &str, condition: impl Fn() -> bool) {
     wait_for(description, TIMEOUT, || async { condition().then_some(()) }).await;
+}
+
+/// Waits until an SQL condition is true on a server.
+async fn wait_for_sql(server: &tokio_postgres::Client, condition: &str) {
+    let sql = format!("SELECT WHERE {condition}");
+    let query = || async { server.query_opt(&sql, &[]).await.unwrap() };
+    wait_for(condition, TIMEOUT, query).await;
 }
 
 fn run(test: &TestCluster, node: u8, arguments: &[&str]) -> Value {

@@ -4,13 +4,14 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
+use conclave_chaos_tests::ledger::DatabaseAccess;
 use conclave_chaos_tests::{Scripted, TestCluster};
 use conclave_testkit::{Capability, require};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::{Value, json};
 
-use super::wait_for_recovery_point;
 use super::{BackupDir, assert_fails, files_below, recovery_point, run, set_section, start, wait_for_causes};
+use super::{wait_for_recovery_point, wait_for_sql};
 
 async fn restart_with(test: &TestCluster, node: u8, section: &Value) {
     test.stop(node).await;
@@ -116,6 +117,11 @@ async fn the_passphrase_and_the_target_are_changed_as_the_manual_says() {
     test.wait_for_cause(1, "archive_failing").await;
     run(&test, 1, &["backup", "disable"]);
     wait_for_causes(&test, 1, &[]).await;
+    let access = DatabaseAccess::new(&test.cluster).await;
+    for node in 1..=3 {
+        let server = access.connect_directly(node).await.unwrap();
+        wait_for_sql(&server, "NOT EXISTS (SELECT FROM pg_replication_slots)").await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -126,6 +126,10 @@ impl Backups {
             Some((section, database)) => Some(archive_options(parts, section, database, keys.clone())?),
             None => None,
         };
+        if let Some(database) = parts.database {
+            let consensus = parts.consensus.clone();
+            conclave_backup::start_slot_maintenance(database.clone(), consensus, options.is_some(), tasks);
+        }
         Ok(Self {
             archive: options.map(|options| conclave_backup::Archive::start(&options, tasks)),
             consensus: parts.consensus.clone(),

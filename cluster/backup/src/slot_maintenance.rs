@@ -1,0 +1,100 @@
+//! Maintains the archive's replication slot on the servers that do not archive.
+
+use std::time::Duration;
+
+use conclave_cluster_state::database::Lsn;
+use conclave_cluster_state::settings::BACKUP_TARGET;
+use conclave_consensus::Consensus;
+use conclave_postgres::Database;
+use conclave_postgres::coordinator::Role;
+use conclave_runtime::{Tasks, progress};
+use tokio_postgres::Client;
+
+use crate::BackupError;
+use crate::archive_slot::ArchiveSlot;
+use crate::session::connect;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Starts the task that makes a standby retain unarchived WAL, and drops the slot when backups are disabled.
+/// `has_archiver` tells whether this node runs an [`Archive`](crate::Archive), which maintains the slot of a primary.
+pub fn start_slot_maintenance(database: Database, consensus: Consensus, has_archiver: bool, tasks: &Tasks) {
+    let task = SlotMaintenance {
+        database,
+        consensus,
+        has_archiver,
+        client: None,
+        is_removed: false,
+    };
+    tasks.spawn_periodic("archive slot", progress::MAX_AGE, tasks.until_shutdown(task.run()));
+}
+
+struct SlotMaintenance {
+    database: Database,
+    consensus: Consensus,
+    has_archiver: bool,
+    client: Option<Client>,
+    /// Whether the server is known to have no slot. A cluster without backups then needs no further queries.
+    is_removed: bool,
+}
+
+impl SlotMaintenance {
+    async fn run(mut self) {
+        loop {
+            if let Err(error) = progress::record(self.round().await) {
+                tracing::debug!(%error, "failed to maintain the archive's slot; retrying");
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    async fn round(&mut self) -> Result<(), BackupError> {
+        let client = self.client.take().filter(|client| !client.is_closed());
+        let is_standby = self.database.status().observation.role == Role::Standby;
+        let is_idle_primary = self.database.serving_epoch().is_some() && !self.has_archiver;
+        let was_removed = std::mem::take(&mut self.is_removed);
+        if !is_standby && !is_idle_primary {
+            return Ok(());
+        }
+        let position = self.archived_until()?;
+        if position.is_none() && was_removed {
+            self.is_removed = true;
+            return Ok(());
+        }
+        let server = self.database.local();
+        let client = match client {
+            Some(client) => client,
+            None => connect(server).await?,
+        };
+        let slot = ArchiveSlot {
+            client: &client,
+            server,
+        };
+        match position {
+            // This is repeated for the same position, because a slot advances only as far as the standby has replayed.
+            Some(position) => slot.retain_from(position).await?,
+            None if slot.exists().await? => {
+                // A node that has just started may not know the target yet.
+                self.consensus.linearizable().await?;
+                if self.archived_until()?.is_none() {
+                    slot.remove().await?;
+                }
+            }
+            None => self.is_removed = true,
+        }
+        self.client = Some(client);
+        Ok(())
+    }
+
+    /// Returns the end of the archived WAL, or `None` if the cluster does not archive.
+    fn archived_until(&self) -> Result<Option<Lsn>, BackupError> {
+        let state = self.consensus.state().borrow().clone();
+        if let Some(recorded) = state.backup_progress() {
+            return Ok(Some(recorded.archived_until));
+        }
+        let target = state.setting(&BACKUP_TARGET).map_err(BackupError::other)?;
+        // A restored copy does not archive to the target of its original.
+        let will_archive = target.is_some() && !state.is_held();
+        Ok(will_archive.then_some(Lsn(0)))
+    }
+}
