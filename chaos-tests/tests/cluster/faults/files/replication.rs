@@ -54,6 +54,10 @@ fn assert_success(output: &Output) {
 #[tokio::test(flavor = "multi_thread")]
 async fn files_converge_on_all_nodes() {
     let test = TestCluster::in_process(3).await;
+    // Each node creates its editable directories in the background.
+    wait_until("the editable directories", || {
+        (1..=3).all(|node| global_resources_dir(&test, node).is_dir())
+    });
     check_names_types_and_modes(&test);
     check_type_changes(&test);
     check_concurrent_edits(&test);
