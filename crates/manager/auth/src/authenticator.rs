@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use conclave_model::TenantName;
+use conclave_model::{TenantName, TokenId, Username};
 use conclave_runtime::Tasks;
 use conclave_store::{AccountSource, Coalescer, Store, StoreError, TokenRow, UserRow};
 use conclave_types::{Credential, ExecutionId};
@@ -119,7 +119,7 @@ impl Authenticator {
             }
             Credentials::Token { id, secret } => {
                 let store = self.store.clone();
-                let lookup_key = id.clone();
+                let lookup_key = TokenId(id.clone());
                 let find = move || async move { store.token_find(&lookup_key).await };
                 let found = self.token_lookups.run(id, find).await?;
                 let token = found.ok_or(AuthError::Unauthorized("token is not valid"))?;
@@ -150,7 +150,7 @@ impl Authenticator {
         };
         if self
             .store
-            .user_find(login)
+            .user_find(&login.into())
             .await?
             .is_some_and(|user| user.source() == AccountSource::Local)
         {
@@ -168,7 +168,7 @@ impl Authenticator {
         // This is read first, because the bootstrap may finish after the lookup has found no user.
         let is_starting = self.is_bootstrapped.as_ref().is_some_and(|is_done| !*is_done.borrow());
         let store = self.store.clone();
-        let lookup_key = username.to_owned();
+        let lookup_key = Username::from(username);
         let find = move || async move { store.user_find(&lookup_key).await };
         let mut user = self.user_lookups.run(username, find).await?;
         let attempt = LoginAttempt::new(user.as_ref(), username, password, from);
@@ -180,7 +180,8 @@ impl Authenticator {
             match self.login_attempts.run(&key, verify).await? {
                 LoginResult::Valid => {}
                 LoginResult::VerifiedByLdap(id) => {
-                    user = self.store.user_find(username).await?.filter(|user| user.id == id)
+                    let found = self.store.user_find(&username.into()).await?;
+                    user = found.filter(|user| user.id == id);
                 }
                 LoginResult::Invalid if is_starting => {
                     return Err(StoreError::Unavailable("the manager is still preparing the database".into()).into());
@@ -301,11 +302,11 @@ impl Authenticator {
             return;
         }
         let store = self.store.clone();
-        let id = id.to_owned();
+        let id = TokenId::from(id);
         let shutdown = self.tasks.shutdown();
         self.tasks.spawn("token usage update", async move {
             if let Some(Err(error)) = shutdown.run_until(store.token_used(&id)).await {
-                tracing::debug!(%error, id, "failed to record the use of a token");
+                tracing::debug!(%error, id = id.as_str(), "failed to record the use of a token");
             }
         });
     }

@@ -161,7 +161,7 @@ impl Executor {
         let _permit = self.inner.hook_permits.acquire(&tenant).await?;
         let token = ApiToken::random();
         let new = NewToken {
-            id: token.id().to_owned(),
+            id: token.id().into(),
             secret_hash: token.secret_hash(),
             description: Some(format!("hook {} of execution {id}", hook.implementation)),
             expires_at: Some(clock::now() + TIMEOUT),

@@ -32,7 +32,7 @@ impl Session {
             .transpose();
         let token = ApiToken::random();
         let new = NewToken {
-            id: token.id().to_owned(),
+            id: token.id().into(),
             secret_hash: token.secret_hash(),
             description: request.description,
             expires_at: expires_at.map_err(|reason| Error::bad_request(format!("expiration_date: {reason}")))?,

@@ -40,7 +40,7 @@ impl Session {
             self.authorize(Permission::SetOwner)?;
         }
         let patch = PluginPatch {
-            creator: request.creator.map(|name| name.0),
+            creator: request.creator,
             labels: request.labels.map(Into::into),
             blueprint_labels: request.blueprint_labels.map(Into::into),
             resource_tags: request.resource_tags.map(Into::into),

@@ -12,7 +12,7 @@ use crate::permissions::check_role;
 use crate::{Error, Result, Session};
 
 impl Session {
-    pub(crate) async fn user_row(&self, name: &str) -> Result<UserRow> {
+    pub(crate) async fn user_row(&self, name: &Username) -> Result<UserRow> {
         Ok(self
             .store
             .user_find(name)

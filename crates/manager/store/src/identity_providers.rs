@@ -1,5 +1,7 @@
 //! External identity providers and their users. For such a user, the password hash column contains the provider's name.
 
+use conclave_model::Username;
+
 use crate::authority::Bookkeeping;
 use crate::{Store, StoreError, WritableCluster};
 
@@ -48,7 +50,7 @@ impl Store {
     pub async fn external_user_sync(
         &self,
         provider: &str,
-        username: &str,
+        username: &Username,
         dns: &[String],
     ) -> Result<Option<i32>, StoreError> {
         let mut client = self.writer(&Bookkeeping).await?;

@@ -1,6 +1,6 @@
 //! Uploaded plugins and their installation state on each host.
 
-use conclave_model::{DeploymentId, PluginId, TenantName};
+use conclave_model::{DeploymentId, PluginId, TenantName, Username};
 use conclave_types::{Package, Wagon};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -58,7 +58,7 @@ pub struct NewPlugin {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PluginPatch {
     /// Name of the new owner.
-    pub creator: Option<String>,
+    pub creator: Option<Username>,
     /// See [`PluginRow::labels`].
     pub labels: Option<Value>,
     /// See [`PluginRow::blueprint_labels`].
@@ -207,6 +207,7 @@ impl Store {
         let mut creator: Option<i32> = None;
         if let Some(name) = &patch.creator {
             let user = self.user_find(name).await?;
+            let name = name.as_str();
             creator = Some(user.ok_or_else(|| StoreError::NotFound(format!("user {name:?}")))?.id);
         }
         let client = self.writer(target).await?;
@@ -246,7 +247,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn plugin_blueprints(&self, plugin: &PluginRow, user: &str) -> Result<Vec<String>, StoreError> {
+    pub async fn plugin_blueprints(&self, plugin: &PluginRow, user: &Username) -> Result<Vec<String>, StoreError> {
         let client = self.client().await?;
         let name = id_if_visible("b", "$1", "$4");
         let sql = format!(

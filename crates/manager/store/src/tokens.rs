@@ -1,6 +1,6 @@
 //! API tokens and execution tokens.
 
-use conclave_model::TenantName;
+use conclave_model::{TenantName, TokenId};
 use conclave_types::ExecutionId;
 use jiff::Timestamp;
 
@@ -27,7 +27,7 @@ pub struct TokenRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewToken {
     /// The public part of the token.
-    pub id: String,
+    pub id: TokenId,
     /// Hex-encoded SHA-256 hash of the secret.
     pub secret_hash: String,
     pub description: Option<String>,
@@ -81,7 +81,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn token_find(&self, id: &str) -> Result<Option<TokenRow>, StoreError> {
+    pub async fn token_find(&self, id: &TokenId) -> Result<Option<TokenRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
             "SELECT {USER_COLUMNS}, t.secret_hash, t.execution_id, t.tenant_name,
@@ -146,21 +146,21 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if no such token exists.
-    pub async fn token_delete(&self, account: &WritableAccount, id: &str) -> Result<(), StoreError> {
+    pub async fn token_delete(&self, account: &WritableAccount, id: &TokenId) -> Result<(), StoreError> {
         self.token_remove(account, id, Some(account.user_id)).await
     }
 
     /// Deletes a token of any user.
-    pub async fn token_revoke(&self, cluster: &WritableCluster, id: &str) -> Result<(), StoreError> {
+    pub async fn token_revoke(&self, cluster: &WritableCluster, id: &TokenId) -> Result<(), StoreError> {
         self.token_remove(cluster, id, None).await
     }
 
     /// Deletes the token of a hook that has ended.
-    pub async fn hook_token_delete(&self, id: &str) -> Result<(), StoreError> {
+    pub async fn hook_token_delete(&self, id: &TokenId) -> Result<(), StoreError> {
         self.token_remove(&Bookkeeping, id, None).await
     }
 
-    async fn token_remove(&self, by: &dyn Authority, id: &str, user: Option<i32>) -> Result<(), StoreError> {
+    async fn token_remove(&self, by: &dyn Authority, id: &TokenId, user: Option<i32>) -> Result<(), StoreError> {
         let client = self.writer(by).await?;
         let sql = "DELETE FROM tokens WHERE id = $1 AND ($2::integer IS NULL OR user_id = $2)";
         let deleted = client.write(sql, &[&id, &user]).await?;
@@ -174,7 +174,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn token_used(&self, id: &str) -> Result<(), StoreError> {
+    pub async fn token_used(&self, id: &TokenId) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         client
             .write("UPDATE tokens SET last_used_at = now() WHERE id = $1", &[&id])

@@ -135,13 +135,13 @@ impl Store {
         }
     }
 
-    pub(crate) async fn user_group_id(&self, name: &str) -> Result<i32, StoreError> {
+    pub(crate) async fn user_group_id(&self, name: &GroupName) -> Result<i32, StoreError> {
         Ok(self.user_group_row(name).await?.get("id"))
     }
 
     /// Finds a group regardless of case. An exact match comes first, because earlier releases allowed names that
     /// differ only in case.
-    async fn user_group_row(&self, name: &str) -> Result<tokio_postgres::Row, StoreError> {
+    async fn user_group_row(&self, name: &GroupName) -> Result<tokio_postgres::Row, StoreError> {
         let sql = "SELECT id, name FROM user_groups WHERE lower(name) = lower($1) ORDER BY name <> $1, id LIMIT 1";
         let row = self.client().await?.read_opt(sql, &[&name]).await?;
         row.ok_or_else(|| StoreError::not_found("Group", name))

@@ -93,7 +93,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn user_find(&self, username: &str) -> Result<Option<UserRow>, StoreError> {
+    pub async fn user_find(&self, username: &Username) -> Result<Option<UserRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!("SELECT {USER_COLUMNS} FROM users u WHERE lower(u.username) = lower($1)");
         let row = client.read_opt(&sql, &[&username]).await?;
@@ -147,7 +147,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the user does not exist.
-    pub async fn user_id(&self, username: &str) -> Result<i32, StoreError> {
+    pub async fn user_id(&self, username: &Username) -> Result<i32, StoreError> {
         let sql = "SELECT id FROM users WHERE lower(username) = lower($1)";
         let row = self.client().await?.read_opt(sql, &[&username]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("User", username))?.get(0))

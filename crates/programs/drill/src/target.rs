@@ -189,7 +189,7 @@ fn unavailable(error: StoreError) -> Failure {
 async fn create_token(State(target): State<Arc<DrillTarget>>) -> Result<Json<DrillToken>, Failure> {
     let token = ApiToken::random();
     let new = NewToken {
-        id: token.id().to_owned(),
+        id: token.id().into(),
         secret_hash: token.secret_hash(),
         description: Some("conclave drill".to_owned()),
         expires_at: Some(clock::now() + TOKEN_TTL),
@@ -205,7 +205,7 @@ async fn create_token(State(target): State<Arc<DrillTarget>>) -> Result<Json<Dri
         .await
         .map_err(unavailable)?;
     Ok(Json(DrillToken {
-        id: new.id,
+        id: new.id.0,
         value: token.value(),
     }))
 }

@@ -22,7 +22,7 @@ pub async fn reset_password(
 ) -> Result<()> {
     let store = open_store(config, identity)?;
     let user = store
-        .user_find(username)
+        .user_find(&username.into())
         .await
         .context("failed to reach the database; is this node running?")?;
     let user = user.with_context(|| format!("there is no user {username}"))?;

@@ -7,7 +7,7 @@ mod settings;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_model::TenantName;
+use conclave_model::{TenantName, Username};
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::{AccountSource, EncryptedValueKind, EncryptedValueLocation, Store, StoreError, WritableCluster};
 use tokio::sync::Semaphore;
@@ -138,7 +138,8 @@ impl Ldap {
         let Some(groups) = self.log_in_to_any(&settings, username, password).await? else {
             return Ok(None);
         };
-        let id = self.store.external_user_sync(PROVIDER_NAME, username, &groups).await?;
+        let user = Username::from(username);
+        let id = self.store.external_user_sync(PROVIDER_NAME, &user, &groups).await?;
         if id.is_none() {
             tracing::info!(
                 username,

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_model::{AuditSubject, OidcSettings, TenantName};
+use conclave_model::{AuditSubject, OidcSettings, TenantName, Username};
 use conclave_net::HttpsClient;
 use conclave_runtime::clock;
 use conclave_secrets::{SecretError, Secrets};
@@ -223,7 +223,7 @@ impl Oidc {
             username,
             token_hours: settings.token_hours.into(),
             session: NewToken {
-                id: token.id().to_owned(),
+                id: token.id().into(),
                 secret_hash: token.secret_hash(),
                 description: Some(CONSOLE_SESSION.into()),
                 expires_at: Some(clock::now() + lifetime),
@@ -250,7 +250,8 @@ impl Oidc {
         let Some(short_name) = short_name.map_err(|error| OidcError::Settings(error.to_string()))? else {
             return Ok(None);
         };
-        let user = with_retries(|| self.store.user_find(&short_name)).await?;
+        let username = Username::from(short_name.as_str());
+        let user = with_retries(|| self.store.user_find(&username)).await?;
         Ok(user
             .filter(|user| user.source() == AccountSource::Ldap)
             .map(|_| short_name))

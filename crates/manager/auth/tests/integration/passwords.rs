@@ -57,7 +57,7 @@ async fn lockout_applies_only_to_address_of_failed_logins() {
         "the lockout also applies when the password is cached"
     );
 
-    let anna = store.user_find("anna").await.unwrap().unwrap();
+    let anna = store.user_find(&"anna".into()).await.unwrap().unwrap();
     assert!(store.user_unlock(&proofs::cluster(), anna.id).await.unwrap());
     assert!(
         !store.user_unlock(&proofs::cluster(), anna.id).await.unwrap(),

@@ -59,7 +59,10 @@ async fn token_is_valid_until_deleted_or_expired() {
     let expired = create_token(&store, Some("2001-01-01T00:00:00Z")).await;
     assert_rejected(&expired.value(), "Token is expired").await;
 
-    store.token_revoke(&proofs::cluster(), token.id()).await.unwrap();
+    store
+        .token_revoke(&proofs::cluster(), &token.id().into())
+        .await
+        .unwrap();
     assert_rejected(&token.value(), "token is not valid").await;
     assert_eq!(tasks.stop(TIMEOUT).await, StopReport::Clean);
 }

@@ -30,7 +30,7 @@ fn reader(tenant: &str, user: &str) -> TenantUser {
 }
 
 async fn member(store: &Store, tenant: &str, user: &str) -> WritableTenant {
-    proofs::tenant_of_user(tenant, user, store.user_id(user).await.unwrap())
+    proofs::tenant_of_user(tenant, user, store.user_id(&user.into()).await.unwrap())
 }
 
 async fn store(server: &TestDatabase) -> Store {
@@ -226,7 +226,7 @@ async fn labels(store: &Store, part: NestedItem, query: &ListQuery) -> (Vec<Stri
 async fn users_see_exactly_the_permitted_resources() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    let anna = store.user_id("anna").await.unwrap();
+    let anna = store.user_id(&"anna".into()).await.unwrap();
     for visibility in [Visibility::PRIVATE, Visibility::TENANT, global()] {
         create_resources(&store, anna, visibility).await;
     }
@@ -384,7 +384,7 @@ async fn global_resource_id_is_reserved_in_all_tenants() {
 async fn deployment_needs_visible_site_and_follows_site_changes() {
     let server = TestDatabase::create().await;
     let store = store(&server).await;
-    let anna = store.user_id("anna").await.unwrap();
+    let anna = store.user_id(&"anna".into()).await.unwrap();
     for visibility in [Visibility::PRIVATE, Visibility::TENANT] {
         let name = visibility.as_str();
         store.site_create(&site(NORTH, name, visibility, anna)).await.unwrap();

@@ -98,7 +98,7 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
     );
 
     assert_eq!(
-        store.plugin_blueprints(&one.plugin, "admin").await.unwrap(),
+        store.plugin_blueprints(&one.plugin, &"admin".into()).await.unwrap(),
         Vec::<String>::new()
     );
     let blueprint = NewBlueprint {
@@ -114,7 +114,10 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();
-    assert_eq!(store.plugin_blueprints(&one.plugin, "admin").await.unwrap(), ["uses"]);
+    assert_eq!(
+        store.plugin_blueprints(&one.plugin, &"admin".into()).await.unwrap(),
+        ["uses"]
+    );
     store
         .plugin_delete(&proofs::object_with_id(TENANT, PluginId(one.plugin.id)))
         .await

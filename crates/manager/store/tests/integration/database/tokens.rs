@@ -14,7 +14,7 @@ async fn tokens_belong_to_users_and_expire() {
         .user_create(&proofs::cluster(), &"guest".into(), "hash", "default")
         .await
         .unwrap();
-    let guest = store.user_find("guest").await.unwrap().unwrap().id;
+    let guest = store.user_find(&"guest".into()).await.unwrap().unwrap().id;
     let cluster = proofs::cluster();
     let account = cluster.account(guest);
     let token = |id: &str, expires_at: &str| NewToken {
@@ -31,7 +31,7 @@ async fn tokens_belong_to_users_and_expire() {
         "expiration_date": "2121-02-03T04:05:06.000Z", "last_used": null, "description": "for long",
     });
     assert_eq!(json!(created), expected);
-    let found = async |id: &str| store.token_find(id).await.unwrap();
+    let found = async |id: &str| store.token_find(&id.into()).await.unwrap();
     let long = found("long").await.unwrap();
     assert_eq!(
         (long.user.id, long.secret_hash.as_str(), long.expired),
@@ -67,10 +67,10 @@ async fn tokens_belong_to_users_and_expire() {
     ));
 
     let missing = |outcome: Result<(), StoreError>| assert!(matches!(outcome, Err(StoreError::NotFound(_))));
-    missing(store.token_delete(&account, "admins").await);
-    missing(store.token_revoke(&cluster, "nope").await);
-    store.token_delete(&account, "long").await.unwrap();
-    missing(store.token_delete(&account, "long").await);
-    store.token_revoke(&cluster, "endless").await.unwrap();
+    missing(store.token_delete(&account, &"admins".into()).await);
+    missing(store.token_revoke(&cluster, &"nope".into()).await);
+    store.token_delete(&account, &"long".into()).await.unwrap();
+    missing(store.token_delete(&account, &"long".into()).await);
+    store.token_revoke(&cluster, &"endless".into()).await.unwrap();
     assert_eq!((found("long").await, found("endless").await), (None, None));
 }
