@@ -28,7 +28,7 @@ impl Run {
             };
             match data.evaluate(&dependency.function, &context).await {
                 Ok(Value::String(target)) if target != *claim.deployment => {
-                    match store.dependency_set_target(claim, dependency.id, &target).await {
+                    match store.dependency_set_target(claim, dependency.id, &target.into()).await {
                         Err(StoreError::Conflict(reason)) => cycle = Some(reason),
                         stored => stored?,
                     }

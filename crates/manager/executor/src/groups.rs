@@ -41,8 +41,8 @@ pub struct ExecutionGroupRequest {
 
 impl ExecutionGroupRequest {
     /// Returns the parameters for one deployment's execution.
-    pub fn parameters_of(&self, deployment: &str) -> Map<String, Value> {
-        let overrides = self.parameters.get(deployment).and_then(Value::as_object);
+    pub fn parameters_of(&self, deployment: &DeploymentId) -> Map<String, Value> {
+        let overrides = self.parameters.get(deployment.as_str()).and_then(Value::as_object);
         let mut parameters = self.default_parameters.clone();
         parameters.extend(overrides.cloned().unwrap_or_default());
         parameters

@@ -345,7 +345,9 @@ mod tests {
             "sunny": {"type": "boolean", "default": true},
         }}});
         let mut search = DeploymentSearch::default();
-        search.names.add_node("bed", &["t".into()], &json!({"i.dig": {}}));
+        search
+            .names
+            .add_node(&"bed".into(), &["t".into()], &json!({"i.dig": {}}));
         let workflow = Workflow {
             parameters,
             ..Workflow::default()

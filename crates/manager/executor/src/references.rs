@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use conclave_blueprint::{Plan, Value as PlanValue};
+use conclave_model::NodeId;
 use conclave_store::TenantUser;
 use serde_json::{Map, Value};
 
@@ -97,7 +98,7 @@ impl DefinedNames {
         let mut names = Self::default();
         for node in &plan.nodes {
             let hierarchy: Vec<String> = node.type_hierarchy.iter().map(ToString::to_string).collect();
-            names.add_node(&node.name, &hierarchy, &Value::Null);
+            names.add_node(&NodeId::from(&*node.name), &hierarchy, &Value::Null);
             node.operations
                 .iter()
                 .for_each(|(name, _)| names.add("operation_name", name));
@@ -109,7 +110,7 @@ impl DefinedNames {
     }
 
     /// Adds a node. Its `hierarchy` starts with the root type and ends with its own.
-    pub fn add_node(&mut self, id: &str, hierarchy: &[String], operations: &Value) {
+    pub fn add_node(&mut self, id: &NodeId, hierarchy: &[String], operations: &Value) {
         self.add("node_id", id);
         self.add_keys("operation_name", operations);
         for (depth, name) in hierarchy.iter().enumerate() {

@@ -76,7 +76,7 @@ pub fn new_dependencies(dependencies: &[Dependency]) -> Vec<NewDependency> {
         let new = NewDependency {
             creator: dependency.function_identifier.to_string(),
             target_function: target.is_none().then(function),
-            target,
+            target: target.map(Into::into),
             ..NewDependency::default()
         };
         if !found.contains(&new) {

@@ -3,7 +3,7 @@
 use aho_corasick::{AhoCorasick, MatchKind};
 use conclave_blueprint::Text;
 use conclave_blueprint::functions::{MASK, secret_parts};
-use conclave_model::TenantName;
+use conclave_model::{TenantName, Username};
 use conclave_operations::OperationError;
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::{EncryptedValueKind, EncryptedValueLocation, LogContext, Store, StoreError};
@@ -51,7 +51,7 @@ pub async fn mask_in_log(
     secrets: &Secrets,
     execution: ExecutionId,
     value: &str,
-    owner: Option<&str>,
+    owner: Option<&Username>,
 ) -> Result<(), StoreError> {
     if let Some(owner) = owner {
         let location = used_secret_location();

@@ -103,7 +103,9 @@ impl Metrics {
         if let Some((found, _)) = cache.get(&key).filter(|(_, cached_at)| cached_at.elapsed() < ttl) {
             return found.clone();
         }
-        let found = retry_on_unavailable(|| self.options.store.metric_source_find(sender, deployment, instance));
+        let deployment = deployment.into();
+        let instance = instance.into();
+        let found = retry_on_unavailable(|| self.options.store.metric_source_find(sender, &deployment, &instance));
         let found = match tokio::time::timeout(MAX_TICK, found).await {
             Ok(found) => found
                 .inspect_err(|error| tracing::debug!(%error, "failed to look up the node instance of a metric point"))

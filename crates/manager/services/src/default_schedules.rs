@@ -36,7 +36,7 @@ pub(crate) async fn changes(
     let old = declared_schedules(service, tenant, &deployment.blueprint_id).await?;
     let new = declared_schedules(service, tenant, blueprint).await?;
     let mut created = parse_default_schedules(&plan["deployment_settings"], &plan["workflows"], clock::now())?;
-    created.retain(|(id, _)| old[id] != new[id]);
+    created.retain(|(id, _)| old[id.as_str()] != new[id.as_str()]);
     let query = ListQuery::all(TenantScope::All)
         .with("tenant_name", tenant)
         .with("deployment_id", &request.deployment);

@@ -19,9 +19,7 @@ impl Session {
             &new.external_target,
         ) {
             // The target must exist now. Later it may be deleted and recreated.
-            self.store
-                .deployment_info_get_visible(&self.reader()?, &target.as_str().into())
-                .await?;
+            self.store.deployment_info_get_visible(&self.reader()?, target).await?;
         }
         let id = self.store_dependencies(source, &[new], false).await?.items.remove(0).id;
         self.get(id).await
@@ -72,7 +70,7 @@ impl Session {
             .filter(|_| dependency.external_source.is_none());
         let source = self.modifiable_source(source).await?;
         let creator = &dependency.dependency_creator;
-        let target = dependency.target_deployment.as_deref();
+        let target = dependency.target_deployment.as_ref();
         Ok(self
             .store
             .dependency_delete(&self.writable_tenant()?, creator, source.as_ref(), target)
@@ -94,10 +92,7 @@ fn new_dependencies(requests: Vec<CreateDependency>) -> Result<Vec<NewDependency
 fn new_dependency(request: CreateDependency) -> Result<NewDependency> {
     let new = NewDependency {
         creator: request.dependency_creator,
-        target: request
-            .target_deployment
-            .map(|id| id.0)
-            .filter(|target| !target.trim().is_empty()),
+        target: request.target_deployment.filter(|target| !target.trim().is_empty()),
         target_function: request.target_deployment_func,
         external_source: request.external_source,
         external_target: request.external_target,

@@ -229,12 +229,12 @@ impl DeploymentFactory {
     }
 }
 
-fn default_groups(settings: &Value) -> Result<Vec<String>> {
+fn default_groups(settings: &Value) -> Result<Vec<DeploymentGroupId>> {
     let parse_id = |id: &Value| {
         let id = id.as_str().map_or_else(|| id.to_string(), str::to_owned);
         let id = New::<DeploymentGroupId>::parse(id)
             .map_err(|error| Error::bad_request(format!("default_groups: {error}")))?;
-        Ok(id.into_inner().0)
+        Ok(id.into_inner())
     };
     settings["default_groups"]
         .as_array()

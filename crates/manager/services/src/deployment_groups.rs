@@ -115,8 +115,8 @@ impl Session {
             deployments.extend(found.into_iter().map(|deployment| deployment.id.0));
         }
         let of_groups = match deployments_from_group {
-            Some(GroupIds::One(group)) => vec![group],
-            Some(GroupIds::Many(groups)) => groups,
+            Some(GroupIds::One(group)) => vec![group.into()],
+            Some(GroupIds::Many(groups)) => groups.into_iter().map(DeploymentGroupId::from).collect(),
             None => Vec::new(),
         };
         Ok(Some(GroupMembers { deployments, of_groups }))

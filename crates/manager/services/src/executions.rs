@@ -222,8 +222,8 @@ impl Session {
         let target = self.modifiable_group(id).await?;
         let change = ExecutionGroupChange {
             concurrency: request.concurrency,
-            success_group: request.success_group_id,
-            failure_group: request.failure_group_id,
+            success_group: request.success_group_id.map(Into::into),
+            failure_group: request.failure_group_id.map(Into::into),
         };
         self.store.execution_group_change(&target, &change).await?;
         self.get(id).await

@@ -1,6 +1,6 @@
 //! Parses schedule definitions from requests and blueprints (docs/applications/schedules.md).
 
-use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, PutSchedule, Strictness, non_empty};
+use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, PutSchedule, ScheduleId, Strictness, non_empty};
 use conclave_schedules::{Rule, Timetable, parse_schedule_time};
 use conclave_store::ScheduleSpec;
 use jiff::Timestamp;
@@ -109,7 +109,7 @@ pub(crate) fn parse_default_schedules(
     settings: &Value,
     workflows: &Value,
     now: Timestamp,
-) -> Result<Vec<(String, ScheduleSpec)>> {
+) -> Result<Vec<(ScheduleId, ScheduleSpec)>> {
     let schedules = settings["default_schedules"].as_object();
     let parse_schedule = |(id, schedule): (&String, &Value)| {
         let invalid =
@@ -129,7 +129,7 @@ pub(crate) fn parse_default_schedules(
             conclave_model::parse("", renamed.collect(), Strictness::Strict).map_err(|error| invalid(error.0))?;
         let spec = new_schedule_spec(request, now).map_err(|error| invalid(error.message))?;
         match workflows.get(&spec.workflow) {
-            Some(_) => Ok((id.clone(), spec)),
+            Some(_) => Ok((ScheduleId(id.clone()), spec)),
             None => Err(invalid(format!("there is no workflow {}", spec.workflow))),
         }
     };

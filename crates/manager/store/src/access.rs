@@ -6,7 +6,7 @@
 //! tenant, and only by users who can see it. The parts of a deployment, such as its nodes and executions, are visible
 //! to users who can see the deployment, except that other tenants never see its execution history.
 
-use conclave_model::{TenantName, Username, VisibilityLevel};
+use conclave_model::{DeploymentId, TenantName, Username, VisibilityLevel};
 use serde::de::DeserializeOwned;
 
 use crate::connection::Transaction;
@@ -111,20 +111,20 @@ pub(crate) enum VisibilitySource {
 }
 
 impl VisibilitySource {
-    /// Returns the SQL condition under which a user can see a row of `view`. `tenants` is the SQL expression that the
-    /// row's tenant name is compared with, and `user` is the SQL expression for the user name.
-    pub(crate) fn condition(self, view: &str, tenants: &str, user: &str) -> String {
-        let in_tenant = format!("{view}.tenant_name = {tenants}");
+    /// Returns the SQL condition under which a user can see a row of `view`. The row's tenant name is compared with
+    /// `tenants_sql`, and `user_sql` is the expression for the user name.
+    pub(crate) fn condition(self, view: &str, tenants_sql: &str, user_sql: &str) -> String {
+        let in_tenant = format!("{view}.tenant_name = {tenants_sql}");
         let unless_hidden = |table: &str, column: &str| {
             format!(
                 "({view}.visibility = 'global' OR {in_tenant})
                 AND ({view}.tenant_name, coalesce({view}.{column}, '')) NOT IN (SELECT h.tenant_name, h.id FROM {} h)",
-                hidden_rows_sql(table, user)
+                hidden_rows_sql(table, user_sql)
             )
         };
         match self {
             Self::None => "true".to_owned(),
-            Self::Itself => visible_condition(view, &format!("{view}.created_by"), tenants, user),
+            Self::Itself => visible_condition(view, &format!("{view}.created_by"), tenants_sql, user_sql),
             Self::Deployment(column) => unless_hidden("deployments", column),
             Self::Blueprint(column) => unless_hidden("blueprints", column),
             Self::Execution(column) => format!(
@@ -132,46 +132,46 @@ impl VisibilitySource {
                     SELECT x.id FROM {} h JOIN executions x ON x.deployment_row_id = h.row_id
                     UNION ALL SELECT x.id FROM {} h JOIN executions x
                         ON x.deployment_row_id IS NULL AND x.tenant_name = h.tenant_name AND x.blueprint_id = h.id)",
-                hidden_rows_sql("deployments", user),
-                hidden_rows_sql("blueprints", user)
+                hidden_rows_sql("deployments", user_sql),
+                hidden_rows_sql("blueprints", user_sql)
             ),
         }
     }
 }
 
-/// Returns the SQL condition under which a user can see a row. `owner` is the SQL expression for the owner's name. See
+/// Returns the SQL condition under which a user can see a row. `owner_sql` is the expression for the owner's name. See
 /// [`VisibilitySource::condition`] for the other parameters.
-fn visible_condition(row: &str, owner: &str, tenants: &str, user: &str) -> String {
+fn visible_condition(row: &str, owner_sql: &str, tenants_sql: &str, user_sql: &str) -> String {
     format!(
-        "({row}.visibility = 'global' OR {row}.tenant_name = {tenants}
-            AND ({row}.visibility <> 'private' OR {owner} = {user} OR {row}.tenant_name = ANY{}))",
-        managed_tenants_sql(user)
+        "({row}.visibility = 'global' OR {row}.tenant_name = {tenants_sql}
+            AND ({row}.visibility <> 'private' OR {owner_sql} = {user_sql} OR {row}.tenant_name = ANY{}))",
+        managed_tenants_sql(user_sql)
     )
 }
 
 /// Returns the SQL condition under which a user in a single tenant can see a table row.
-pub(crate) fn row_visible_condition(row: &str, tenant: &str, user: &str) -> String {
+pub(crate) fn row_visible_condition(row: &str, tenant_sql: &str, user_sql: &str) -> String {
     let owner = format!("(SELECT o.username FROM users o WHERE o.id = {row}.created_by)");
-    visible_condition(row, &owner, &format!("{tenant}::text"), user)
+    visible_condition(row, &owner, &format!("{tenant_sql}::text"), user_sql)
 }
 
 /// Returns SQL for the ID of a row, or for a placeholder if the user cannot see the row. Errors name objects this way.
-pub(crate) fn id_if_visible(row: &str, tenant: &str, user: &str) -> String {
-    let is_visible = row_visible_condition(row, tenant, user);
+pub(crate) fn id_if_visible(row: &str, tenant_sql: &str, user_sql: &str) -> String {
+    let is_visible = row_visible_condition(row, tenant_sql, user_sql);
     format!("CASE WHEN {is_visible} THEN {row}.id WHEN {row}.id IS NOT NULL THEN '(hidden)' END")
 }
 
 /// Returns SQL for the array of tenants whose private resources the user can see. PostgreSQL evaluates it on first use.
-fn managed_tenants_sql(user: &str) -> String {
-    format!("((SELECT tenants_managed_by({user}))::text[])")
+fn managed_tenants_sql(user_sql: &str) -> String {
+    format!("((SELECT tenants_managed_by({user_sql}))::text[])")
 }
 
 /// Returns SQL for the rows of a table that the user cannot see, even as a member of their tenant.
-pub(crate) fn hidden_rows_sql(table: &str, user: &str) -> String {
+pub(crate) fn hidden_rows_sql(table: &str, user_sql: &str) -> String {
     format!(
         "(SELECT t.row_id, t.tenant_name, t.id FROM {table} t JOIN users o ON o.id = t.created_by
-            WHERE t.visibility = 'private' AND o.username <> {user} AND t.tenant_name <> ALL{})",
-        managed_tenants_sql(user)
+            WHERE t.visibility = 'private' AND o.username <> {user_sql} AND t.tenant_name <> ALL{})",
+        managed_tenants_sql(user_sql)
     )
 }
 
@@ -294,9 +294,10 @@ pub(crate) async fn widen_visibility(
                 JOIN sites s ON s.tenant_name = d.site_tenant AND s.name = d.site_name
                 WHERE d.tenant_name = $1 AND d.id = $2";
         let rows = transaction.read(needed, &[&target.tenant(), &target.key()]).await?;
+        let deployment = DeploymentId::from(target.key());
         for row in rows {
             check_visibility_not_wider(
-                target.key(),
+                &deployment,
                 to,
                 (row.get(0), row.get(1)),
                 Visibility::from_stored(row.get(2)),
@@ -314,7 +315,7 @@ pub(crate) async fn widen_visibility(
 /// Checks that a deployment is not more visible than its blueprint or site. `kind` and `name` identify the blueprint or
 /// site, and `other` is its visibility.
 pub(crate) fn check_visibility_not_wider(
-    deployment: &str,
+    deployment: &DeploymentId,
     visibility: Visibility,
     (kind, name): (&str, &str),
     other: Visibility,

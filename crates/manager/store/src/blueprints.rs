@@ -230,7 +230,7 @@ impl Store {
         self.stored_plan(tenant, id).await.map(|JsonText(text)| text)
     }
 
-    async fn stored_plan<T: FromSqlOwned>(&self, tenant: &TenantName, id: &str) -> Result<T, StoreError> {
+    async fn stored_plan<T: FromSqlOwned>(&self, tenant: &TenantName, id: &BlueprintId) -> Result<T, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global')
             ORDER BY tenant_name <> $1 LIMIT 1";

@@ -16,7 +16,7 @@ pub struct NewDependency {
     /// Origin of the dependency: the path of an intrinsic function in the plan, or `component.<node>`.
     pub creator: String,
     /// The target deployment, if it is known.
-    pub target: Option<String>,
+    pub target: Option<DeploymentId>,
     /// The intrinsic function that evaluates to the target, with its context.
     pub target_function: Option<Value>,
     /// Location of the source deployment, if it is on another manager.
@@ -59,7 +59,7 @@ impl Store {
         reject_hidden_targets(&transaction, tenant.reader(), new).await?;
         let creator = tenant.user_id();
         let tenant = tenant.name();
-        let source = source.map(WritableResource::key);
+        let source = source.map(WritableResource::id);
         let mut source_row: Option<i64> = None;
         if let Some(source) = source {
             let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
@@ -75,7 +75,7 @@ impl Store {
         let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
         let local = new.iter().filter(|new| new.external_target.is_none());
         for shared in local.filter(|new| new.creator.starts_with("sharedresource.")) {
-            update_consumer_label(&transaction, tenant, source, shared.target.as_deref(), true).await?;
+            update_consumer_label(&transaction, tenant, source, shared.target.as_ref(), true).await?;
         }
         transaction.commit().await?;
         Ok(ids)
@@ -112,13 +112,13 @@ impl Store {
         &self,
         claim: &ClaimedExecution,
         id: Uuid,
-        target: &str,
+        target: &DeploymentId,
     ) -> Result<(), StoreError> {
         let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
         let new = NewDependency {
-            target: Some(target.into()),
+            target: Some(target.clone()),
             ..NewDependency::default()
         };
         reject_dependency_cycle(&transaction, &claim.tenant, &claim.deployment, &[new]).await?;
@@ -148,7 +148,12 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn dependency_record(&self, source_row: i64, creator: &str, target: &str) -> Result<(), StoreError> {
+    pub async fn dependency_record(
+        &self,
+        source_row: i64,
+        creator: &str,
+        target: &DeploymentId,
+    ) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator,
                 source_row_id, target_id)
@@ -194,13 +199,13 @@ impl Store {
         tenant: &WritableTenant,
         creator: &str,
         source: Option<&WritableResource<DeploymentId>>,
-        target: Option<&str>,
+        target: Option<&DeploymentId>,
     ) -> Result<(), StoreError> {
         let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
         let user = &tenant.reader().user;
         let tenant = tenant.name();
-        let source = source.map(WritableResource::key);
+        let source = source.map(WritableResource::id);
         let is_visible = row_visible_condition("t", "$1", "$5");
         // A dependency without a local source belongs to its target.
         let sql = format!(
@@ -247,8 +252,8 @@ async fn reject_hidden_targets(
 async fn update_consumer_label(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
-    source: Option<&str>,
-    target: Option<&str>,
+    source: Option<&DeploymentId>,
+    target: Option<&DeploymentId>,
     is_added: bool,
 ) -> Result<(), StoreError> {
     let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
@@ -281,7 +286,7 @@ pub(crate) async fn remove_consumer_labels(transaction: &Transaction<'_>, source
 async fn reject_dependency_cycle(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
-    source: &str,
+    source: &DeploymentId,
     new: &[NewDependency],
 ) -> Result<(), StoreError> {
     let targets: Vec<&str> = new

@@ -22,7 +22,7 @@ pub struct GroupMembers {
     /// Deployment IDs.
     pub deployments: Vec<String>,
     /// IDs of the groups whose members are included.
-    pub of_groups: Vec<String>,
+    pub of_groups: Vec<DeploymentGroupId>,
 }
 
 /// Changes to a deployment group. Fields that are `None` are left unchanged.
@@ -235,7 +235,11 @@ impl Store {
     }
 }
 
-async fn lock_group(transaction: &Transaction<'_>, reader: &TenantUser, id: &str) -> Result<i64, StoreError> {
+async fn lock_group(
+    transaction: &Transaction<'_>,
+    reader: &TenantUser,
+    id: &DeploymentGroupId,
+) -> Result<i64, StoreError> {
     let sql = format!(
         "SELECT row_id FROM deployment_groups g WHERE tenant_name = $1 AND id = $2 AND {} FOR UPDATE",
         row_visible_condition("g", "$1", "$3")
@@ -247,7 +251,7 @@ async fn lock_group(transaction: &Transaction<'_>, reader: &TenantUser, id: &str
 /// Adds a new deployment to a default group that its blueprint declares, creating the group if necessary.
 pub(crate) async fn join_default_group(
     transaction: &Transaction<'_>,
-    id: &str,
+    id: &DeploymentGroupId,
     new: &NewDeployment,
     deployment: i64,
 ) -> Result<(), StoreError> {

@@ -1,6 +1,6 @@
 //! Deployments with their nodes and node instances.
 
-use conclave_model::{BlueprintId, DeploymentId, Label, TenantName};
+use conclave_model::{BlueprintId, DeploymentGroupId, DeploymentId, Label, ScheduleId, TenantName};
 use conclave_types::ExecutionId;
 use serde_json::Value;
 use tokio_postgres::types::Json;
@@ -62,9 +62,9 @@ pub struct NewDeployment {
     /// Dependencies on the deployments that its intrinsic functions refer to.
     pub dependencies: Vec<NewDependency>,
     /// Schedules that the blueprint declares, with their IDs.
-    pub schedules: Vec<(String, ScheduleSpec)>,
+    pub schedules: Vec<(ScheduleId, ScheduleSpec)>,
     /// Deployment groups to join. Missing groups are created.
-    pub default_groups: Vec<String>,
+    pub default_groups: Vec<DeploymentGroupId>,
 }
 
 /// A node of a new deployment.
@@ -121,7 +121,7 @@ pub struct DeploymentChange {
 pub(crate) async fn lock_deployment(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
-    id: &str,
+    id: &DeploymentId,
 ) -> Result<i64, StoreError> {
     // `FOR UPDATE` would also block the foreign key checks of running workflows.
     let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE";

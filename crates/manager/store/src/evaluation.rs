@@ -112,8 +112,8 @@ impl Store {
     async fn query_deployment_info(
         &self,
         tenant: &TenantName,
-        id: &str,
-        user: Option<&str>,
+        id: &DeploymentId,
+        user: Option<&Username>,
     ) -> Result<DeploymentInfo, StoreError> {
         let client = self.client().await?;
         let sql = format!(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use conclave_model::TenantName;
+use conclave_model::{BlueprintId, TenantName};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
 use uuid::Uuid;
@@ -118,7 +118,7 @@ pub(crate) async fn insert_system_execution(
     id: ExecutionId,
     tenant: &TenantName,
     deployment_row: Option<i64>,
-    blueprint: Option<&str>,
+    blueprint: Option<&BlueprintId>,
     workflow: &str,
     creator: i32,
 ) -> Result<(), StoreError> {

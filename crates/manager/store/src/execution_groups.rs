@@ -39,9 +39,9 @@ pub struct ExecutionGroupChange {
     /// Maximum number of concurrent executions.
     pub concurrency: Option<i32>,
     /// The deployment group to which deployments are added when their execution succeeds.
-    pub success_group: Option<String>,
+    pub success_group: Option<DeploymentGroupId>,
     /// The deployment group to which deployments are added when their execution fails.
-    pub failure_group: Option<String>,
+    pub failure_group: Option<DeploymentGroupId>,
 }
 
 /// The progress of an execution group.
@@ -231,7 +231,7 @@ impl Store {
 async fn deployment_group(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
-    id: &str,
+    id: &DeploymentGroupId,
 ) -> Result<(i64, String), StoreError> {
     let sql = "SELECT row_id, visibility FROM deployment_groups WHERE tenant_name = $1 AND id = $2";
     let row = transaction.read_opt(sql, &[&tenant, &id]).await?;

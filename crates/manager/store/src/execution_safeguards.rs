@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use conclave_model::TenantName;
+use conclave_model::{TenantName, Username};
 use conclave_types::ExecutionId;
 use uuid::Uuid;
 
@@ -44,7 +44,7 @@ impl Store {
     pub async fn used_secret_add(
         &self,
         id: ExecutionId,
-        owner: &str,
+        owner: &Username,
         digest: &str,
         encrypted: &[u8],
     ) -> Result<(), StoreError> {

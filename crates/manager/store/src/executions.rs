@@ -325,7 +325,7 @@ async fn restart_if_rolled_back(transaction: &Transaction<'_>, id: ExecutionId) 
 async fn reject_if_partially_updated(
     transaction: &Transaction<'_>,
     row: i64,
-    deployment: &str,
+    deployment: &DeploymentId,
 ) -> Result<(), StoreError> {
     let sql = "SELECT u.id, e.id::text FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
         WHERE u.deployment_row_id = $1 AND u.before IS NOT NULL AND e.status IN ('failed', 'cancelled')";

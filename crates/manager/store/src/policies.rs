@@ -1,6 +1,6 @@
 //! Database queries for metrics and policies.
 
-use conclave_model::{DeploymentId, TenantName};
+use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
 use conclave_types::{EventRecord, ExecutionId};
 use serde_json::Value;
 
@@ -78,8 +78,8 @@ impl Store {
     pub async fn metric_source_find(
         &self,
         sender: Option<&str>,
-        deployment: &str,
-        instance: &str,
+        deployment: &DeploymentId,
+        instance: &NodeInstanceId,
     ) -> Result<Option<MetricSource>, StoreError> {
         let sql = format!(
             "SELECT {TENANT_KEY}, d.row_id, i.node_id FROM tenants t JOIN node_instances i ON i.tenant_name = t.name

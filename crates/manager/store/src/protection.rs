@@ -3,7 +3,7 @@
 
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
-use conclave_model::{DeploymentId, TenantName};
+use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
 
 /// The key of the label that protects a deployment.
 pub const PROTECTION_LABEL: &str = "csys-deletion-protection";
@@ -36,26 +36,26 @@ const SELECT_PROTECTED: &str = "WITH RECURSIVE components AS NOT MATERIALIZED (
 /// The protections that apply to one deployment.
 #[derive(Debug, Clone, Default)]
 pub struct Protections {
-    deployment: String,
+    deployment: DeploymentId,
     labelled: Vec<LabelledDeployment>,
 }
 
 /// A deployment that has the label.
 #[derive(Debug, Clone)]
 struct LabelledDeployment {
-    id: String,
+    id: DeploymentId,
     /// The component that contains it. `None` means that it protects all instances.
-    instance: Option<String>,
+    instance: Option<NodeInstanceId>,
 }
 
 impl Protections {
-    fn from_rows(deployment: &str, rows: &[tokio_postgres::Row]) -> Self {
+    fn from_rows(deployment: &DeploymentId, rows: &[tokio_postgres::Row]) -> Self {
         let labelled = |row: &tokio_postgres::Row| LabelledDeployment {
             id: row.get("id"),
             instance: row.get("instance"),
         };
         Self {
-            deployment: deployment.to_owned(),
+            deployment: deployment.clone(),
             labelled: rows.iter().map(labelled).collect(),
         }
     }
@@ -124,7 +124,7 @@ impl Store {
 pub(crate) async fn locked_protections(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
-    id: &str,
+    id: &DeploymentId,
 ) -> Result<Protections, StoreError> {
     let rows = transaction
         .read(SELECT_PROTECTED, &[&tenant, &id, &PROTECTION_LABEL])
@@ -136,7 +136,7 @@ pub(crate) async fn locked_protections(
 pub(crate) async fn reject_deletion(
     transaction: &Transaction<'_>,
     tenant: &TenantName,
-    id: &str,
+    id: &DeploymentId,
 ) -> Result<(), StoreError> {
     let protections = locked_protections(transaction, tenant, id).await?;
     match protections.labelled.iter().find(|labelled| labelled.instance.is_none()) {

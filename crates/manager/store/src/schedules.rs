@@ -287,7 +287,7 @@ impl Store {
     }
 }
 
-fn schedule_not_found(id: &str) -> StoreError {
+fn schedule_not_found(id: &ScheduleId) -> StoreError {
     StoreError::not_found("ExecutionSchedule", id)
 }
 
@@ -296,7 +296,7 @@ pub(crate) async fn insert_schedule(
     transaction: &Transaction<'_>,
     deployment_row: i64,
     creator: i32,
-    id: &str,
+    id: &ScheduleId,
     spec: &ScheduleSpec,
 ) -> Result<(), StoreError> {
     let sql = "INSERT INTO execution_schedules (deployment_row_id, id, created_by, workflow_id, parameters,

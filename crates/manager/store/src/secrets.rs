@@ -95,7 +95,7 @@ fn secret_from_row(row: &tokio_postgres::Row) -> SecretRow {
 impl SecretRow {
     /// Returns the creator of a hidden or private secret.
     #[must_use]
-    pub fn owner_if_protected(&self) -> Option<&str> {
+    pub fn owner_if_protected(&self) -> Option<&Username> {
         (self.is_hidden || self.visibility == Visibility::PRIVATE).then_some(&self.creator)
     }
 }

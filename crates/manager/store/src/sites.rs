@@ -129,7 +129,7 @@ impl Store {
         let find = "SELECT visibility FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
         let row = transaction.read_opt(find, &[&target.tenant(), &target.id()]).await?;
         let row = row.ok_or_else(|| target.not_found())?;
-        let deployment = (target.tenant(), target.key(), Visibility::from_stored(row.get(0)));
+        let deployment = (target.tenant(), target.id(), Visibility::from_stored(row.get(0)));
         assign_site(&transaction, deployment, target.user_id(), site.map(SiteName::as_str)).await?;
         transaction.commit().await
     }
@@ -164,7 +164,7 @@ async fn rename(
 /// visibility.
 pub(crate) async fn assign_site(
     transaction: &Transaction<'_>,
-    (tenant, id, visibility): (&TenantName, &str, Visibility),
+    (tenant, id, visibility): (&TenantName, &DeploymentId, Visibility),
     user: i32,
     site: Option<&str>,
 ) -> Result<(), StoreError> {

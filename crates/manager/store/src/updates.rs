@@ -1,6 +1,6 @@
 //! Deployment updates, from the request until they are finished or rolled back.
 
-use conclave_model::DeploymentId;
+use conclave_model::{DeploymentId, UpdateId};
 use serde_json::Value;
 use tokio_postgres::types::Json;
 use uuid::Uuid;
@@ -177,7 +177,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the update does not exist.
-    pub async fn update_plan_get(&self, id: &str) -> Result<Value, StoreError> {
+    pub async fn update_plan_get(&self, id: &UpdateId) -> Result<Value, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT plan FROM deployment_updates WHERE id = $1";
         let row = client.read_opt(sql, &[&id]).await?;

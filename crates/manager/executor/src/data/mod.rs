@@ -19,7 +19,7 @@ use conclave_blueprint::functions::{
     EvaluationContext, MASK, evaluate, evaluate_capabilities, evaluate_outputs, not_found,
 };
 use conclave_blueprint::{BlueprintError, ErrorClass, Map as PlanMap, Text, Value as PlanValue};
-use conclave_model::{DeploymentId, TenantName};
+use conclave_model::{DeploymentId, TenantName, Username};
 use conclave_operations::{NodeWithInstance, OperationCall};
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::InstanceRow;
@@ -294,7 +294,7 @@ impl DeploymentData {
     fn mask_in_execution_log<'a>(
         &'a self,
         value: &'a str,
-        owner: Option<&'a str>,
+        owner: Option<&'a Username>,
     ) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
             let masked = || self.masked.lock();
@@ -440,7 +440,7 @@ impl DeploymentData {
             }
             let creator = format!("nodes.{}.operations.{}.get_capability", task.node, task.operation);
             self.store
-                .dependency_record(self.facts.row_id, &creator, &target)
+                .dependency_record(self.facts.row_id, &creator, &target.as_str().into())
                 .await?;
             self.stored_dependencies.lock().insert(target);
         }
@@ -468,7 +468,8 @@ impl DeploymentData {
             if missing.is_empty() {
                 let derived = cache.derived_secrets.borrow().clone();
                 // A value may be derived from several users' secrets, so it belongs to none of them.
-                let owner = (!cache.protected.is_empty()).then_some("");
+                let no_user = Username::default();
+                let owner = (!cache.protected.is_empty()).then_some(&no_user);
                 for value in derived {
                     self.mask_in_execution_log(&value, owner).await?;
                 }

@@ -6,7 +6,7 @@ use conclave_agent_manager::AgentConfig;
 use conclave_agent_protocol::STOP_OPERATION;
 use conclave_auth::Permission;
 use conclave_auth::{Principal, new_secret, secret_hash};
-use conclave_model::{DeploymentId, TenantName, Username};
+use conclave_model::{DeploymentId, NodeInstanceId, TenantName, Username};
 use conclave_operations::{OperationCall, OperationError, Outcome};
 use conclave_runtime::{Backoff, Shutdown};
 use conclave_store::{AgentRow, StoreError, TenantScope, TenantUser, retry_on_unavailable};
@@ -55,7 +55,7 @@ impl Executor {
     pub async fn agent_config(
         &self,
         reader: &TenantUser,
-        instance: &str,
+        instance: &NodeInstanceId,
         overrides: Option<&Value>,
     ) -> Result<(DeploymentId, AgentConfig), DataError> {
         let options = &self.inner.options;
@@ -107,7 +107,7 @@ impl Attempt {
         if let Some(agent) = store.agent_get(&reader.tenant, host).await? {
             return Ok(Ok(agent));
         }
-        let mut instance = host.to_owned();
+        let mut instance = NodeInstanceId::from(host);
         for _ in 0..MAX_PROXY_DEPTH {
             let config = match self.executor.agent_config(&reader, &instance, None).await {
                 Err(DataError::Store(missing @ StoreError::NotFound(_))) => {
@@ -132,7 +132,7 @@ impl Attempt {
                 }
                 reader.tenant = tenant;
             }
-            next.clone_into(&mut instance);
+            instance = next.into();
         }
         Ok(Err(NoAgent::ProxyCycle))
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use conclave_attempts::{Admission, Applicant, Holder, LeaseTimes, LeaseWatch, admit};
-use conclave_model::TenantName;
+use conclave_model::{DeploymentId, TenantName};
 use conclave_types::ExecutionId;
 use tokio_postgres::Row;
 
@@ -151,7 +151,11 @@ impl Store {
     }
 
     /// Waits until the operations of a deployment's ended executions have stopped, or their leases have expired.
-    pub(crate) async fn directory_wait_for_stopping(&self, tenant: &TenantName, id: &str) -> Result<(), StoreError> {
+    pub(crate) async fn directory_wait_for_stopping(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<(), StoreError> {
         let sql = "SELECT sum(l.renewals + coalesce(t.renewals, 0))::bigint
             FROM directories.heads h JOIN directories.leases l USING (deployment)
                 LEFT JOIN remote_tasks t ON t.token_hash = l.token_hash

@@ -31,9 +31,9 @@ async fn agent_metrics_resolve_only_within_its_tenant() {
     create_deployment(&store).await;
     store.tenant_create(&proofs::cluster(), &"other".into()).await.unwrap();
     create_deployment_in(&store, "other", "xyz789").await;
-    let is_found = async |sender, instance| {
+    let is_found = async |sender, instance: &str| {
         store
-            .metric_source_find(sender, "dep", instance)
+            .metric_source_find(sender, &"dep".into(), &instance.into())
             .await
             .unwrap()
             .is_some()
