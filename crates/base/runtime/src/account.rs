@@ -2,15 +2,11 @@
 //!
 //! PostgreSQL does not start as root, and a network service should have no more privileges than it needs.
 
-use std::fs::File;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::unistd::{Gid, Uid, User};
 
-/// Serializes the creation of accounts on this machine. Two concurrent `useradd` calls for one name can both succeed,
-/// and the second one then changes the account's IDs.
-const CREATION_LOCK: &str = "/run/conclave-accounts.lock";
+use crate::useradd;
 
 /// The account that child servers run under.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,28 +94,15 @@ impl Account {
             Err(AccountError::Unknown(_)) => {}
             result => return result,
         }
-        let _lock = lock_creation().map_err(|source| AccountError::System {
-            name: name.into(),
-            action: "create a lock file in /run",
-            source,
-        })?;
         let failed = |source| AccountError::System {
             name: name.into(),
             action: "create it with useradd",
             source,
         };
-        let output = std::process::Command::new("useradd")
-            .args(["--system", "--user-group", "--no-create-home"])
-            .args(options)
-            .args(["--home-dir", "/nonexistent", "--shell", "/usr/sbin/nologin", name])
-            .output()
-            .map_err(failed)?;
-        // `useradd` fails and changes nothing if the previous holder of the lock has created the account.
+        let stderr = useradd::run(name, options).map_err(failed)?;
+        // `useradd` fails and changes nothing if another caller has created the account in the meantime.
         match Self::for_children(name) {
-            Err(AccountError::Unknown(_)) => {
-                let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-                Err(failed(std::io::Error::other(stderr)))
-            }
+            Err(AccountError::Unknown(_)) => Err(failed(std::io::Error::other(stderr))),
             result => result,
         }
     }
@@ -154,17 +137,6 @@ impl Account {
             source: error.into(),
         })
     }
-}
-
-/// Takes [`CREATION_LOCK`]. Only root can open it, so that no tenant can hold it.
-fn lock_creation() -> std::io::Result<File> {
-    let file = File::options()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .open(CREATION_LOCK)?;
-    file.lock()?;
-    Ok(file)
 }
 
 /// Looks up an account by name, or else the account of this process. It falls back to `getent`, because the static

@@ -20,6 +20,7 @@ pub mod progress;
 mod runtime_kind;
 mod shutdown;
 mod tasks;
+mod useradd;
 mod wait_timer;
 
 pub use backoff::Backoff;
