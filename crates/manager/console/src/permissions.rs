@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use conclave_auth::Permission;
 use conclave_model::{Config, CountOr, User};
 
 use crate::api::{Api, ApiError};
@@ -33,13 +34,13 @@ impl Permissions {
         })
     }
 
-    pub(crate) fn allows(&self, permission: &str) -> bool {
+    pub(crate) fn allows(&self, permission: Permission) -> bool {
         // No role grants this permission; only the `admin` user has it.
-        if permission == "snapshot_restore" {
+        if permission == Permission::SnapshotRestore {
             return self.username == "admin";
         }
         self.permissions
-            .get(permission)
+            .get(permission.name())
             .into_iter()
             .flatten()
             .any(|role| self.roles.contains(role))

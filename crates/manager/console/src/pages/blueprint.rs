@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_blueprint::Plan;
 use conclave_model::{Blueprint, HealthReport};
 use maud::{Markup, html};
@@ -63,13 +64,13 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 }
             }
             div.row {
-                @if is_usable && permissions.allows("deployment_create") {
+                @if is_usable && permissions.allows(Permission::DeploymentCreate) {
                     a.button.main href={(url) "/deploy"} { "Create deployment" }
                 }
-                @if is_usable && permissions.allows("blueprint_download") {
+                @if is_usable && permissions.allows(Permission::BlueprintDownload) {
                     a.button href={(url) "/archive"} download { "Download" }
                 }
-                @if permissions.allows("blueprint_delete") {
+                @if permissions.allows(Permission::BlueprintDelete) {
                     (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted."))
                 }
             }
@@ -99,7 +100,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         table { tbody { @for key in &missing_keys { tr {
                             td { code { (key) } } td.dim { "Secret" }
                             td.num {
-                                @if permissions.allows("secret_create") {
+                                @if permissions.allows(Permission::SecretCreate) {
                                     @let secrets_url = visitor.page_url("/secrets");
                                     a.button href={(secrets_url) "?new=New%20secret&key=" (encode(key))} { "Create" }
                                 }

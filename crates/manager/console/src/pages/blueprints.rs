@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_model::{Blueprint, BlueprintState};
 use maud::html;
 
@@ -18,7 +19,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let main = html! {
         div.head {
             div { h1 { "Blueprints" } p.dim { (capitalize(&pluralize(list.total, "blueprint"))) } }
-            @if permissions.allows("blueprint_upload") {
+            @if permissions.allows(Permission::BlueprintUpload) {
                 a.button.main[list.total == 0] href=(visitor.page_url("/upload")) { "Upload blueprint" }
             }
         }
@@ -51,7 +52,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         td.dim { (render_time(blueprint.created_at.0)) }
                         td.dim.wideonly.nowrap { (blueprint.owner.created_by.as_deref().unwrap_or_default()) }
                         td.num {
-                            @if is_usable && permissions.allows("deployment_create") {
+                            @if is_usable && permissions.allows(Permission::DeploymentCreate) {
                                 a.button.quiet href={(url) "/deploy"} { "Create deployment" }
                             }
                         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_model::{Maintenance, MaintenanceStatus, RestartStatus, RollingRestart, Switch};
 use conclave_runtime::clock;
 use conclave_status::{CauseCode, ClusterStatus, ComponentHealth, Health, NodeReport, NodeStatus};
@@ -73,21 +74,27 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         let is_up = node.report.is_some();
         let is_drained = is_drained(node);
         html! {
-            @if may("cluster_config_update") && is_up && !is_active && !is_drained {
+            @if may(Permission::ClusterConfigUpdate) && is_up && !is_active && !is_drained {
                 (cluster_actions::switchover_button(&node.name, last_pause.as_deref()))
             }
-            @if may("cluster_node_config_update") && is_up && status.nodes.len() > 1 {
+            @if may(Permission::ClusterNodeConfigUpdate) && is_up && status.nodes.len() > 1 {
                 (cluster_actions::drain_button(&node.name, is_drained))
             }
-            @if may("cluster_node_remove") && !is_active {
+            @if may(Permission::ClusterNodeRemove) && !is_active {
                 @if is_up && status.failure_tolerance == 0 {
                     button disabled title="The cluster needs this node to accept writes or to fail over" { "Remove" }
                 } @else { (cluster_actions::remove_node_button(&visitor, &node.name)) }
             }
         }
     };
-    let records =
-        failover_history::render_records(&visitor, &status, &record, switches.as_ref(), may("snapshot_list")).await?;
+    let records = failover_history::render_records(
+        &visitor,
+        &status,
+        &record,
+        switches.as_ref(),
+        may(Permission::SnapshotList),
+    )
+    .await?;
     let main = html! {
         div.head {
             div {
@@ -100,9 +107,11 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 }
             }
             div.row {
-                @if may("cluster_node_validate") { a.button href=(visitor.page_url("/cluster/invite")) { "Add node" } }
-                @if may("cluster_config_update") && !is_restarting { (cluster_actions::restart_button()) }
-                @if may("maintenance_mode_set") { (cluster_actions::maintenance_button(maintenance.is_some())) }
+                @if may(Permission::ClusterNodeValidate) {
+                    a.button href=(visitor.page_url("/cluster/invite")) { "Add node" }
+                }
+                @if may(Permission::ClusterConfigUpdate) && !is_restarting { (cluster_actions::restart_button()) }
+                @if may(Permission::MaintenanceModeSet) { (cluster_actions::maintenance_button(maintenance.is_some())) }
             }
         }
         div.stack {

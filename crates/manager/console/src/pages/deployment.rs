@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_model::{
     Deployment, DeploymentCapabilities, DeploymentHealth, DeploymentOutputs, ExecutionStatus, HealthReport,
     HealthStatus,
@@ -28,9 +29,9 @@ const VIEWS: [(&str, &str); 4] = [
     ("values", "Inputs and outputs"),
 ];
 /// The path, caption and required permission of each list page that can be filtered by deployment.
-const RELATED_PAGES: [(&str, &str, &str); 2] = [
-    ("/deployment-updates", "Updates", "deployment_update_list"),
-    ("/execution-schedules", "Schedules", "execution_schedule_list"),
+const RELATED_PAGES: [(&str, &str, Permission); 2] = [
+    ("/deployment-updates", "Updates", Permission::DeploymentUpdateList),
+    ("/execution-schedules", "Schedules", Permission::ExecutionScheduleList),
 ];
 const PARENT_LABEL: &str = "csys-obj-parent";
 pub(super) const PROTECTION_LABEL: &str = "csys-deletion-protection";
@@ -175,12 +176,12 @@ fn render_actions(
             ))
             .unwrap_or_default()
     );
-    let may_resume = health.can_resume && permissions.allows("execution_cancel");
+    let may_resume = health.can_resume && permissions.allows(Permission::ExecutionCancel);
     html! { div.row.actions {
         @if let Some(failed) = health.deployment.last_change.as_ref().filter(|_| may_resume) {
             (resume_button(visitor, failed, true))
         }
-        @if permissions.allows("execution_start") {
+        @if permissions.allows(Permission::ExecutionStart) {
             @if health.status == HealthStatus::NotInstalled && workflows.contains(&"install") {
                 form method="post" action={(url) "/run"} data-once {
                     button.main name="workflow" value="install" { "Install" }
@@ -191,15 +192,15 @@ fn render_actions(
                 div.menu.end { @for name in workflows { a href={(url) "/run?workflow=" (encode(name))} { (name) } } }
             }
         }
-        @if permissions.allows("deployment_update_create") { a.button href={(url) "/update"} { "Update" } }
-        @if permissions.allows("deployment_update") { a.button href={(url) "/edit"} { "Edit" } }
-        @if permissions.allows("deployment_delete") && !is_protected(deployment) {
+        @if permissions.allows(Permission::DeploymentUpdateCreate) { a.button href={(url) "/update"} { "Update" } }
+        @if permissions.allows(Permission::DeploymentUpdate) { a.button href={(url) "/edit"} { "Edit" } }
+        @if permissions.allows(Permission::DeploymentDelete) && !is_protected(deployment) {
             @if live.is_none() { (delete_button(visitor, "deployments", &warning)) } @else {
                 @let forced = force_delete(visitor, &warning);
                 details.drop name="menu" {
                     summary.button { "More" }
                     div.menu.end {
-                        @if permissions.allows("execution_start") {
+                        @if permissions.allows(Permission::ExecutionStart) {
                             a href={(url) "/run?workflow=uninstall"} { "Uninstall" }
                         }
                         (forced.button())

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_model::{DeploymentHealth, HealthReport, HealthStatus, InstanceCounts};
 use maud::{Markup, html};
 
@@ -98,7 +99,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .iter()
         .chain(&[("search", "")])
         .any(|(name, _)| !visitor.param(name).is_empty());
-    let may_run = permissions.allows("execution_group_create");
+    let may_run = permissions.allows(Permission::ExecutionGroupCreate);
     let sort = Some(visitor.param("sort"))
         .filter(|sort| !sort.is_empty())
         .unwrap_or("status");
@@ -106,7 +107,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let main = html! {
         div.head {
             div { h1 { "Deployments" } (render_summary(&report.counts, &details)) }
-            @if permissions.allows("deployment_create") {
+            @if permissions.allows(Permission::DeploymentCreate) {
                 a.button href=(visitor.page_url("/blueprints")) { "Create deployment" }
             }
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_model::{Execution, ExecutionDetails, ExecutionStatus, Retry, Setting, summarize_error};
 use conclave_runtime::clock;
 use jiff::Timestamp;
@@ -66,7 +67,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     };
     let execution = &details.execution;
     let now = clock::now();
-    let offered = if permissions.allows("execution_cancel") {
+    let offered = if permissions.allows(Permission::ExecutionCancel) {
         actions(execution)
     } else {
         &[]

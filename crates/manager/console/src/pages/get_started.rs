@@ -1,5 +1,6 @@
 //! The "Get started" page, which replaces the overview in a tenant without deployments.
 
+use conclave_auth::Permission;
 use std::sync::Arc;
 
 use axum::response::Response;
@@ -20,11 +21,12 @@ const EXAMPLE_ID: &str = "conclave-example";
 
 pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
     let permissions = visitor.permissions().await?;
-    let may_upload = permissions.allows("blueprint_upload");
+    let may_upload = permissions.allows(Permission::BlueprintUpload);
+    let may_deploy = permissions.allows(Permission::DeploymentCreate) && permissions.allows(Permission::ExecutionStart);
     let main = html! {
         div.head { div { h1 { "Get started" } } }
         ol.ways {
-            @if may_upload && permissions.allows("deployment_create") && permissions.allows("execution_start") {
+            @if may_upload && may_deploy {
                 li { div {
                     h2 { "Install the example" }
                     p {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use conclave_auth::Permission;
 use conclave_model::{DeploymentHealth, Execution, ExecutionStatus, HealthReport, Time};
 use conclave_runtime::clock;
 use conclave_status::{ClusterStatus, Health};
@@ -61,7 +62,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     if all.is_empty() && is_healthy {
         return get_started::page(&visitor).await;
     }
-    let may_resume = visitor.permissions().await?.allows("execution_cancel");
+    let may_resume = visitor.permissions().await?.allows(Permission::ExecutionCancel);
     let others = report.counts.iter().filter(|(status, _)| !status.needs_attention());
     let others: Vec<_> = others
         .map(|(status, count)| format!("{} {}", format_number(*count), health_status(*status).1.to_lowercase()))

@@ -10,6 +10,7 @@ mod webhooks;
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_auth::Permission;
 use conclave_model::{Ownership, Time};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -38,10 +39,10 @@ pub(crate) struct MenuEntry {
     pub(crate) title: &'static str,
     pub(crate) tab: Tab,
     /// Permission that is required to see the list.
-    permission: &'static str,
+    permission: Permission,
 }
 
-const fn entry(path: &'static str, title: &'static str, tab: Tab, permission: &'static str) -> MenuEntry {
+const fn entry(path: &'static str, title: &'static str, tab: Tab, permission: Permission) -> MenuEntry {
     MenuEntry {
         path,
         title,
@@ -50,7 +51,7 @@ const fn entry(path: &'static str, title: &'static str, tab: Tab, permission: &'
     }
 }
 
-static AUDIT_LOG: MenuEntry = entry("/audit", "Audit log", Tab::Access, "audit_log_view");
+static AUDIT_LOG: MenuEntry = entry("/audit", "Audit log", Tab::Access, Permission::AuditLogView);
 
 struct ResourceType<T: 'static> {
     entry: MenuEntry,
@@ -76,7 +77,7 @@ type Cell<T> = fn(&T, &Visitor) -> Markup;
 /// A form that submits API requests, in order.
 struct ResourceForm {
     label: &'static str,
-    permission: &'static str,
+    permission: Permission,
     /// The form's fields, in the format of blueprint inputs.
     fields: fn() -> Value,
     requests: fn(&Value) -> Vec<ApiRequest>,
@@ -88,7 +89,7 @@ struct ResourceForm {
 
 const fn form(
     label: &'static str,
-    permission: &'static str,
+    permission: Permission,
     fields: fn() -> Value,
     requests: fn(&Value) -> Vec<ApiRequest>,
 ) -> ResourceForm {
@@ -124,7 +125,7 @@ impl ResourceForm {
 /// An action on a single resource.
 struct RowAction<T> {
     label: &'static str,
-    permission: &'static str,
+    permission: Permission,
     /// Warning for the confirmation dialog. It is empty if the action needs no confirmation.
     warning: &'static str,
     is_offered: fn(&T) -> bool,
@@ -134,7 +135,7 @@ struct RowAction<T> {
 
 const fn action<T>(
     label: &'static str,
-    permission: &'static str,
+    permission: Permission,
     warning: &'static str,
     request: fn(&T) -> ApiRequest,
 ) -> RowAction<T> {
@@ -152,6 +153,15 @@ impl<T> RowAction<T> {
     const fn offered_if(mut self, is_offered: fn(&T) -> bool) -> Self {
         self.is_offered = is_offered;
         self
+    }
+}
+
+/// Returns the permission to upload to the list at `path`, or `None` if that list has no uploads.
+fn upload_permission(path: &str) -> Option<Permission> {
+    match path {
+        "/plugins" => Some(Permission::PluginUpload),
+        "/snapshots" => Some(Permission::SnapshotUpload),
+        _ => None,
     }
 }
 
@@ -360,7 +370,7 @@ impl<T: DeserializeOwned> ResourceType<T> {
                 div { h1 { (title) } p.dim { (capitalize(&pluralize(list.total, self.singular))) } }
                 div.row {
                     @for spec in forms(false) { a.button href=(form_url(spec)) { (spec.label) } }
-                    @if permissions.allows(&format!("{}_upload", self.singular)) {
+                    @if upload_permission(path).is_some_and(|permission| permissions.allows(permission)) {
                         a.button href={(visitor.page_url("/upload")) (path)} { "Upload " (self.singular) }
                     }
                 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequest, Multipart, Request};
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_auth::Permission;
 use conclave_net::ReadAhead;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
@@ -197,7 +198,7 @@ async fn receive(
     fields: &mut UploadFields,
 ) -> Result<String, ApiError> {
     // The permission is checked before any data is buffered.
-    if !visitor.permissions().await?.allows("blueprint_upload") {
+    if !visitor.permissions().await?.allows(Permission::BlueprintUpload) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             "You do not have permission to upload blueprints in this tenant.",

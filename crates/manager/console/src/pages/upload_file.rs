@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequest, Multipart, Request};
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_auth::Permission;
 use conclave_net::ReadAhead;
 use http::{Method, StatusCode};
 use maud::html;
@@ -65,12 +66,13 @@ pub(super) async fn submit(visitor: Arc<Visitor>, request: Request) -> Response 
 
 async fn receive(visitor: &Visitor, request: Request) -> Result<(), ApiError> {
     let is_plugin = is_plugin(visitor)?;
+    let permission = if is_plugin {
+        Permission::PluginUpload
+    } else {
+        Permission::SnapshotUpload
+    };
     // The permission is checked before any data is buffered.
-    if !visitor
-        .permissions()
-        .await?
-        .allows(if is_plugin { "plugin_upload" } else { "snapshot_upload" })
-    {
+    if !visitor.permissions().await?.allows(permission) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             "You do not have permission to upload this.",

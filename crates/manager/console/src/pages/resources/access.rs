@@ -1,5 +1,6 @@
 //! Access control pages: users, groups, tenants and tokens.
 
+use conclave_auth::Permission;
 use conclave_model::{CountOr, Tenant, Token, User, UserGroup};
 use http::Method;
 use maud::{Markup, html};
@@ -17,7 +18,7 @@ use crate::visitor::tenant_url;
 pub(super) static PAGES: &[&dyn ResourcePage] = &[&USERS, &GROUPS, &TENANTS, &TOKENS];
 
 static USERS: ResourceType<User> = ResourceType {
-    entry: entry("/users", "Users", Tab::Access, "user_list"),
+    entry: entry("/users", "Users", Tab::Access, Permission::UserList),
     singular: "user",
     keys: |user| vec![("username", user.username.to_string())],
     query: &[("_sort", "username"), ("_get_data", "true")],
@@ -32,25 +33,25 @@ static USERS: ResourceType<User> = ResourceType {
         ("Last login", |user, _| render_optional_time(user.last_login_at)),
     ],
     forms: &[
-        form("New user", "user_create", new_user_fields, new_user_requests),
+        form("New user", Permission::UserCreate, new_user_fields, new_user_requests),
         form(
             "Assign role",
-            "tenant_add_user",
+            Permission::TenantAddUser,
             || with_role(member_fields()),
             |values| one(Method::PUT, "/tenants/users", values),
         ),
         form(
             "Change role",
-            "tenant_update_user",
+            Permission::TenantUpdateUser,
             || with_role(member_fields()),
             |values| one(Method::PATCH, "/tenants/users", values),
         ),
-        form("Revoke role", "tenant_remove_user", member_fields, |values| {
+        form("Revoke role", Permission::TenantRemoveUser, member_fields, |values| {
             one(Method::DELETE, "/tenants/users", values)
         }),
         form(
             "Set password",
-            "user_update",
+            Permission::UserUpdate,
             || json!({"username": {"type": USER, "display_label": "User"}, "password": password_field()}),
             |values| {
                 one(
@@ -61,27 +62,27 @@ static USERS: ResourceType<User> = ResourceType {
             },
         )
         .for_row(),
-        form("Link to provider", "oidc_set", link_fields, |values| {
+        form("Link to provider", Permission::OidcSet, link_fields, |values| {
             let path = resource_path("oidc/links", text(values, "username"));
             one(Method::PUT, &path, &json!({"subject": values["subject"]}))
         }),
     ],
     actions: &[
-        action("Unlock", "user_unlock", "", |user: &User| {
+        action("Unlock", Permission::UserUnlock, "", |user: &User| {
             (Method::POST, resource_path("users/unlock", &user.username), json!({}))
         })
         .offered_if(|user| user.is_locked),
-        action("Deactivate", "user_set_activated", "", |user| {
+        action("Deactivate", Permission::UserSetActivated, "", |user| {
             activation(user, "deactivate")
         })
         .offered_if(|user| user.active && *user.username != *"admin"),
-        action("Activate", "user_set_activated", "", |user| {
+        action("Activate", Permission::UserSetActivated, "", |user| {
             activation(user, "activate")
         })
         .offered_if(|user| !user.active),
         action(
             "Delete",
-            "user_delete",
+            Permission::UserDelete,
             "The user must not own any resources or belong to any tenant or group.",
             |user: &User| delete("users", &user.username),
         )
@@ -92,7 +93,7 @@ static USERS: ResourceType<User> = ResourceType {
 };
 
 static GROUPS: ResourceType<UserGroup> = ResourceType {
-    entry: entry("/user-groups", "Groups", Tab::Access, "user_group_list"),
+    entry: entry("/user-groups", "Groups", Tab::Access, Permission::UserGroupList),
     singular: "group",
     keys: |group| vec![("name", group.name.to_string())],
     query: &[("_sort", "name"), ("_get_data", "true")],
@@ -110,36 +111,47 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
     forms: &[
         form(
             "New group",
-            "user_group_create",
+            Permission::UserGroupCreate,
             || json!({"group_name": {"type": "string", "display_label": "Name"}}),
             |values| one(Method::POST, "/user-groups", values),
         ),
-        form("Add member", "user_group_add_user", group_member_fields, |values| {
-            one(Method::PUT, "/user-groups/users", values)
-        }),
+        form(
+            "Add member",
+            Permission::UserGroupAddUser,
+            group_member_fields,
+            |values| one(Method::PUT, "/user-groups/users", values),
+        ),
         form(
             "Remove member",
-            "user_group_remove_user",
+            Permission::UserGroupRemoveUser,
             group_member_fields,
             |values| one(Method::DELETE, "/user-groups/users", values),
         ),
         form(
             "Assign role",
-            "tenant_add_group",
+            Permission::TenantAddGroup,
             || with_role(group_tenant_fields()),
             |values| one(Method::PUT, "/tenants/user-groups", values),
         ),
-        form("Revoke role", "tenant_remove_group", group_tenant_fields, |values| {
-            one(Method::DELETE, "/tenants/user-groups", values)
-        }),
-        form("Map to provider", "user_group_update", mapping_fields, |values| {
-            let path = resource_path("user-groups", text(values, "group_name"));
-            one(Method::POST, &path, &json!({"oidc_group": text(values, "oidc_group")}))
-        }),
+        form(
+            "Revoke role",
+            Permission::TenantRemoveGroup,
+            group_tenant_fields,
+            |values| one(Method::DELETE, "/tenants/user-groups", values),
+        ),
+        form(
+            "Map to provider",
+            Permission::UserGroupUpdate,
+            mapping_fields,
+            |values| {
+                let path = resource_path("user-groups", text(values, "group_name"));
+                one(Method::POST, &path, &json!({"oidc_group": text(values, "oidc_group")}))
+            },
+        ),
     ],
     actions: &[action(
         "Delete",
-        "user_group_delete",
+        Permission::UserGroupDelete,
         "Members will lose the roles that this group grants.",
         |group| delete("user-groups", &group.name),
     )],
@@ -148,7 +160,7 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
 };
 
 static TENANTS: ResourceType<Tenant> = ResourceType {
-    entry: entry("/tenants", "Tenants", Tab::Access, "tenant_list_get_data"),
+    entry: entry("/tenants", "Tenants", Tab::Access, Permission::TenantListGetData),
     singular: "tenant",
     keys: |tenant| vec![("name", tenant.name.to_string())],
     query: &[("_sort", "name"), ("_get_data", "true")],
@@ -169,7 +181,7 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
     ],
     forms: &[form(
         "New tenant",
-        "tenant_create",
+        Permission::TenantCreate,
         || json!({"name": {"type": "string", "display_label": "Name"}}),
         |values| {
             one(
@@ -181,7 +193,7 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
     )],
     actions: &[action(
         "Delete",
-        "tenant_delete",
+        Permission::TenantDelete,
         "The tenant must be empty.",
         |tenant: &Tenant| delete("tenants", &tenant.name),
     )
@@ -191,7 +203,7 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
 };
 
 static TOKENS: ResourceType<Token> = ResourceType {
-    entry: entry("/tokens", "Tokens", Tab::Access, "token_get"),
+    entry: entry("/tokens", "Tokens", Tab::Access, Permission::TokenGet),
     singular: "token",
     keys: |token| vec![("id", token.id.to_string())],
     query: &[("_sort", "-created_at")],
@@ -209,13 +221,13 @@ static TOKENS: ResourceType<Token> = ResourceType {
     ],
     forms: &[ResourceForm {
         reveals: Some("value"),
-        ..form("New token", "create_token", token_fields, |values| {
+        ..form("New token", Permission::CreateToken, token_fields, |values| {
             one(Method::POST, "/tokens", values)
         })
     }],
     actions: &[action(
         "Delete",
-        "delete_token",
+        Permission::DeleteToken,
         "Clients that use this token will lose access.",
         |token| delete("tokens", &token.id),
     )],

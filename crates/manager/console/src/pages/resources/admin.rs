@@ -1,5 +1,6 @@
 //! Administration pages: deployment updates, agents, snapshots, backups and log bundles.
 
+use conclave_auth::Permission;
 use conclave_model::{Agent, ArchiveStatus, Backup, DeploymentUpdate, LogBundle, Snapshot, Time};
 use http::Method;
 use maud::{Markup, html};
@@ -18,7 +19,7 @@ static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
         "/deployment-updates",
         "Updates",
         Tab::Resources,
-        "deployment_update_list",
+        Permission::DeploymentUpdateList,
     ),
     singular: "update",
     keys: |update| vec![("id", update.id.to_string())],
@@ -59,7 +60,7 @@ static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
 };
 
 static AGENTS: ResourceType<Agent> = ResourceType {
-    entry: entry("/agents", "Agents", Tab::Resources, "agent_list"),
+    entry: entry("/agents", "Agents", Tab::Resources, Permission::AgentList),
     singular: "agent",
     keys: |agent| vec![("name", agent.name.to_string())],
     query: &[("_sort", "name")],
@@ -89,7 +90,7 @@ static AGENTS: ResourceType<Agent> = ResourceType {
 };
 
 static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
-    entry: entry("/snapshots", "Snapshots", Tab::Resources, "snapshot_list"),
+    entry: entry("/snapshots", "Snapshots", Tab::Resources, Permission::SnapshotList),
     singular: "snapshot",
     keys: |snapshot| vec![("id", snapshot.id.to_string())],
     query: &[("_sort", "-created_at")],
@@ -110,7 +111,7 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
     ],
     forms: &[form(
         "New snapshot",
-        "snapshot_create",
+        Permission::SnapshotCreate,
         || {
             json!({
                 "id": {"type": "string", "display_label": "Name"},
@@ -128,7 +129,7 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
     actions: &[
         action(
             "Restore",
-            "snapshot_restore",
+            Permission::SnapshotRestore,
             "This replaces all data in all tenants, including users and passwords. Later changes are lost.",
             |snapshot: &Snapshot| {
                 (
@@ -141,7 +142,7 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
         .offered_if(|snapshot| is_complete(&snapshot.status)),
         action(
             "Delete",
-            "snapshot_delete",
+            Permission::SnapshotDelete,
             "The snapshot will be permanently deleted.",
             |snapshot| delete("snapshots", &snapshot.id),
         ),
@@ -151,7 +152,7 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
 };
 
 static BACKUPS: ResourceType<Backup> = ResourceType {
-    entry: entry("/backups", "Backups", Tab::Resources, "snapshot_list"),
+    entry: entry("/backups", "Backups", Tab::Resources, Permission::SnapshotList),
     singular: "backup",
     keys: |backup| vec![("id", backup.id.clone())],
     query: &[],
@@ -175,7 +176,7 @@ static BACKUPS: ResourceType<Backup> = ResourceType {
 };
 
 static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
-    entry: entry("/log-bundles", "Log bundles", Tab::Resources, "log_bundle_list"),
+    entry: entry("/log-bundles", "Log bundles", Tab::Resources, Permission::LogBundleList),
     singular: "log bundle",
     keys: |bundle| vec![("id", bundle.id.to_string())],
     query: &[("_sort", "-created_at")],
@@ -196,13 +197,13 @@ static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
     ],
     forms: &[form(
         "New log bundle",
-        "log_bundle_create",
+        Permission::LogBundleCreate,
         || json!({"id": {"type": "string", "display_label": "Name"}}),
         |values| vec![(Method::PUT, resource_path("log-bundles", text(values, "id")), json!({}))],
     )],
     actions: &[action(
         "Delete",
-        "log_bundle_delete",
+        Permission::LogBundleDelete,
         "The bundle will be deleted. The logs on the nodes will be kept.",
         |bundle| delete("log-bundles", &bundle.id),
     )],

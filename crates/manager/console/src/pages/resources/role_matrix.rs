@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use conclave_auth::Permission;
 use conclave_model::User;
 use maud::{Markup, html};
 use serde_json::Value;
@@ -86,9 +87,9 @@ fn render_cell(user: &User, tenant: &str, permissions: &Permissions) -> Markup {
         .as_ref()
         .and_then(|sources| sources.direct.get(tenant));
     let (form, permission) = if direct.is_some() {
-        ("Change role", "tenant_update_user")
+        ("Change role", Permission::TenantUpdateUser)
     } else {
-        ("Assign role", "tenant_add_user")
+        ("Assign role", Permission::TenantAddUser)
     };
     let query = query_string(&[
         ("new", form),

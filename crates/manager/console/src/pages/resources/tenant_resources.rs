@@ -1,6 +1,7 @@
 //! Pages for the resources that blueprints and deployments use: plugins, secrets, sites, schedules and deployment
 //! groups.
 
+use conclave_auth::Permission;
 use conclave_model::{DeploymentGroup, InstallationState, Plugin, Schedule, Secret, Site};
 use http::Method;
 use maud::{Markup, html};
@@ -18,7 +19,7 @@ use crate::status_icons::StatusIcon;
 pub(super) static PAGES: &[&dyn ResourcePage] = &[&PLUGINS, &SECRETS, &SITES, &SCHEDULES, &GROUPS];
 
 static PLUGINS: ResourceType<Plugin> = ResourceType {
-    entry: entry("/plugins", "Plugins", Tab::Resources, "plugin_list"),
+    entry: entry("/plugins", "Plugins", Tab::Resources, Permission::PluginList),
     singular: "plugin",
     keys: |plugin| {
         vec![
@@ -37,7 +38,7 @@ static PLUGINS: ResourceType<Plugin> = ResourceType {
     forms: &[],
     actions: &[action(
         "Delete",
-        "plugin_delete",
+        Permission::PluginDelete,
         "Blueprints that import this plugin will fail to upload.",
         |plugin| delete("plugins", &plugin.id.to_string()),
     )],
@@ -46,7 +47,7 @@ static PLUGINS: ResourceType<Plugin> = ResourceType {
 };
 
 static SECRETS: ResourceType<Secret> = ResourceType {
-    entry: entry("/secrets", "Secrets", Tab::Resources, "secret_list"),
+    entry: entry("/secrets", "Secrets", Tab::Resources, Permission::SecretList),
     singular: "secret",
     keys: |secret| vec![("key", secret.key.to_string())],
     query: &[("_sort", "key")],
@@ -68,14 +69,14 @@ static SECRETS: ResourceType<Secret> = ResourceType {
         ("Created by", |secret, _| render_creator(&secret.owner)),
     ],
     forms: &[
-        form("New secret", "secret_create", new_secret_fields, |values| {
+        form("New secret", Permission::SecretCreate, new_secret_fields, |values| {
             vec![(
                 Method::PUT,
                 resource_path("secrets", text(values, "key")),
                 json!({"value": values["value"], "is_hidden_value": values["is_hidden_value"] == true}),
             )]
         }),
-        form("Change value", "secret_update", secret_fields, |values| {
+        form("Change value", Permission::SecretUpdate, secret_fields, |values| {
             vec![(
                 Method::PATCH,
                 resource_path("secrets", text(values, "key")),
@@ -87,13 +88,13 @@ static SECRETS: ResourceType<Secret> = ResourceType {
     actions: &[
         RowAction {
             reveals: Some("value"),
-            ..action("Show", "secret_get", "", |secret: &Secret| {
+            ..action("Show", Permission::SecretGet, "", |secret: &Secret| {
                 (Method::GET, resource_path("secrets", &secret.key), Value::Null)
             })
         },
         action(
             "Delete",
-            "secret_delete",
+            Permission::SecretDelete,
             "Deployments that use this secret will fail.",
             |secret| delete("secrets", &secret.key),
         ),
@@ -103,7 +104,7 @@ static SECRETS: ResourceType<Secret> = ResourceType {
 };
 
 static SITES: ResourceType<Site> = ResourceType {
-    entry: entry("/sites", "Sites", Tab::Resources, "site_list"),
+    entry: entry("/sites", "Sites", Tab::Resources, Permission::SiteList),
     singular: "site",
     keys: |site| vec![("name", site.name.to_string())],
     query: &[("_sort", "name")],
@@ -120,7 +121,7 @@ static SITES: ResourceType<Site> = ResourceType {
         ),
         ("Created by", |site, _| render_creator(&site.owner)),
     ],
-    forms: &[form("New site", "site_create", site_fields, |values| {
+    forms: &[form("New site", Permission::SiteCreate, site_fields, |values| {
         vec![(
             Method::PUT,
             resource_path("sites", text(values, "name")),
@@ -129,7 +130,7 @@ static SITES: ResourceType<Site> = ResourceType {
     })],
     actions: &[action(
         "Delete",
-        "site_delete",
+        Permission::SiteDelete,
         "The site's deployments will be kept, without a site.",
         |site| delete("sites", &site.name),
     )],
@@ -142,7 +143,7 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
         "/execution-schedules",
         "Schedules",
         Tab::Resources,
-        "execution_schedule_list",
+        Permission::ExecutionScheduleList,
     ),
     singular: "schedule",
     keys: |schedule| {
@@ -175,7 +176,7 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
     ],
     forms: &[form(
         "New schedule",
-        "execution_schedule_create",
+        Permission::ExecutionScheduleCreate,
         schedule_fields,
         |values| {
             let body = json!({
@@ -191,17 +192,17 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
         },
     )],
     actions: &[
-        action("Pause", "execution_schedule_create", "", |schedule| {
+        action("Pause", Permission::ExecutionScheduleCreate, "", |schedule| {
             change_schedule(Method::PATCH, schedule, json!({"enabled": false}))
         })
         .offered_if(|schedule| schedule.enabled),
-        action("Resume", "execution_schedule_create", "", |schedule| {
+        action("Resume", Permission::ExecutionScheduleCreate, "", |schedule| {
             change_schedule(Method::PATCH, schedule, json!({"enabled": true}))
         })
         .offered_if(|schedule| !schedule.enabled),
         action(
             "Delete",
-            "execution_schedule_create",
+            Permission::ExecutionScheduleCreate,
             "Future runs will not start.",
             |schedule| change_schedule(Method::DELETE, schedule, json!({})),
         ),
@@ -215,7 +216,7 @@ static GROUPS: ResourceType<DeploymentGroup> = ResourceType {
         "/deployment-groups",
         "Deployment groups",
         Tab::Resources,
-        "deployment_group_list",
+        Permission::DeploymentGroupList,
     ),
     singular: "group",
     keys: |group| vec![("id", group.id.to_string())],
@@ -235,7 +236,7 @@ static GROUPS: ResourceType<DeploymentGroup> = ResourceType {
     forms: &[],
     actions: &[action(
         "Delete",
-        "deployment_group_delete",
+        Permission::DeploymentGroupDelete,
         "The group's deployments will be kept.",
         |group| delete("deployment-groups", &group.id),
     )],

@@ -1,5 +1,6 @@
 //! The page of a tenant's webhooks, with their latest deliveries.
 
+use conclave_auth::Permission;
 use conclave_model::{DeliveryState, Webhook, WebhookDelivery, WebhookEventType};
 use http::Method;
 use maud::{Markup, html};
@@ -38,7 +39,7 @@ const EVENTS: [(WebhookEventType, &str, &str, bool); 4] = [
 ];
 
 static WEBHOOKS: ResourceType<Webhook> = ResourceType {
-    entry: entry("/webhooks", "Webhooks", Tab::Resources, "webhook_list"),
+    entry: entry("/webhooks", "Webhooks", Tab::Resources, Permission::WebhookList),
     singular: "webhook",
     keys: |webhook| vec![("name", webhook.name.to_string())],
     query: &[("_sort", "name")],
@@ -52,10 +53,10 @@ static WEBHOOKS: ResourceType<Webhook> = ResourceType {
     ],
     forms: &[ResourceForm {
         reveals: Some("secret"),
-        ..form("New webhook", "webhook_create", fields, requests)
+        ..form("New webhook", Permission::WebhookCreate, fields, requests)
     }],
     actions: &[
-        action("Send test", "webhook_create", "", |webhook| {
+        action("Send test", Permission::WebhookCreate, "", |webhook| {
             (
                 Method::POST,
                 resource_path("webhooks", &webhook.name) + "/test",
@@ -64,7 +65,7 @@ static WEBHOOKS: ResourceType<Webhook> = ResourceType {
         }),
         action(
             "Delete",
-            "webhook_delete",
+            Permission::WebhookDelete,
             "Its pending events will not be delivered.",
             |webhook| delete("webhooks", &webhook.name),
         ),
