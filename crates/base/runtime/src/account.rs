@@ -94,15 +94,14 @@ impl Account {
             Err(AccountError::Unknown(_)) => {}
             result => return result,
         }
-        let failed = |source| AccountError::System {
-            name: name.into(),
-            action: "create it with useradd",
-            source,
-        };
-        let stderr = useradd::run(name, options).map_err(failed)?;
-        // `useradd` fails and changes nothing if another caller has created the account in the meantime.
+        // The account can exist although `useradd` has failed or timed out, for example if another caller created it.
+        let source = useradd::run(name, options).map_or_else(|error| error, std::io::Error::other);
         match Self::for_children(name) {
-            Err(AccountError::Unknown(_)) => Err(failed(std::io::Error::other(stderr))),
+            Err(AccountError::Unknown(_)) => Err(AccountError::System {
+                name: name.into(),
+                action: "create it with useradd",
+                source,
+            }),
             result => result,
         }
     }
