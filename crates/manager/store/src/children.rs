@@ -152,7 +152,18 @@ impl Store {
         id: &DeploymentId,
     ) -> Result<Vec<DeploymentId>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT id FROM deployments_below($1, $2) ORDER BY depth DESC, id";
+        // The function `deployments_below` stops after 50 levels. The count ends this query even if a cycle exists.
+        let sql = "WITH RECURSIVE reachable (id) AS (
+                SELECT $2::text
+                UNION
+                SELECT c.id FROM reachable r JOIN deployment_parents c ON c.tenant_name = $1 AND c.parents ? r.id),
+            below (id, depth) AS (
+                SELECT $2::text, 0
+                UNION
+                SELECT c.id, b.depth + 1 FROM below b
+                    JOIN deployment_parents c ON c.tenant_name = $1 AND c.parents ? b.id AND c.id <> $2
+                WHERE b.depth < (SELECT count(*) FROM reachable))
+            SELECT id FROM below WHERE depth > 0 GROUP BY id ORDER BY max(depth) DESC, id";
         let rows = client.read(sql, &[&tenant, &id]).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
@@ -182,7 +193,13 @@ pub(crate) async fn reject_parent_cycle(
     labels: &Value,
     deployments: &[String],
 ) -> Result<(), StoreError> {
-    let sql = "SELECT id FROM deployments_above($1, $2) WHERE id = ANY($3) ORDER BY id LIMIT 1";
+    // The function `deployments_above` stops after 50 levels. `UNION` ends this query even if a cycle already exists.
+    let sql = "WITH RECURSIVE ancestors (id) AS (
+            SELECT l ->> 'value' FROM jsonb_array_elements($2::jsonb) l WHERE l ->> 'key' = 'csys-obj-parent'
+            UNION
+            SELECT l ->> 'value' FROM ancestors a JOIN deployments d ON d.tenant_name = $1 AND d.id = a.id
+                CROSS JOIN jsonb_array_elements(d.labels) l WHERE l ->> 'key' = 'csys-obj-parent')
+        SELECT id FROM ancestors WHERE id = ANY($3) ORDER BY id LIMIT 1";
     let cycle = transaction.read_opt(sql, &[&tenant, &labels, &deployments]).await?;
     match cycle {
         None => Ok(()),
