@@ -19,6 +19,9 @@ pub(crate) const MAX_ROWS: usize = 1_000_000;
 /// Maximum number of series of a tenant. InfluxDB keeps their index in memory.
 pub(crate) const MAX_SERIES: usize = 1_000_000;
 const PROGRAM: &str = "influxd";
+/// The address of InfluxDB's TCP ports, which cannot be disabled. Its backup port has no authentication. Linux lets a
+/// server listen on a multicast address, but makes no TCP connection to one.
+const UNREACHABLE_ADDRESS: &str = "224.0.0.0:0";
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A starting server that makes no progress for this long is restarted. It first replays its write-ahead log.
 const START_STALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -39,19 +42,18 @@ pub(crate) enum ServerState {
     Failed(String),
 }
 
-/// Returns the InfluxDB configuration. Paths are relative to its data directory. The TCP ports are unused, but InfluxDB
-/// cannot run without them.
-fn config(address: &str) -> String {
+/// Returns the InfluxDB configuration. Paths are relative to its data directory.
+fn config() -> String {
     format!(
         "# Written by Conclave before each start; changes are lost.\n\
-         reporting-enabled = false\nreporting-disabled = true\nbind-address = \"{address}:0\"\n\
+         reporting-enabled = false\nreporting-disabled = true\nbind-address = \"{UNREACHABLE_ADDRESS}\"\n\
          [meta]\ndir = \"meta\"\n\
          [data]\ndir = \"data\"\nwal-dir = \"wal\"\nquery-log-enabled = false\ncache-max-memory-size = \"512m\"\n\
          max-series-per-database = {MAX_SERIES}\n\
          [coordinator]\nquery-timeout = \"30s\"\nmax-concurrent-queries = 32\nmax-select-buckets = 100000\n\
          [monitor]\nstore-enabled = false\n[subscriber]\nenabled = false\n[continuous_queries]\nenabled = false\n\
          [logging]\nlevel = \"warn\"\nsuppress-logo = true\n\
-         [http]\nbind-address = \"{address}:0\"\nunix-socket-enabled = true\n\
+         [http]\nbind-address = \"{UNREACHABLE_ADDRESS}\"\nunix-socket-enabled = true\n\
          bind-socket = \"{SOCKET}\"\nauth-enabled = true\n\
          log-enabled = false\npprof-enabled = false\nmax-row-limit = {MAX_ROWS}\nmax-body-size = 0\n"
     )
@@ -120,7 +122,7 @@ impl Metrics {
         let account = Account::for_children(&self.options.account).map_err(std::io::Error::other)?;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         account.chown(dir).map_err(std::io::Error::other)?;
-        // InfluxDB's backup port has no authentication, so the server runs in its own network namespace where possible.
+        // InfluxDB needs no network, so it runs in its own network namespace where possible.
         let is_isolated = match run_probe("unshare", &["--net", "true"]).await {
             Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return Err(error),
             probe => probe.is_ok_and(|output| output.status.success()),
@@ -128,10 +130,6 @@ impl Metrics {
         let mut command = Command::new("nice");
         if is_isolated {
             command.args(["unshare", "--net"]);
-        } else if account.ids().is_some() {
-            tracing::warn!(
-                "failed to create a network namespace for InfluxDB: operations can read the metrics of all tenants"
-            );
         }
         command.args(["setpriv", "--pdeathsig", "KILL"]);
         if let Some((user, group)) = account.ids() {
@@ -140,7 +138,7 @@ impl Metrics {
                 .arg("--clear-groups");
         }
         let config_path = std::path::absolute(dir.with_extension("conf"))?;
-        std::fs::write(&config_path, config(if is_isolated { "" } else { "127.0.0.1" }))?;
+        std::fs::write(&config_path, config())?;
         account.chown(&config_path).map_err(std::io::Error::other)?;
         command
             .args([PROGRAM, "run", "-config"])

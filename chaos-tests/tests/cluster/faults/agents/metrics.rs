@@ -4,7 +4,7 @@ use std::process::Command;
 
 use conclave_chaos_tests::suspended_processes::FrozenProcesses;
 use conclave_chaos_tests::{call, package_dir};
-use conclave_runtime::process::find;
+use conclave_runtime::process::{Process, find};
 use serde_json::{Value, json};
 
 use super::{Testbed, expect_string};
@@ -146,6 +146,32 @@ pub(super) async fn check_available_on_every_node(testbed: &Testbed) {
         assert!(status == 403 && response["error"].is_string(), "{query}: {response}");
     }
     assert_eq!(run_query(1, "", "cloudify", "SHOW MEASUREMENTS").0, 401);
+    check_influxdb_is_unreachable_over_tcp(testbed).await;
+}
+
+async fn check_influxdb_is_unreachable_over_tcp(testbed: &Testbed) {
+    let namespace_of = |process: Process| std::fs::read_link(format!("/proc/{}/ns/net", process.pid)).unwrap();
+    for node in 1..=3 {
+        let dir = testbed.test.cluster.node(node).data_dir.join("influxdb");
+        // The programs that start the server have the same working directory, but other names.
+        let is_server = |process: &Process| {
+            process.working_dir().as_ref() == Some(&dir) && process.name().as_deref() == Some("influxd")
+        };
+        let server = testbed
+            .wait_for("InfluxDB to run", async || find(is_server).pop())
+            .await;
+        let manager = testbed.test.cluster.manager(node).unwrap();
+        assert_ne!(namespace_of(server), namespace_of(manager), "node{node}");
+        // On a machine without namespaces, only this address protects the backup port.
+        let multicast_address = format!(" {:08X}:", u32::from_ne_bytes([224, 0, 0, 0]));
+        let are_ports_open = async || {
+            let table = std::fs::read_to_string(format!("/proc/{}/net/tcp", server.pid)).unwrap();
+            let sockets: Vec<&str> = table.lines().skip(1).collect();
+            assert!(sockets.iter().all(|line| line.contains(&multicast_address)), "{table}");
+            (sockets.len() == 2).then_some(())
+        };
+        testbed.wait_for("both ports of InfluxDB", are_ports_open).await;
+    }
 }
 
 /// Checks that rollups return the same results as InfluxDB: for points that arrived in bulk, for points that are still
