@@ -29,3 +29,14 @@ pub(crate) fn set_derived_password_sql(role: &'static str, password: &Credential
     let salt = BASE64_STANDARD.encode(role);
     format!("ALTER ROLE {role} PASSWORD 'SCRAM-SHA-256${ITERATIONS}:{salt}${stored_key}:{server_key}';")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derived_password_uses_one_iteration() {
+        let statement = set_derived_password_sql("manager", &Credential::from("derived"));
+        assert!(statement.contains("PASSWORD 'SCRAM-SHA-256$1:"), "{statement}");
+    }
+}

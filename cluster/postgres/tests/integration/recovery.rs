@@ -10,6 +10,7 @@ use crate::node::{Node, start_cluster, wait};
 
 /// Longer than the driver's timeout for a standby that makes no progress.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
+const MANUAL_EDIT: &str = "# An operator added this line.\n";
 
 fn shut_down(standby: &mut Node) {
     standby.kill_manager();
@@ -40,6 +41,22 @@ fn wal_segments(node: &Node) -> Vec<PathBuf> {
     segments
 }
 
+/// Appends a line to each configuration file, and returns their paths. `ALTER SYSTEM` writes to `postgresql.auto.conf`.
+fn edit_configuration(node: &Node) -> [PathBuf; 4] {
+    let names = [
+        "conclave.conf",
+        "postgresql.conf",
+        "postgresql.auto.conf",
+        "pg_hba.conf",
+    ];
+    let paths = names.map(|name| node.postgres_data().join(name));
+    for path in &paths {
+        let text = std::fs::read_to_string(path).unwrap();
+        std::fs::write(path, format!("{text}{MANUAL_EDIT}")).unwrap();
+    }
+    paths
+}
+
 #[test]
 fn standby_is_not_cloned_during_a_long_recovery() {
     let (_root, [_primary, _other, mut standby]) = start_cluster();
@@ -48,7 +65,13 @@ fn standby_is_not_cloned_during_a_long_recovery() {
     let statistics = standby.postgres_data().join("pg_stat/pgstat.stat");
     std::fs::remove_file(&statistics).unwrap();
     nix::unistd::mkfifo(&statistics, Mode::from_bits_truncate(0o644)).unwrap();
+    let edited_files = edit_configuration(&standby);
     start_into_recovery(&mut standby);
+    for path in edited_files {
+        wait("the start to discard a manual edit", || {
+            !std::fs::read_to_string(&path).unwrap().contains(MANUAL_EDIT)
+        });
+    }
     let postmaster = standby.postmaster();
 
     std::thread::sleep(RECOVERY_TIME);

@@ -115,4 +115,20 @@ mod tests {
         assert_eq!(calls.load(Ordering::Relaxed), 4);
         assert_eq!(send(Method::GET, "/busy").await, StatusCode::SERVICE_UNAVAILABLE);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_is_not_retried_after_5_seconds() {
+        for (attempt_millis, expected_calls) in [(4_900, 2), (5_000, 1)] {
+            let mut calls = 0;
+            let attempt = || {
+                calls += 1;
+                async move {
+                    tokio::time::sleep(Duration::from_millis(attempt_millis)).await;
+                    Result::<()>::Err(StoreError::Unavailable("failover".into()).into())
+                }
+            };
+            assert!(retry_rolled_back(attempt).await.is_err());
+            assert_eq!(calls, expected_calls, "each attempt takes {attempt_millis} ms");
+        }
+    }
 }

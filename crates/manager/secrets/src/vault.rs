@@ -88,12 +88,17 @@ impl Vault {
         parse_response::<Envelope<TokenStatus>>(&self.url, &response).map(|status| status.data)
     }
 
-    /// Sends a request, and follows the one redirect with which a standby server names the active one.
-    async fn request(&self, method: Method, path: &str) -> Result<BufferedResponse, ProviderError> {
+    /// Creates the client for a request and its redirect.
+    fn client(&self) -> Result<HttpsClient, ProviderError> {
         // A redirect must not send the token without TLS if the configured URL has TLS.
         let allow_http = self.url.starts_with("http://");
         let client = HttpsClient::for_external_pem(self.certificate.as_ref().map(String::as_bytes), allow_http);
-        let client = client.map_err(ProviderError::InvalidCertificate)?;
+        client.map_err(ProviderError::InvalidCertificate)
+    }
+
+    /// Sends a request, and follows the one redirect with which a standby server names the active one.
+    async fn request(&self, method: Method, path: &str) -> Result<BufferedResponse, ProviderError> {
+        let client = self.client()?;
         let request = |url: &str| {
             let request = Request::builder()
                 .method(&method)
@@ -113,4 +118,32 @@ impl Vault {
 
 fn data_path(path: &str) -> Result<String, ProviderError> {
     Ok(format!("v1/secret/data/{}", encode_path(path)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_net::CertificateAuthority;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn client_of_an_https_vault_rejects_an_http_redirect_target() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let authority = CertificateAuthority::create("vault").unwrap();
+        let vault = Vault {
+            url: format!("https://{address}"),
+            token: "token".into(),
+            path: None,
+            namespace: None,
+            certificate: Some(authority.certificate_pem().into()),
+        };
+        let client = vault.client().unwrap();
+        let redirected = Request::get(format!("http://{address}/{LOOKUP_PATH}"));
+        let Err(error) = send(&client, redirected).await else {
+            panic!("the client sent a request without TLS");
+        };
+        assert!(error.to_string().contains("unsupported scheme http"), "{error}");
+    }
 }

@@ -141,6 +141,11 @@ pub(crate) fn is_destructive(group: &AffectedInstances) -> bool {
     matches!(group.action, InstanceAction::Remove | InstanceAction::Reinstall)
 }
 
+/// Returns whether a component is too deep or one too many. The root has depth 0, and `visited` includes the component.
+fn exceeds_limits(parent_depth: usize, visited: usize) -> bool {
+    parent_depth >= MAX_DEPTH || visited > MAX_COMPONENTS
+}
+
 impl TreeWalk<'_> {
     /// Records a deployment's own changes, and then visits its components.
     fn visit<'a>(&'a mut self, parent: &'a Parent, preview: Preview) -> BoxFuture<'a, Result<()>> {
@@ -157,7 +162,7 @@ impl TreeWalk<'_> {
             }
             for component in &preview.components {
                 self.visited += 1;
-                if parent.depth >= MAX_DEPTH || self.visited > MAX_COMPONENTS {
+                if exceeds_limits(parent.depth, self.visited) {
                     return Err(Error::bad_request(format!(
                         "an update can reach at most {MAX_COMPONENTS} components, {MAX_DEPTH} levels deep"
                     )));
@@ -583,4 +588,17 @@ pub(crate) fn uninstalled_instances<'p>(root: &'p str, preview: &'p TreePreview)
         instances.extend(group.instance_ids.iter().map(String::as_str));
     }
     by_deployment
+}
+
+#[cfg(test)]
+mod tests {
+    use super::exceeds_limits;
+
+    #[test]
+    fn update_reaches_at_most_10_000_components_and_20_levels() {
+        // The components of a parent at depth 19 are on level 20.
+        assert!(!exceeds_limits(19, 10_000));
+        assert!(exceeds_limits(19, 10_001));
+        assert!(exceeds_limits(20, 21));
+    }
 }

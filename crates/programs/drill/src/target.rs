@@ -118,9 +118,8 @@ impl DrillTarget {
             Fault::Switchover => {}
             Fault::KillDatabase => ensure!(self.database.is_some(), "the database is external"),
             Fault::Kill | Fault::Freeze => {
-                let has_own_process = self.config_file.is_some() && std::process::id() != 1;
                 ensure!(
-                    has_own_process,
+                    can_be_signalled(std::process::id(), self.config_file.is_some()),
                     "the manager is process 1 or part of another program, so it cannot be signalled"
                 );
             }
@@ -128,6 +127,12 @@ impl DrillTarget {
         }
         Ok(())
     }
+}
+
+/// Returns whether a drill may kill or freeze the manager. A manager without a configuration file runs inside another
+/// program.
+fn can_be_signalled(process_id: u32, has_config_file: bool) -> bool {
+    has_config_file && process_id != 1
 }
 
 async fn authorize(State(target): State<Arc<DrillTarget>>, request: Request, next: Next) -> Response {
@@ -232,4 +237,16 @@ async fn delete_probes(State(target): State<Arc<DrillTarget>>) -> Result<Json<()
         .await
         .map(Json)
         .map_err(unavailable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::can_be_signalled;
+
+    #[test]
+    fn kill_and_freeze_are_refused_for_process_1_and_embedded_managers() {
+        assert!(can_be_signalled(2, true));
+        assert!(!can_be_signalled(1, true));
+        assert!(!can_be_signalled(2, false));
+    }
 }

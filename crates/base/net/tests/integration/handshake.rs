@@ -355,3 +355,55 @@ async fn handshake_times_out_after_30_seconds() {
     assert_eq!(started.elapsed().as_secs(), 30);
     tasks.stop(Duration::from_secs(1)).await;
 }
+
+/// Returns a TLS record with a `ClientHello` that offers at most `version`. Rustls cannot offer versions below 1.2.
+fn client_hello(version: [u8; 2]) -> Vec<u8> {
+    let random = [7; 32];
+    let no_session = [0];
+    // The suites are ECDHE-ECDSA with AES-128-GCM, and with AES-128-CBC for the older versions.
+    let cipher_suites = [0, 4, 0xc0, 0x2b, 0xc0, 0x09];
+    let no_compression = [1, 0];
+    let extensions = [
+        0, 22, // The length of the extensions.
+        0, 10, 0, 4, 0, 2, 0, 23, // supported_groups: secp256r1
+        0, 11, 0, 2, 1, 0, // ec_point_formats: uncompressed
+        0, 13, 0, 4, 0, 2, 4, 3, // signature_algorithms: ecdsa_secp256r1_sha256
+    ];
+    let fields: [&[u8]; 6] = [
+        &version,
+        &random,
+        &no_session,
+        &cipher_suites,
+        &no_compression,
+        &extensions,
+    ];
+    let body = fields.concat();
+    let length = u8::try_from(body.len()).unwrap();
+    let record_header = [22, 3, 1, 0, length + 4];
+    let handshake_header = [1, 0, 0, length];
+    [record_header.as_slice(), handshake_header.as_slice(), body.as_slice()].concat()
+}
+
+#[tokio::test]
+async fn tls_versions_below_1_2_are_rejected() {
+    const ALERT_RECORD: u8 = 21;
+    const HANDSHAKE_RECORD: u8 = 22;
+    let authority = CertificateAuthority::create("c1").unwrap();
+    let server = identity(&authority, "c1", 1);
+    let tasks = Tasks::new("test");
+    let listener = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let tls = ServerTls::for_users(&server).unwrap();
+    serve(&tasks, "test", listener, tls, axum::Router::new());
+    for (name, version, expected_record) in [
+        ("SSL 3.0", [3, 0], ALERT_RECORD),
+        ("TLS 1.0", [3, 1], ALERT_RECORD),
+        ("TLS 1.1", [3, 2], ALERT_RECORD),
+        ("TLS 1.2", [3, 3], HANDSHAKE_RECORD),
+    ] {
+        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        stream.write_all(&client_hello(version)).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), expected_record, "{name}");
+    }
+    tasks.stop(Duration::from_secs(5)).await;
+}

@@ -258,4 +258,12 @@ mod tests {
         let error = render_str("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}").unwrap_err();
         assert!(error.contains("recursion"), "{error}");
     }
+
+    #[test]
+    fn include_and_extends_are_rejected() {
+        for statement in ["include", "extends"] {
+            let error = render_str(&format!("{{% {statement} 'other.txt' %}}")).unwrap_err();
+            assert!(error.contains(&format!("unknown statement {statement}")), "{error}");
+        }
+    }
 }

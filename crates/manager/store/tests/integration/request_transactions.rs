@@ -129,3 +129,24 @@ async fn lock_timeout_is_60_seconds_in_a_request_and_30_seconds_outside() {
         assert_eq!(row.get::<_, &str>(0), expected, "{tenant}");
     }
 }
+
+#[tokio::test]
+async fn idle_timeout_is_30_seconds_in_a_request() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let address = database.connection_string();
+    let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
+    conclave_runtime::Tasks::new("test").spawn("connection", connection);
+    // The default value records the setting of the session that inserts a tenant.
+    let record_setting = "ALTER TABLE tenants ADD COLUMN idle_timeout interval
+        DEFAULT current_setting('idle_in_transaction_session_timeout')::interval";
+    client.batch_execute(record_setting).await.unwrap();
+
+    let request = async { store.tenant_create(&proofs::cluster(), &"inside".into()).await };
+    request_transaction::run(Box::pin(request)).await.unwrap();
+
+    let query = "SELECT extract(epoch FROM idle_timeout)::bigint FROM tenants WHERE name = 'inside'";
+    let seconds: i64 = client.query_one(query, &[]).await.unwrap().get(0);
+    let expected = conclave_runtime::FailureTimeout::from_secs(30).get();
+    assert_eq!(seconds.unsigned_abs(), expected.as_secs());
+}

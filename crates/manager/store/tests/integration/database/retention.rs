@@ -276,3 +276,29 @@ async fn webhook_deliveries_expire_and_are_omitted_from_dumps() {
     let webhook_tables: Vec<&str> = names.filter(|name| name.contains("webhook")).collect();
     assert_eq!(webhook_tables, ["webhooks"]);
 }
+
+#[tokio::test]
+async fn last_50_directory_versions_are_kept_for_30_days_after_their_replacement() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let client = connect(&server).await;
+    // The tree of each version is its number. All versions were created, and so replaced, 29 days ago.
+    let versions = "UPDATE health.clock SET horizon = now();
+        INSERT INTO directories.versions (deployment, tree, is_checkpoint, created_at)
+            SELECT deployment, to_jsonb(n), false, now() - interval '29 days'
+            FROM directories.heads, generate_series(1, 60) n ORDER BY n";
+    client.batch_execute(versions).await.unwrap();
+    let kept_versions = async || {
+        let roots = store.collection_roots().await.unwrap();
+        let mut numbers: Vec<i64> = roots.iter().filter_map(Value::as_i64).collect();
+        numbers.sort_unstable();
+        numbers
+    };
+    assert_eq!(kept_versions().await, (11..=60).collect::<Vec<i64>>());
+
+    // Version 20 is now 31 days old, but version 21 replaced it only 29 days ago.
+    let age = "UPDATE directories.versions SET created_at = now() - interval '31 days' WHERE tree::integer <= 20";
+    client.batch_execute(age).await.unwrap();
+    assert_eq!(kept_versions().await, (20..=60).collect::<Vec<i64>>());
+}
