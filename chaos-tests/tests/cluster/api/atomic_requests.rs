@@ -7,8 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_chaos_tests::resources::resources_dir;
+use conclave_chaos_tests::webhook_receiver::Receiver;
 use conclave_chaos_tests::{TestCluster, pack_plugin, wait_for};
-use serde_json::{Value, json};
+use conclave_net::{BufferedResponse, HttpsClient};
+use http_body_util::Full;
+use serde_json::{Map, Value, json};
+
+use super::every_route::member;
+use super::webhooks::allow_receiver;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const BLUEPRINT: &str = "
@@ -41,11 +47,11 @@ const INSTALL_FAULT: &str = "
 const TABLE_CHECKSUMS: &str = "SELECT name || ' ' || md5(query_to_xml(
     format('SELECT x::text FROM %s x ORDER BY 1', name), true, false, '')::text) FROM checked_tables ORDER BY name";
 
-async fn sql(test: &TestCluster, statements: &str) -> Vec<String> {
+pub(super) async fn sql(test: &TestCluster, statements: &str) -> Vec<String> {
     test.database(1).run(statements).await.unwrap()
 }
 
-async fn wait_until(test: &TestCluster, condition: &str) {
+pub(super) async fn wait_until(test: &TestCluster, condition: &str) {
     let query = format!("SELECT 1 WHERE {condition}");
     wait_for(condition, TIMEOUT, || async { sql(test, &query).await.pop() }).await;
 }
@@ -382,4 +388,112 @@ async fn write_that_loses_its_connection_once_succeeds_with_one_audit_record() {
         sql(&test, &format!("DROP TRIGGER fault ON {table}")).await;
     }
     assert_eq!(sql(&test, "SELECT last_value FROM attempts").await, ["6"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_of_a_write_is_rejected_after_the_user_loses_the_role() {
+    let test = TestCluster::standalone().await;
+    let manager = member(&test, "default_tenant", "manager").await;
+    manager.send("PUT /sites/allowed", json!({})).await;
+    let disconnect_after_demotion = "CREATE SEQUENCE attempts;
+        CREATE VIEW membership AS SELECT * FROM tenant_users
+            WHERE user_id = (SELECT id FROM users WHERE username = 'default_tenant-manager');
+        CREATE FUNCTION disconnect_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF nextval('attempts') = 1 THEN
+                WHILE EXISTS (SELECT FROM membership WHERE role = 'manager') LOOP PERFORM pg_sleep(0.01); END LOOP;
+                PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60);
+            END IF;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER fault AFTER INSERT ON sites FOR EACH ROW EXECUTE FUNCTION disconnect_once()";
+    sql(&test, disconnect_after_demotion).await;
+
+    // The database itself waits for the first attempt, because the manager retries only for a few seconds.
+    let demote_during_first_attempt = "DO $$ BEGIN
+            WHILE NOT (SELECT is_called FROM attempts) LOOP PERFORM pg_sleep(0.01); END LOOP;
+            UPDATE membership SET role = 'viewer';
+        END $$";
+    tokio::join!(
+        sql(&test, demote_during_first_attempt),
+        manager.assert_rejected("PUT /sites/forbidden", json!({}), &["403"]),
+    );
+    assert_eq!(sql(&test, "SELECT name FROM sites").await, ["allowed"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn webhook_tests_and_plugin_installations_and_deletions_are_not_retried() {
+    let test = TestCluster::standalone_with(allow_receiver(Map::new())).await;
+    let api = test.api(1);
+    let receiver = Receiver::start();
+    api.send("PUT /webhooks/chat", json!({"url": receiver.url("")})).await;
+    let (wagon_path, _) = pack_plugin(&test.dir().join("plugin"), "1.0.0");
+    let wagon = Bytes::from(std::fs::read(wagon_path).unwrap());
+    let plugin = api.0.expect("POST", "/api/v3.1/plugins", wagon).await.unwrap();
+    let plugin_id = id_of(&plugin);
+
+    // The audit record is the last write of each attempt. The lock timeout excludes the separate record of the 503.
+    let disconnect_each_attempt = "CREATE SEQUENCE attempts;
+        CREATE FUNCTION disconnect() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF current_setting('lock_timeout') = '1min' THEN
+                PERFORM nextval('attempts');
+                PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60);
+            END IF;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER fault AFTER INSERT ON audit_log FOR EACH ROW EXECUTE FUNCTION disconnect()";
+    sql(&test, disconnect_each_attempt).await;
+    let installation = json!({"action": "install", "managers": [], "agents": []});
+    for (request, body) in [
+        ("POST /webhooks/chat/test".to_owned(), json!({})),
+        (format!("POST /plugins/{plugin_id}"), installation),
+        (format!("DELETE /plugins/{plugin_id}"), json!({})),
+    ] {
+        api.assert_rejected(&request, body, &["503 service_unavailable"]).await;
+        let attempts = sql(&test, "SELECT last_value FROM attempts WHERE is_called").await;
+        assert_eq!(attempts, ["1"], "{request}");
+        sql(&test, "SELECT setval('attempts', 1, false)").await;
+    }
+    assert_eq!(receiver.accepted().len(), 1);
+    assert_eq!(api.column("/plugins", "id").await, [plugin_id]);
+}
+
+/// Returns a new token of the administrator, which also serves as a console session.
+pub(super) async fn create_token(test: &TestCluster) -> String {
+    let token = test.api(1).send("POST /tokens", json!({"description": "test"})).await;
+    token["value"].as_str().unwrap().to_owned()
+}
+
+/// Submits the console's form "Create and install" for the blueprint `app` and the deployment `shop`.
+pub(super) async fn submit_create_and_install(test: &TestCluster, token: &str) -> BufferedResponse {
+    let base = test.cluster.node(1).rest;
+    let request = http::Request::post(format!("{base}/console/tenants/default_tenant/blueprints/app/deploy"))
+        .header("cookie", format!("conclave_session={token}"))
+        .header("content-type", "application/x-www-form-urlencoded")
+        .body(Full::new(Bytes::from(
+            "id=shop&display_name=shop&yaml=version:+2&then=install",
+        )))
+        .unwrap();
+    let client = HttpsClient::trusting_file(&test.cluster.ca_file()).unwrap();
+    client.send(request, TIMEOUT).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_form_changes_nothing_if_its_second_request_fails() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.upload("app", BLUEPRINT, &[]).await;
+    let token = create_token(&test).await;
+    let reject_install = "ALTER TABLE executions ADD CONSTRAINT fault CHECK (workflow_id <> 'install')";
+    sql(&test, reject_install).await;
+    let failed = submit_create_and_install(&test, &token).await;
+    assert!(failed.status >= 400, "{}", failed.status);
+    assert!(api.list("/deployments").await.is_empty());
+
+    // The same form now succeeds, so only its second request failed before.
+    sql(&test, "ALTER TABLE executions DROP CONSTRAINT fault").await;
+    let succeeded = submit_create_and_install(&test, &token).await;
+    assert_eq!(succeeded.status, 303, "{}", String::from_utf8_lossy(&succeeded.body));
+    let installs = api.list("/executions?deployment_id=shop&workflow_id=install").await;
+    assert_eq!(installs.len(), 1);
+    api.succeed(&installs[0]["id"]).await;
 }

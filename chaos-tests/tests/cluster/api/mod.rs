@@ -1,6 +1,7 @@
 //! API behaviour without faults, on a standalone API, the shared manager or in-process managers.
 
 mod atomic_requests;
+mod audit_log;
 mod bad_input;
 mod cfy;
 mod compatibility;
@@ -15,6 +16,7 @@ mod execution_commands;
 pub(crate) mod execution_groups;
 mod failed_executions;
 mod file_server;
+mod files_command;
 mod hooks;
 mod idempotency_keys;
 mod isolation;
@@ -32,6 +34,7 @@ mod scale_in;
 mod side_effects;
 mod snapshot_uploads;
 mod ssh_host_keys;
+mod status_port;
 mod tokens;
 mod tutorial;
 mod unusual_input;

@@ -188,6 +188,28 @@ async fn an_invalid_webhook_is_rejected_by_its_field() {
     assert!(api.list("/webhooks").await.is_empty());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_has_at_most_20_webhooks() {
+    let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    let receiver = Receiver::start();
+    let settings = json!({"url": receiver.url("")});
+    for number in 1..=20 {
+        api.send(&format!("PUT /webhooks/hook{number}"), settings.clone()).await;
+    }
+    api.assert_rejected("PUT /webhooks/extra", settings.clone(), &["at most 20 webhooks"])
+        .await;
+    assert_eq!(api.list("/webhooks").await.len(), 20);
+
+    // The limit affects neither a replacement nor another tenant, and a deletion makes room for a new webhook.
+    api.send("PUT /webhooks/hook1", settings.clone()).await;
+    api.send("POST /tenants/other", json!({})).await;
+    let other = Api(test.client(1).in_tenant("other"));
+    other.send("PUT /webhooks/extra", settings.clone()).await;
+    api.send("DELETE /webhooks/hook1", Value::Null).await;
+    api.send("PUT /webhooks/extra", settings).await;
+}
+
 /// Returns the findings of `promtool check metrics`.
 fn lint(page: &str) -> Vec<String> {
     let mut command = Command::new("promtool");

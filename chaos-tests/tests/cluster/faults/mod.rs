@@ -5,7 +5,7 @@ pub(crate) mod backup;
 pub(crate) mod clients;
 mod database;
 mod executions;
-mod files;
+pub(crate) mod files;
 mod health;
 pub(crate) mod nodes;
 pub(crate) mod status;

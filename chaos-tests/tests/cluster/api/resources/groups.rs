@@ -50,3 +50,19 @@ async fn check_id_template(api: &Api) {
     let expected = ["corner", "south-roses-0", "south-roses-1", "south-roses-2"];
     assert_eq!(api.column("/deployments?_sort=id", "id").await, expected);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_request_creates_at_most_5000_deployments() {
+    let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    api.send("PUT /deployment-groups/beds", json!({})).await;
+    // The group has no blueprint, so a permitted number fails at the next check instead of creating deployments.
+    for (count, expected) in [(5000, ["409", "no default blueprint"]), (5001, ["400", "at most 5000"])] {
+        let members = json!({"new_deployments": vec![json!({}); count]});
+        let extension = json!({"add": members});
+        api.assert_rejected("PUT /deployment-groups/beds", members, &expected)
+            .await;
+        api.assert_rejected("PATCH /deployment-groups/beds", extension, &expected)
+            .await;
+    }
+}

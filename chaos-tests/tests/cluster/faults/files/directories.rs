@@ -1,4 +1,4 @@
-//! The storage of deployments' directories: `conclave files`, the cache of local copies, and garbage collection.
+//! The storage of deployments' directories: the cache of local copies, and garbage collection.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn files(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
+pub(crate) fn files(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
     test.conclave(1, &[&["files"], arguments].concat())
 }
 
@@ -18,38 +18,6 @@ pub(crate) async fn request_collection(test: &TestCluster) {
     files(test, &["put", "/etc/passwd", "global-resources/change"]).unwrap();
     files(test, &["rm", "global-resources/change"]).unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_files_command_changes_and_restores_a_working_directory() {
-    let test = TestCluster::minimal(1).await;
-    let client = test.client(1);
-    let stack = Scripted::create(&client, "stack").await;
-    stack.run(&client, "echo first > state").await;
-    let state = format!("{}/state", test.working_directory(1, "stack").unwrap());
-    let version = || files(&test, &["ls", &state]).unwrap()["entries"][0]["version"].to_string();
-    let first = version();
-    stack.run(&client, "echo second > state").await;
-    let second = version();
-    stack.run(&client, "touch other").await;
-    assert!(files(&test, &["ls"]).unwrap().to_string().contains("workdirs"));
-    assert!(
-        files(&test, &["versions", &state])
-            .unwrap()
-            .to_string()
-            .contains(&first)
-    );
-
-    files(&test, &["rm", &state, "--expect", &first]).unwrap_err();
-    files(&test, &["rm", &state, "--expect", &second]).unwrap();
-    stack.run(&client, "[ ! -e state ]").await;
-    files(&test, &["restore", &state]).unwrap();
-    stack.run(&client, "grep second state").await;
-    files(&test, &["restore", &state, "--version", &first]).unwrap();
-    stack.run(&client, "grep first state").await;
-    files(&test, &["put", "/etc/passwd", &state]).unwrap();
-    stack.run(&client, "grep root state").await;
-    files(&test, &["put", "/etc/passwd", "directory-packs/0-a"]).unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,84 @@
+//! The stream of the audit log, and records that the database rejects.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_chaos_tests::TestCluster;
+use conclave_net::HttpsClient;
+use http_body_util::{BodyExt, Full};
+use serde_json::json;
+
+use super::atomic_requests::{BLUEPRINT, create_token, sql, submit_create_and_install, wait_until};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Opens the stream that `cfy auditlog list --follow` reads, while a console form waits between its two requests. A
+/// record with the time of the first request, or of the start of the transaction, would precede the stream's position.
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_stream_delivers_all_records_of_a_slow_transaction() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    api.upload("app", BLUEPRINT, &[]).await;
+    let token = create_token(&test).await;
+    let delay_install = "CREATE TABLE gate ();
+        CREATE FUNCTION wait_for_gate() RETURNS trigger LANGUAGE plpgsql AS
+            'BEGIN WHILE NOT EXISTS (SELECT FROM gate) LOOP PERFORM pg_sleep(0.05); END LOOP; RETURN NULL; END';
+        CREATE TRIGGER delay AFTER INSERT ON executions
+            FOR EACH ROW WHEN (NEW.workflow_id = 'install') EXECUTE FUNCTION wait_for_gate()";
+    sql(&test, delay_install).await;
+
+    let client = HttpsClient::trusting_file(&test.cluster.ca_file()).unwrap();
+    let request = http::Request::get(format!("{}/api/v3.1/audit/stream", test.cluster.node(1).rest))
+        .header("authentication-token", token.as_str())
+        .header("tenant", "default_tenant")
+        .body(Full::new(Bytes::new()))
+        .unwrap();
+    let open_stream_during_delay = async {
+        let is_delayed =
+            "EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep')";
+        wait_until(&test, is_delayed).await;
+        let stream = client.send_streaming(request, TIMEOUT).await.unwrap();
+        sql(&test, "INSERT INTO gate DEFAULT VALUES").await;
+        stream
+    };
+    let (form, stream) = tokio::join!(submit_create_and_install(&test, &token), open_stream_during_delay);
+    assert_eq!(form.status, 303, "{}", String::from_utf8_lossy(&form.body));
+    assert_eq!(stream.status().as_u16(), 200);
+
+    // The records arrive in order, so the deployment's record precedes the execution's.
+    let mut body = stream.into_body();
+    let mut records = String::new();
+    while !records.contains("\"executions\"") {
+        let next = tokio::time::timeout(TIMEOUT, body.frame()).await;
+        let frame = next.expect("the execution's record did not arrive").unwrap().unwrap();
+        records.push_str(&String::from_utf8_lossy(frame.data_ref().unwrap()));
+    }
+    assert!(records.contains("\"deployments\""), "{records}");
+
+    let installs = api.list("/executions?workflow_id=install").await;
+    api.succeed(&installs[0]["id"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_record_that_cannot_be_written_goes_to_the_manager_log() {
+    let test = TestCluster::standalone().await;
+    sql(
+        &test,
+        "ALTER TABLE audit_log ADD CONSTRAINT fault CHECK (false) NOT VALID",
+    )
+    .await;
+    let api = test.api(1);
+    api.assert_rejected("DELETE /sites/unaudited", json!({}), &["404"])
+        .await;
+
+    let log = test.log(1);
+    let expected = [
+        "failed to write an audit log record",
+        "creator: \"admin\"",
+        "request: \"DELETE /sites/unaudited\"",
+        "status: 404",
+        "source: ",
+    ];
+    let has_record = |line: &str| expected.iter().all(|text| line.contains(text));
+    assert!(log.lines().any(has_record), "{log}");
+}
