@@ -3,12 +3,10 @@
 Standard library only.
 """
 import argparse
-import datetime
 import json
 import math
 import os
 import pathlib
-import platform
 import shutil
 import statistics
 import tempfile
@@ -127,14 +125,14 @@ def number(value):
 
 
 def table(rows):
-    head = ('| blueprint | templates | ours: parse s | deploy s | CPU s | peak MiB | original: parse s | deploy s | CPU s | peak MiB '
-            '| parse, times faster | memory, times less |')
+    head = ('| Blueprint | Templates | Conclave: parse (s) | Plan (s) | Peak (MiB) | Cloudify: parse (s) | Plan (s) | Peak (MiB) '
+            '| Ratio of the parse times | Of the peaks |')
     lines = [head, '| --- |' + ' ---: |' * (head.count('|') - 2)]
     for row in rows:
         ours, original = row['ours'], row['original']
-        cells = [row['name'], str(ours['nodes'])]
+        cells = [row['name'], f"{ours['nodes']:,.0f}"]
         for side in (ours, original):
-            cells += [number(side[key]) if side else '–' for key in ('parse_s', 'deploy_s', 'cpu_s', 'peak_mib')]
+            cells += [number(side[key]) if side else '–' for key in ('parse_s', 'deploy_s', 'peak_mib')]
         cells += [f"{original[key] / ours[key]:,.0f}" if original else '–' for key in ('parse_s', 'peak_mib')]
         lines.append('| ' + ' | '.join(cells) + ' |')
     return '\n'.join(lines)
@@ -161,7 +159,7 @@ def plot(rows):
         _, y = place(10 ** x0, 10 ** power)
         out.append(f'<path d="M{left} {y:.1f}H{width - 20}" stroke="#e3e7ee"/><text x="{left - 8}" y="{y + 4:.1f}" '
                    f'text-anchor="end">{10.0 ** power:g}</text>')
-    for side, colour, label in (('ours', '#2f6fc0', 'Conclave'), ('original', '#c2571a', 'original')):
+    for side, colour, label in (('ours', '#2f6fc0', 'Conclave'), ('original', '#c2571a', 'Cloudify')):
         line = sorted(points[side])
         path = ' '.join('{:.1f},{:.1f}'.format(*place(*point)) for point in line)
         out.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
@@ -211,16 +209,13 @@ def main():
             print(json.dumps(row), flush=True)
     finally:
         shutil.rmtree(work)
-    machine = {'system': platform.system(), 'processors': os.cpu_count(), 'python': platform.python_version()}
     page.write_plot('blueprints', plot(rows))
     page.write_part(
         'blueprints',
-        '## Blueprints\n\nThis parser and the original\'s (cloudify-common 7.0.5), side by side in one run of `deploy/bench blueprints`: parsing a '
-        'blueprint to a plan, and making a deployment plan of it. CPU and peak memory are those of the whole process, start '
-        'included (for the original about half a second of imports). Medians; '
-        f'{machine["processors"]} processors shared with other work, {datetime.date.today().isoformat()}. The original is run up to {ORIGINAL_MAX:,} '
-        'templates, as its time grows with their square.\n\n' + table(rows) + '\n\n![Parse time over the number of templates]'
-        '(benchmarks-blueprints.svg)\n')
+        '## Blueprints\n\n`deploy/bench blueprints --corpus DIRECTORY` parses each blueprint and creates a deployment plan, with Conclave and with\n'
+        'cloudify-common 7.0.5. The directory has [public blueprints](development/testing.md#environment-variables). Peak memory is that of the whole process.\n'
+        f'Cloudify is only run up to {ORIGINAL_MAX:,} templates, because its time grows with the square of their number.\n\n'
+        + table(rows) + '\n\n![Parse time over the number of templates](benchmarks-blueprints.svg)\n')
 
 
 if __name__ == '__main__':
