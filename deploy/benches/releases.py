@@ -30,6 +30,7 @@ SMALL_INSTALLS = 15
 SCRIPTS = 300
 IDLE_SECONDS = 10
 WRITE_INTERVAL = 0.05
+TENANT_MEMORY_MB = 4096
 FAULTS = ("switchover:standby", "kill:primary", "freeze:primary", "cut:primary")
 PYTHON_SCRIPT = 'from cloudify import ctx\nctx.logger.info("hello")\n'
 SHELL_SCRIPT = "#!/bin/sh\necho hello\n"
@@ -63,6 +64,10 @@ def start_cluster(program: str, index: int = 0) -> Iterator[Cluster]:
         directory = pathlib.Path(parent, "cluster")
         address = f"127.0.0.{41 + 3 * index}"
         up = [program, "local", "up", "--first-address", address, "--no-demo", "--json", "--dir", str(directory)]
+        # The limit is part of a cgroup's name. In a shared cgroup, one build's swap limit blocks the other's limit.
+        config = pathlib.Path(parent, "config.yaml")
+        config.write_text(f"operations: {{tenant_memory: {TENANT_MEMORY_MB + index}}}\n")
+        up += ["--config", str(config)]
         try:
             output = subprocess.run(up, check=True, stdout=subprocess.PIPE).stdout
             yield Cluster(program, directory, json.loads(output.splitlines()[-1]))
@@ -221,8 +226,9 @@ def format_cell(values: list[float]) -> str:
 
 def main() -> None:
     programs = sys.argv[1:]
+    workloads = measure_workloads(programs)
     alone = [measure_alone(program) for program in programs]
-    results = [first | second for first, second in zip(alone, measure_workloads(programs), strict=True)]
+    results = [first | second for first, second in zip(alone, workloads, strict=True)]
     print("| |", " | ".join(programs), "|")
     print("| --- |" + " --- |" * len(programs))
     for name in results[0]:
