@@ -195,6 +195,8 @@ impl WalArchiver {
             status.timeline = timeline;
             status.archived_until = segment.end();
             status.archived_at = Some(clock::now());
+            // A round lasts until the backlog is archived, and the recovery point must advance meanwhile.
+            status.trouble = None;
         });
     }
 

@@ -143,6 +143,11 @@ impl StateArchiverTask {
         self.status.send_modify(|status| status.details.error = Some(text));
     }
 
+    fn clear_error(&self) {
+        self.status
+            .send_if_modified(|status| status.details.error.take().is_some());
+    }
+
     async fn archive(&self) -> Result<Infallible, BackupError> {
         let database = connect(self.options.database.local()).await?;
         let sql =
@@ -186,7 +191,9 @@ impl StateArchiverTask {
         backlog: &mut Backlog,
     ) -> Result<(), BackupError> {
         let repository = self.target.repository().await?;
-        let mut writer = Writer::open(&self.options, repository, system_id, timeline).await?;
+        // A backlog can take hours to upload, and the error that caused it no longer applies.
+        let on_upload = || self.clear_error();
+        let mut writer = Writer::open(&self.options, repository, system_id, timeline, &on_upload).await?;
         let mut samples = Vec::new();
         let result = self.write_samples(&mut writer, database, backlog, &mut samples).await;
         // The next writer begins with a full record, for which it needs at least one sample.

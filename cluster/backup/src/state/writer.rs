@@ -40,6 +40,8 @@ pub(super) struct Writer<'a> {
     since_full: usize,
     /// The files whose contents no reachable node had.
     pub(super) missing: Vec<FilePath>,
+    /// Called after each chunk that is uploaded.
+    on_upload: &'a (dyn Fn() + Sync),
 }
 
 fn lock(chunks: &Mutex<HashSet<ChunkName>>) -> MutexGuard<'_, HashSet<ChunkName>> {
@@ -52,6 +54,7 @@ impl<'a> Writer<'a> {
         repository: BackupRepository,
         system_id: &'a str,
         timeline: u32,
+        on_upload: &'a (dyn Fn() + Sync),
     ) -> Result<Self, BackupError> {
         repository.claim(system_id, &(options.owner)()).await?;
         let records = repository.records(system_id).await?;
@@ -68,6 +71,7 @@ impl<'a> Writer<'a> {
             keys: None,
             since_full: 0,
             missing: Vec::new(),
+            on_upload,
         })
     }
 
@@ -245,6 +249,7 @@ impl Visitor for Writer<'_> {
             if let Some(content) = content.clone().filter(|_| !is_archived) {
                 self.repository.put_chunk(self.system_id, hash, content).await?;
                 lock(&self.chunks).insert(name);
+                (self.on_upload)();
             }
             Ok(content)
         })

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
+use conclave_chaos_tests::ledger::DatabaseAccess;
+use conclave_chaos_tests::resources::pseudo_random_bytes;
 use conclave_chaos_tests::{Scripted, TestCluster};
+use conclave_cluster_state::database::Lsn;
 use conclave_testkit::{Capability, require};
 use nix::mount::{MsFlags, mount};
 use serde_json::{Value, json};
@@ -46,7 +49,9 @@ async fn failed_pruning_is_reported_across_a_restart_until_a_retry_succeeds() {
     assert_metric(&test, "conclave_backup_pruning_failing 1").await;
 
     test.stop(1).await;
-    set_section(&test, 1, &backups.section(json!({"schedule": "0 0 29 2 *", "keep": 1})));
+    // A retry follows after ten segment intervals.
+    let only_retries = json!({"schedule": "0 0 29 2 *", "keep": 1, "segment_seconds": 1});
+    set_section(&test, 1, &backups.section(only_retries));
     start(&test, 1).await;
     wait_for_causes(&test, 1, &["pruning_failing cluster/backup"]).await;
     conclave_chaos_tests::hosts::unmount(&first);
@@ -58,10 +63,9 @@ async fn failed_pruning_is_reported_across_a_restart_until_a_retry_succeeds() {
 async fn damage_to_the_target_shows_in_the_status() {
     let backups = BackupDir::new();
     let never_again = "0 0 29 2 *";
-    let config = backups.config(json!({"schedule": never_again, "verify_schedule": never_again}));
+    let config = backups.config(json!({"schedule": never_again, "verify_schedule": never_again, "segment_seconds": 1}));
     let test = TestCluster::one_with(config).await;
-    let has_passed =
-        |status: &Value| status["nodes"][0]["report"]["parts"]["archive"]["details"]["verification"]["passed"] == true;
+    let has_passed = |status: &Value| archive_details(status)["verification"]["passed"] == true;
     test.wait_for_status(1, "the first scheduled trial restore", has_passed)
         .await;
     assert_metric(&test, "conclave_backup_verification_passed 1").await;
@@ -103,4 +107,62 @@ async fn damage_to_the_target_shows_in_the_status() {
     run(&test, 1, &["backup", "create"]);
     wait_for_recovery_point(&test, 1).await;
     wait_for_causes(&test, 1, &[]).await;
+}
+
+fn archive_details(status: &Value) -> &Value {
+    &status["nodes"][0]["report"]["parts"]["archive"]["details"]
+}
+
+/// Completes this many segments, and returns the end of the last one.
+async fn switch_wal(server: &tokio_postgres::Client, segments: u32) -> Lsn {
+    for _ in 0..segments {
+        server.batch_execute("SELECT txid_current()").await.unwrap();
+        server.batch_execute("SELECT pg_switch_wal()").await.unwrap();
+    }
+    let row = server.query_one("SELECT pg_current_wal_flush_lsn()::text", &[]).await;
+    row.unwrap().get::<_, &str>(0).parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_archive_that_is_catching_up_is_not_reported_as_failing() {
+    let backups = BackupDir::new();
+    let test = TestCluster::one_with(backups.config(json!({}))).await;
+    run(&test, 1, &["backup", "create"]);
+    let unmounted = backups.0.path().join("unmounted");
+    std::fs::rename(backups.target(), &unmounted).unwrap();
+    let is_failing = |status: &Value| {
+        let details = archive_details(status);
+        [
+            &details["target_error"],
+            &details["trouble"],
+            &details["files"]["error"],
+        ]
+        .map(Value::is_string)
+            == [true; 3]
+    };
+    test.wait_for_status(1, "the failing archive", is_failing).await;
+    let access = DatabaseAccess::new(&test.cluster).await;
+    let server = access.connect_directly(1).await.unwrap();
+    let early_in_backlog = switch_wal(&server, 2).await;
+    switch_wal(&server, 25).await;
+    // The file has about 200 chunks.
+    let file = test.dir().join("large");
+    std::fs::write(&file, pseudo_random_bytes(1, 50 << 20)).unwrap();
+    run(
+        &test,
+        1,
+        &["files", "put", file.to_str().unwrap(), "global-resources/large"],
+    );
+
+    std::fs::rename(&unmounted, backups.target()).unwrap();
+    wait_for_condition("the first chunks", || objects_in(&backups, "chunks").len() >= 50).await;
+    let status = test.status(1).await.unwrap();
+    assert_eq!(archive_details(&status)["files"]["error"], Value::Null);
+    let has_resumed = |status: &Value| {
+        let archived_until = archive_details(status)["archived_until"].as_str();
+        archived_until.is_some_and(|text| text.parse::<Lsn>().unwrap() >= early_in_backlog)
+    };
+    let status = test.wait_for_status(1, "the start of the backlog", has_resumed).await;
+    assert_eq!(archive_details(&status)["trouble"], Value::Null);
+    wait_for_recovery_point(&test, 1).await;
 }
