@@ -41,8 +41,9 @@ impl BackupDir {
 
     /// Returns a `backup` section with these additional keys.
     pub(crate) fn section(&self, more: Value) -> Value {
+        // Every node writes 16 MiB for each segment. One segment per second keeps two cores busy on three nodes.
         let mut section =
-            json!({"target": self.target(), "passphrase_file": self.passphrase_file(), "segment_seconds": 1});
+            json!({"target": self.target(), "passphrase_file": self.passphrase_file(), "segment_seconds": 3});
         section
             .as_object_mut()
             .unwrap()
