@@ -12,6 +12,8 @@ use conclave_store::{ExpiringRows, ExpiryCursor, Store, StoreError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+/// The time for which passes may fail before the status names the task.
+const MAX_AGE: Duration = Duration::from_secs(600);
 const PASS_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The pause after a batch is this many times its duration, so that a backlog leaves the database to its users.
@@ -34,27 +36,31 @@ pub(crate) fn start(config: &NodeConfig, store: &Store, schema: &watch::Receiver
     let mut schema = schema.clone();
     let when_ready = async move {
         if progress::idle(schema.wait_for(|is_ready| *is_ready)).await.is_ok() {
-            retainer.run().await;
+            repeat(|| retainer.pass()).await;
         }
     };
-    tasks.spawn_periodic("retention", progress::MAX_AGE * 5, tasks.until_shutdown(when_ready));
+    tasks.spawn_periodic("retention", MAX_AGE, tasks.until_shutdown(when_ready));
+}
+
+async fn repeat<F: Future<Output = Result<()>>>(pass: impl Fn() -> F) {
+    loop {
+        match progress::record(pass().await) {
+            Ok(()) => progress::idle(tokio::time::sleep(PASS_INTERVAL)).await,
+            Err(error) => {
+                tracing::warn!("failed to delete old history; retrying: {error:#}");
+                // This delay is not idle time, so passes that keep failing make the task overdue.
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
 }
 
 impl Retainer {
-    async fn run(self) {
-        loop {
-            // A failure in one place must not keep the other from being cleaned up.
-            let files = self.expire_files().await;
-            let rows = self.expire_rows().await.context("delete old rows");
-            let pause = match progress::record(files.and(rows)) {
-                Ok(()) => PASS_INTERVAL,
-                Err(error) => {
-                    tracing::warn!("failed to delete old history; retrying: {error:#}");
-                    RETRY_DELAY
-                }
-            };
-            progress::idle(tokio::time::sleep(pause)).await;
-        }
+    async fn pass(&self) -> Result<()> {
+        // A failure in one place must not keep the other from being cleaned up.
+        let files = self.expire_files().await;
+        let rows = self.expire_rows().await.context("delete old rows");
+        files.and(rows)
     }
 
     async fn expire_files(&self) -> Result<()> {
@@ -89,11 +95,52 @@ impl Retainer {
     }
 }
 
-/// Runs one batch, and then pauses in proportion to its duration.
+/// Runs one batch, and then pauses in proportion to its duration. A backlog of any length does not make the task
+/// overdue, but a batch that hangs does.
 async fn paced<T>(batch: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
     let started = Instant::now();
-    let result = batch.await?;
+    let result = progress::allow(progress::MAX_AGE, batch).await?;
     let pause = (started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
     progress::idle(tokio::time::sleep(pause)).await;
     Ok(result)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Returns whether the task is overdue after it has repeated `pass` for twice its limit.
+    async fn becomes_overdue<F>(pass: fn() -> F) -> bool
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let tasks = Tasks::new("test");
+        tasks.spawn_periodic("retention", MAX_AGE, repeat(pass));
+        sleep(2 * MAX_AGE).await;
+        tasks.progress()[0].overdue.is_some()
+    }
+
+    async fn endless_backlog(batch_duration: Duration) -> Result<()> {
+        loop {
+            let batch = async {
+                sleep(batch_duration).await;
+                Ok(())
+            };
+            paced(batch).await?;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn passes_that_keep_failing_or_hang_make_the_task_overdue() {
+        assert!(becomes_overdue(|| async { anyhow::bail!("permission denied") }).await);
+        assert!(becomes_overdue(|| endless_backlog(10 * MAX_AGE)).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn passes_that_succeed_or_work_through_a_backlog_do_not() {
+        assert!(!becomes_overdue(|| async { Ok(()) }).await);
+        assert!(!becomes_overdue(|| endless_backlog(Duration::from_secs(60))).await);
+    }
 }
