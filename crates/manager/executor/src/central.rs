@@ -206,7 +206,8 @@ impl Supervision {
     async fn release_directories(&self) {
         let store = self.attempt.executor.store();
         let token_hash = secret_hash(self.attempt.token.expose());
-        if let Err(error) = retry_on_unavailable(|| store.directory_release(&token_hash)).await {
+        let deployment = self.attempt.claim.deployment_row_id;
+        if let Err(error) = retry_on_unavailable(|| store.directory_release(deployment, &token_hash)).await {
             tracing::warn!(%error, "failed to release a deployment's directories; the lease will expire");
         }
     }
@@ -223,9 +224,9 @@ impl Supervision {
         let token_hash = [secret_hash(attempt.token.expose())];
         let context = call.context.clone();
         let services = attempt.services();
-        let lease = options
-            .workdirs
-            .hold(attempt.executor.task_lease(token_hash[0].clone()));
+        let deployment = attempt.claim.deployment_row_id;
+        let lease = attempt.executor.task_lease(deployment, token_hash[0].clone());
+        let lease = options.workdirs.hold(lease);
         let operation = async {
             if leased_at.elapsed() > MAX_LEASE_AGE_AT_START {
                 match cancel
@@ -258,7 +259,8 @@ impl Executor {
     /// Supervises an operation that an earlier manager process of this node started.
     pub(crate) fn inherit(&self, task: WorkerTask) {
         let inner = &self.inner;
-        let lease = self.task_lease(secret_hash(task.info().token.expose()));
+        let token_hash = secret_hash(task.info().token.expose());
+        let lease = self.task_lease(task.info().deployment_number, token_hash);
         let directories = match inner.options.workdirs.inherit(task.info(), lease) {
             Ok(directories) => directories,
             Err(error) => return tracing::error!(%error, "failed to open the directories of a running operation"),

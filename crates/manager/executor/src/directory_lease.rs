@@ -128,8 +128,9 @@ impl Executor {
     }
 
     /// Returns the lease of the remote task with this token hash.
-    pub(crate) fn task_lease(&self, token_hash: String) -> Lease {
+    pub(crate) fn task_lease(&self, deployment: i64, token_hash: String) -> Lease {
         Lease {
+            deployment,
             token_hash,
             has_task: true,
             logs: self.inner.options.logs.clone(),
@@ -148,7 +149,7 @@ impl Executor {
     ) -> Outcome {
         let lease = Lease {
             has_task: false,
-            ..self.task_lease(new_secret(32))
+            ..self.task_lease(claim.deployment_row_id, new_secret(32))
         };
         let renewed = self.inner.options.workdirs.hold(lease.clone());
         match stop

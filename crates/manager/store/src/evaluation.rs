@@ -1,6 +1,8 @@
 //! The deployment data that intrinsic functions and operations read. The fixed parts are loaded up front, and instances
 //! on demand.
 
+use std::collections::{BTreeSet, HashMap};
+
 use conclave_model::{DeploymentId, TenantName, Username};
 use serde_json::Value;
 use tokio_postgres::Row;
@@ -175,6 +177,18 @@ impl Store {
         deployment: &DeploymentInfo,
         ids: &[String],
     ) -> Result<Vec<InstanceRow>, StoreError> {
+        let deployment = deployment.row_id;
+        let store = self.clone();
+        let statement = move |requests| store.clone().read_instances(deployment, requests);
+        self.instance_reads.run(deployment, ids.to_vec(), statement).await
+    }
+
+    /// Returns the instances and their hosts for each list of IDs.
+    async fn read_instances(
+        self,
+        deployment: i64,
+        requests: Vec<Vec<String>>,
+    ) -> Result<Vec<Vec<InstanceRow>>, StoreError> {
         // `+ 0` forces a lookup by instance ID. PostgreSQL estimates that a new deployment has one instance, and would
         // otherwise scan all of its instances. The subqueries hide the number of IDs from the planner, which would
         // otherwise re-plan for every operation.
@@ -183,8 +197,9 @@ impl Store {
                 SELECT host_id FROM node_instances WHERE deployment_row_id + 0 = $1 AND id = ANY((SELECT $2)::text[])))"
         );
         let client = self.client().await?;
-        let rows = client.read(&sql, &[&deployment.row_id, &ids]).await?;
-        Ok(rows.into_iter().map(instance_from_row).collect())
+        let rows = client.read(&sql, &[&deployment, &requests.concat()]).await?;
+        let rows_by_id = rows.iter().map(|row| (row.get("id"), row)).collect();
+        Ok(requests.iter().map(|ids| select_with_hosts(&rows_by_id, ids)).collect())
     }
 
     /// Returns all instances of the given nodes, or of all nodes of the deployment, sorted by node and index.
@@ -202,11 +217,22 @@ impl Store {
         );
         let client = self.client().await?;
         let rows = client.read(&sql, &[&deployment_row, &nodes]).await?;
-        Ok(rows.into_iter().map(instance_from_row).collect())
+        Ok(rows.iter().map(instance_from_row).collect())
     }
 }
 
-fn instance_from_row(row: Row) -> InstanceRow {
+/// Returns the instances that exist among `ids`, and their hosts.
+fn select_with_hosts(rows_by_id: &HashMap<&str, &Row>, ids: &[String]) -> Vec<InstanceRow> {
+    let find = |id: &str| rows_by_id.get(id).copied();
+    let requested = ids.iter().map(String::as_str);
+    let hosts = requested
+        .clone()
+        .filter_map(|id| find(id)?.get::<_, Option<&str>>("host_id"));
+    let selected: BTreeSet<&str> = requested.chain(hosts).collect();
+    selected.into_iter().filter_map(find).map(instance_from_row).collect()
+}
+
+fn instance_from_row(row: &Row) -> InstanceRow {
     from_row! { row => InstanceRow,
         id, node_id, index, version, host_id, runtime_properties, system_properties, relationships, scaling_groups
     }

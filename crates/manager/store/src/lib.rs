@@ -17,6 +17,7 @@ mod access;
 mod agents;
 mod audit;
 mod authority;
+mod batcher;
 mod blueprints;
 mod children;
 mod clock;

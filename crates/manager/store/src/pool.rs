@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::Backoff;
-use conclave_types::Credential;
+use conclave_types::{Credential, ExecutionId};
 use deadpool::managed::QueueMode;
 use deadpool_postgres::Runtime;
 use futures::FutureExt;
@@ -12,12 +12,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_postgres::Config;
 
+use crate::batcher::Batcher;
 use crate::connection::{Connection, Writer};
 use crate::connection_manager::{ConnectionManager, Object, Pool, check_out};
 use crate::list::TotalsCache;
 use crate::request_transaction::{self, RequestTransaction};
 use crate::sessions::APPLICATION_NAME;
-use crate::{Authority, Coalescer, RequestPreconditions, StoreError};
+use crate::{Authority, Coalescer, InstanceRow, RequestPreconditions, StoreError, TaskLease, TaskOffer};
 
 /// See [`Store::revision`]. It is the number of transactions that have ended, without the probe commits.
 pub(crate) const REVISION: &str = "(pg_snapshot_xmax(pg_current_snapshot())::text::bigint
@@ -56,6 +57,12 @@ pub struct Store {
     pause: watch::Receiver<bool>,
     pub(crate) totals: Arc<TotalsCache>,
     pub(crate) preconditions: Arc<Coalescer<RequestPreconditions>>,
+    /// The key is an execution and its owner epoch.
+    pub(crate) new_leases: Arc<Batcher<(ExecutionId, i64), TaskOffer, TaskLease>>,
+    /// The key is a deployment's row ID, and an item is a token hash.
+    pub(crate) ended_leases: Arc<Batcher<i64, String, ()>>,
+    /// The key is a deployment's row ID, and an item is a list of instance IDs.
+    pub(crate) instance_reads: Arc<Batcher<i64, Vec<String>, Vec<InstanceRow>>>,
 }
 
 fn build_pool(config: &Config, size: usize, timeout: Duration) -> Result<Pool, StoreError> {
@@ -108,6 +115,9 @@ impl Store {
             pause: options.pause.clone(),
             totals: Arc::default(),
             preconditions: Arc::new(Coalescer::new(options.timeout)),
+            new_leases: Arc::default(),
+            ended_leases: Arc::default(),
+            instance_reads: Arc::default(),
         })
     }
 

@@ -1,5 +1,9 @@
 //! The remote tasks of management workers, which stay valid for as long as their leases are renewed.
 
+use conclave_types::ExecutionId;
+use serde_json::Value;
+use uuid::Uuid;
+
 use crate::authority::Bookkeeping;
 use crate::directories::IS_HOLDING_CLAIM;
 use crate::remote_tasks::SHOULD_RUN;
@@ -25,49 +29,62 @@ impl Store {
     /// # Errors
     /// [`StoreError::Fenced`].
     pub async fn lease_create(&self, claim: &ClaimedExecution, task: &TaskOffer) -> Result<TaskLease, StoreError> {
+        let owner = (claim.id, claim.owner_epoch);
+        let store = self.clone();
+        let statement = move |tasks| store.clone().create_leases(owner, tasks);
+        self.new_leases.run(owner, task.clone(), statement).await
+    }
+
+    async fn create_leases(
+        self,
+        (execution, owner_epoch): (ExecutionId, i64),
+        tasks: Vec<TaskOffer>,
+    ) -> Result<Vec<TaskLease>, StoreError> {
+        // The subqueries hide the number of tasks from the planner, which would otherwise re-plan for every batch. The
+        // order prevents a deadlock with the execution's previous owner, and with a renewal.
         let sql = format!(
-            "WITH owned AS (SELECT id FROM executions WHERE id = $2 AND owner_epoch = $7),
+            "WITH owned AS (SELECT id FROM executions WHERE id = $1 AND owner_epoch = $2),
             created AS (
                 INSERT INTO remote_tasks AS t (id, execution_id, worker, taken_by, task, is_resumed, token_hash,
                     renewals)
-                SELECT $1, id, $3, $3, $4, $5, $6, 0 FROM owned
-                ON CONFLICT (id) DO UPDATE SET renewals = t.renewals + 1 WHERE t.token_hash = $6 RETURNING id),
+                SELECT o.id, owned.id, o.worker, o.worker, o.task, o.is_resumed, o.token_hash, 0
+                FROM owned, unnest((SELECT $3::uuid[]), (SELECT $4::text[]), (SELECT $5::jsonb[]),
+                    (SELECT $6::boolean[]), (SELECT $7::text[])) AS o (id, worker, task, is_resumed, token_hash)
+                ORDER BY o.id
+                ON CONFLICT (id) DO UPDATE SET renewals = t.renewals + 1 WHERE t.token_hash = excluded.token_hash
+                RETURNING token_hash, worker),
             joined AS (
                 INSERT INTO directories.leases AS l (deployment, execution_id, token_hash, node)
-                SELECT h.deployment, e.id, $6, $3 FROM directories.heads h, executions e
-                WHERE EXISTS (SELECT FROM created) AND e.id = $2 AND h.deployment = e.deployment_row_id
-                    AND h.holder = $3 AND {IS_HOLDING_CLAIM} FOR SHARE OF h
-                ON CONFLICT (token_hash) DO UPDATE SET renewals = l.renewals + 1 RETURNING 1)
-            SELECT EXISTS (SELECT FROM owned), EXISTS (SELECT FROM created), EXISTS (SELECT FROM joined)"
+                SELECT h.deployment, e.id, c.token_hash, c.worker FROM created c, directories.heads h, executions e
+                WHERE e.id = $1 AND h.deployment = e.deployment_row_id AND h.holder = c.worker AND {IS_HOLDING_CLAIM}
+                ORDER BY c.token_hash FOR SHARE OF h
+                ON CONFLICT (token_hash) DO UPDATE SET renewals = l.renewals + 1 RETURNING token_hash)
+            SELECT EXISTS (SELECT FROM owned) AS is_owned, ARRAY(SELECT token_hash FROM created) AS created,
+                ARRAY(SELECT token_hash FROM joined) AS joined"
         );
-        let TaskOffer {
-            id,
-            worker,
-            task,
-            is_resumed,
-            token_hash,
-        } = task;
-        let client = self.writer(claim).await?;
+        let ids: Vec<Uuid> = tasks.iter().map(|task| task.id.0).collect();
+        let workers: Vec<&str> = tasks.iter().map(|task| task.worker.as_str()).collect();
+        let contents: Vec<&Value> = tasks.iter().map(|task| &task.task).collect();
+        let resumed: Vec<bool> = tasks.iter().map(|task| task.is_resumed).collect();
+        let hashes: Vec<&str> = tasks.iter().map(|task| task.token_hash.as_str()).collect();
+        let client = self.writer(&Bookkeeping).await?;
         let row = client
             .write_one(
                 &sql,
-                &[
-                    &id.0,
-                    &claim.id.0,
-                    worker,
-                    task,
-                    is_resumed,
-                    token_hash,
-                    &claim.owner_epoch,
-                ],
+                &[&execution.0, &owner_epoch, &ids, &workers, &contents, &resumed, &hashes],
             )
             .await?;
-        match (row.get(0), row.get(1), row.get(2)) {
-            (false, _, _) => Err(StoreError::Fenced(claim.id)),
-            (true, false, _) => Ok(TaskLease::Refused),
-            (true, true, false) => Ok(TaskLease::TaskOnly),
-            (true, true, true) => Ok(TaskLease::WithDirectories),
+        if !row.get::<_, bool>("is_owned") {
+            return Err(StoreError::Fenced(execution));
         }
+        let created: Vec<&str> = row.get("created");
+        let joined: Vec<&str> = row.get("joined");
+        let lease = |token_hash| match (created.contains(token_hash), joined.contains(token_hash)) {
+            (false, _) => TaskLease::Refused,
+            (true, false) => TaskLease::TaskOnly,
+            (true, true) => TaskLease::WithDirectories,
+        };
+        Ok(hashes.iter().map(lease).collect())
     }
 
     /// Takes another manager's offer for this node's worker, under a new token. Returns false if it must not run.

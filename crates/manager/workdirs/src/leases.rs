@@ -16,6 +16,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(1500);
 /// A lease on a deployment's directories that the database has granted.
 #[derive(Clone)]
 pub struct Lease {
+    /// The deployment's row ID.
+    pub deployment: i64,
     pub token_hash: String,
     /// Whether the attempt has a remote task, and so continues in its worker without this manager.
     pub has_task: bool,
@@ -27,7 +29,9 @@ pub struct Lease {
 enum LeaseState {
     HeldSince(Instant),
     /// The attempt was dropped, and no other process will release its lease.
-    Abandoned,
+    Abandoned {
+        deployment: i64,
+    },
 }
 
 #[derive(Default)]
@@ -46,9 +50,10 @@ pub struct RenewedLease {
 impl Drop for RenewedLease {
     fn drop(&mut self) {
         let mut leases = self.renewal.lock();
+        let deployment = self.lease.deployment;
         match self.lease.has_task {
             true => leases.remove(&self.lease.token_hash),
-            false => leases.insert(self.lease.token_hash.clone(), LeaseState::Abandoned),
+            false => leases.insert(self.lease.token_hash.clone(), LeaseState::Abandoned { deployment }),
         };
     }
 }
@@ -85,15 +90,15 @@ impl LeaseRenewal {
             match state {
                 LeaseState::HeldSince(start) if start.elapsed() < RENEWAL_INTERVAL => {}
                 LeaseState::HeldSince(_) => due.push(token_hash.clone()),
-                LeaseState::Abandoned => abandoned.push(token_hash.clone()),
+                LeaseState::Abandoned { deployment } => abandoned.push((*deployment, token_hash.clone())),
             }
         }
         if !due.is_empty() {
             store.leases_renew(&due).await?;
         }
         *self.renewed_at.lock() = Some(Instant::now());
-        for token_hash in abandoned {
-            store.directory_release(&token_hash).await?;
+        for (deployment, token_hash) in abandoned {
+            store.directory_release(deployment, &token_hash).await?;
             self.lock().remove(&token_hash);
         }
         Ok(())

@@ -174,7 +174,8 @@ impl Workdirs {
     }
 
     async fn release(&self, lease: &Lease, outcome: Outcome) -> Outcome {
-        if let Err(error) = retry_on_unavailable(|| self.shared.store.directory_release(&lease.token_hash)).await {
+        let release = || self.shared.store.directory_release(lease.deployment, &lease.token_hash);
+        if let Err(error) = retry_on_unavailable(release).await {
             tracing::warn!(%error, "failed to release a deployment's directories; the lease will expire");
         }
         outcome

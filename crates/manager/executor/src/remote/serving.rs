@@ -17,11 +17,9 @@ impl Executor {
     /// # Errors
     /// [`StoreError::Unavailable`] if the worker should retry.
     pub async fn serve_directories(&self, token_hash: String, body: Bytes) -> Result<Bytes, StoreError> {
-        self.inner
-            .options
-            .workdirs
-            .serve_worker(self.task_lease(token_hash), body)
-            .await
+        let options = &self.inner.options;
+        let logs = options.logs.clone();
+        options.workdirs.serve_worker(token_hash, logs, body).await
     }
 
     /// Handles a request from the agent that presented the task's token, or from a management worker if `agent` is

@@ -152,7 +152,7 @@ impl Store {
             .await?;
         if let Some((lease, reply)) = commit.lease.zip(commit.reply) {
             transaction.write(STORE_REPLY, &[node, &lease, &reply]).await?;
-            transaction.write(super::leases::RELEASE, &[&lease]).await?;
+            transaction.write(super::leases::RELEASE, &[&vec![lease]]).await?;
         }
         transaction.commit().await?;
         Ok(Ok(updated.get(0)))

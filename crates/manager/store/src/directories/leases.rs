@@ -15,9 +15,13 @@ use crate::{Store, StoreError};
 const STOPPING_TIMEOUT: Duration = Duration::from_secs(50);
 const STOPPING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Ends a lease. An attempt without further changes leaves its last checkpoint as its final version.
+/// Ends the leases with the token hashes `$1`. An attempt without further changes leaves its last checkpoint as its
+/// final version. The leases are locked first, in the same order as for a renewal, which prevents a deadlock.
 pub(super) const RELEASE: &str = "WITH released AS (
-        DELETE FROM directories.leases WHERE token_hash = $1 RETURNING deployment)
+        DELETE FROM directories.leases WHERE token_hash = ANY(ARRAY(
+            SELECT token_hash FROM directories.leases
+            WHERE token_hash = ANY((SELECT $1::text[])::text[]) ORDER BY 1 FOR UPDATE))
+        RETURNING deployment)
     UPDATE directories.versions v SET is_checkpoint = false FROM released JOIN directories.heads h USING (deployment)
     WHERE v.version = h.version AND v.is_checkpoint";
 
@@ -204,12 +208,17 @@ impl Store {
     }
 
     /// Ends the lease of an attempt that has no processes and nothing left to store.
-    pub async fn directory_release(&self, token_hash: &str) -> Result<(), StoreError> {
-        self.writer(&Bookkeeping)
-            .await?
-            .write(RELEASE, &[&token_hash])
-            .await
-            .map(drop)
+    pub async fn directory_release(&self, deployment: i64, token_hash: &str) -> Result<(), StoreError> {
+        let store = self.clone();
+        let statement = move |token_hashes| store.clone().release_leases(token_hashes);
+        let token_hash = token_hash.to_owned();
+        self.ended_leases.run(deployment, token_hash, statement).await
+    }
+
+    async fn release_leases(self, token_hashes: Vec<String>) -> Result<Vec<()>, StoreError> {
+        let client = self.writer(&Bookkeeping).await?;
+        client.write(RELEASE, &[&token_hashes]).await?;
+        Ok(vec![(); token_hashes.len()])
     }
 
     /// Revokes a lease unless it was renewed since it was read, and closes its task with `reply`.
@@ -221,7 +230,7 @@ impl Store {
         }
         let close = "UPDATE remote_tasks SET reply = $2 WHERE token_hash = $1 AND reply IS NULL";
         transaction.write(close, &[&lease.token_hash, &reply]).await?;
-        transaction.write(RELEASE, &[&lease.token_hash]).await?;
+        transaction.write(RELEASE, &[&vec![&lease.token_hash]]).await?;
         transaction.commit().await
     }
 }

@@ -1,6 +1,7 @@
 //! The manager's side of a worker's requests.
 
 use bytes::Bytes;
+use conclave_events::EventSink;
 use conclave_store::StoreError;
 use conclave_trees::{ObjectReader, ObjectStore, Repository};
 
@@ -14,8 +15,14 @@ impl Workdirs {
     ///
     /// # Errors
     /// [`StoreError::Unavailable`] if the worker should retry, possibly with another manager.
-    pub async fn serve_worker(&self, lease: Lease, body: Bytes) -> std::result::Result<Bytes, StoreError> {
-        let served = self.storage.run(move |storage| serve(storage, &lease, &body)).await;
+    pub async fn serve_worker(
+        &self,
+        token_hash: String,
+        logs: EventSink,
+        body: Bytes,
+    ) -> std::result::Result<Bytes, StoreError> {
+        let serving = self.storage.run(move |storage| serve(storage, token_hash, logs, &body));
+        let served = serving.await;
         served.map_err(|error| match should_wait(&error) {
             true => StoreError::Unavailable(error.to_string()),
             false => StoreError::Illegal(error.to_string()),
@@ -23,8 +30,14 @@ impl Workdirs {
     }
 }
 
-fn serve(storage: &Storage, lease: &Lease, body: &Bytes) -> Result<Bytes> {
+fn serve(storage: &Storage, token_hash: String, logs: EventSink, body: &Bytes) -> Result<Bytes> {
     let (request, objects) = decode::<Request>(body)?;
+    let lease = Lease {
+        deployment: request.deployment.number,
+        token_hash,
+        has_task: true,
+        logs,
+    };
     let repository = StoredDirectories {
         storage: storage.clone(),
         key: request.deployment,
@@ -39,7 +52,9 @@ fn serve(storage: &Storage, lease: &Lease, body: &Bytes) -> Result<Bytes> {
         Action::Commit(proposal) => return encode(&repository.commit(proposal)?, &[]),
         Action::Write => repository.write(objects)?,
         Action::AdoptLease => storage.query(|| storage.store.directory_adopt(&lease.token_hash))?,
-        Action::ReleaseLease => storage.query(|| storage.store.directory_release(&lease.token_hash))?,
+        Action::ReleaseLease => {
+            storage.query(|| storage.store.directory_release(lease.deployment, &lease.token_hash))?
+        }
     }
     encode(&(), &[])
 }

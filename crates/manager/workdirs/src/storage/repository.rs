@@ -121,7 +121,7 @@ impl Repository for StoredDirectories {
             storage.update_mirror(&self.key)?;
             if let Some((lease, reply)) = lease.zip(reply) {
                 storage.query(|| storage.store.remote_task_reply(node, lease, reply))?;
-                storage.query(|| storage.store.directory_release(lease))?;
+                storage.query(|| storage.store.directory_release(self.key.number, lease))?;
             }
         }
         Ok(committed.err().unwrap_or(CommitVerdict::Accepted))
