@@ -191,14 +191,16 @@ impl Store {
                 SELECT count(*) FROM reset WHERE type = 'RemoteWorkflowTask' AND state = 'failed') WHERE id = $1";
         transaction.write(reset, &[&id.0, &states]).await?;
         // Tasks are locked before leases, and both in the order that renewals and releases use, to avoid a deadlock.
-        let clear_tasks = "WITH cleared AS (DELETE FROM remote_tasks WHERE id = ANY(ARRAY(
-                SELECT id FROM remote_tasks WHERE execution_id = $1 ORDER BY id FOR UPDATE)))
-            UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
-        transaction.write(clear_tasks, &[&id.0]).await?;
-        // Attempts from before the resume belong to no owner epoch, so the new attempts wait for their end.
+        let lock_tasks = "SELECT FROM remote_tasks WHERE execution_id = $1 ORDER BY id FOR UPDATE";
+        transaction.read(lock_tasks, &[&id.0]).await?;
+        // Attempts from before the resume belong to no owner epoch, so the new attempts wait for their end. This must
+        // precede the deletion of their tasks, whose trigger `revoke_lease` would otherwise delete the leases.
         let replace_leases = "UPDATE directories.leases SET owner_epoch = -1 WHERE token_hash = ANY(ARRAY(
             SELECT token_hash FROM directories.leases WHERE execution_id = $1 ORDER BY 1 FOR UPDATE))";
         transaction.write(replace_leases, &[&id.0]).await?;
+        let clear_tasks = "WITH cleared AS (DELETE FROM remote_tasks WHERE execution_id = $1)
+            UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
+        transaction.write(clear_tasks, &[&id.0]).await?;
         restart_if_rolled_back(&transaction, id).await?;
         notify(&transaction, id).await?;
         transaction.commit().await?;

@@ -178,3 +178,19 @@ async fn concurrent_readers_get_only_their_own_instances_and_hosts() {
     let found = join_all(["a_abc123", "missing", "b_abc123"].map(read)).await;
     assert_eq!(found, ["a_abc123", "", "a_abc123 b_abc123"]);
 }
+
+#[tokio::test]
+async fn a_resume_keeps_the_lease_of_an_attempt_that_is_still_stopping() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    let claim = claim_with_directories(&store).await;
+    let stopping = task("node1", "stopping");
+    store.lease_create(&claim, &stopping).await.unwrap();
+    let cancelled = store.execution_finish(&claim, ExecutionStatus::Cancelled, None, &[]);
+    cancelled.await.unwrap();
+
+    let proof = proofs::object_with_id(TENANT, claim.id);
+    assert!(store.execution_resume(&proof, claim.id, "hash", true).await.unwrap());
+    assert!(store.remote_task_get(stopping.id).await.unwrap().is_none());
+    assert!(has_lease(&store, "stopping").await);
+}
