@@ -129,6 +129,9 @@ impl Session {
         self.check_parents(&labels).await?;
         let (schedules, former_schedules) = default_schedules::changes(self, &request, &current, &plan).await?;
         let labels = labels.created_by(self.username());
+        self.store
+            .deployment_parents_check(&request.reader.tenant, &request.deployment, &labels)
+            .await?;
         let blueprint = request
             .parameters
             .blueprint_id

@@ -1,7 +1,6 @@
 //! Parent-child relationships between deployments. A child names its parent in the `csys-obj-parent` label.
 
 use conclave_model::{DeploymentId, TenantName};
-use serde_json::Value;
 
 use crate::access::row_visible_condition;
 use crate::connection::Transaction;
@@ -142,32 +141,6 @@ impl Store {
             .is_some())
     }
 
-    /// Returns all descendants of a deployment, with children before their parents.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
-    pub async fn deployment_descendants(
-        &self,
-        tenant: &TenantName,
-        id: &DeploymentId,
-    ) -> Result<Vec<DeploymentId>, StoreError> {
-        let client = self.client().await?;
-        // The function `deployments_below` stops after 50 levels. The count ends this query even if a cycle exists.
-        let sql = "WITH RECURSIVE reachable (id) AS (
-                SELECT $2::text
-                UNION
-                SELECT c.id FROM reachable r JOIN deployment_parents c ON c.tenant_name = $1 AND c.parents ? r.id),
-            below (id, depth) AS (
-                SELECT $2::text, 0
-                UNION
-                SELECT c.id, b.depth + 1 FROM below b
-                    JOIN deployment_parents c ON c.tenant_name = $1 AND c.parents ? b.id AND c.id <> $2
-                WHERE b.depth < (SELECT count(*) FROM reachable))
-            SELECT id FROM below WHERE depth > 0 GROUP BY id ORDER BY max(depth) DESC, id";
-        let rows = client.read(sql, &[&tenant, &id]).await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
-    }
-
     /// Returns how many direct children of a deployment are environments, and how many are not.
     ///
     /// # Errors
@@ -183,29 +156,5 @@ impl Store {
             WHERE c.tenant_name = $1 AND c.parents ? $2 AND c.id <> $2";
         let row = client.read_one(sql, &[&tenant, &id]).await?;
         Ok((row.get(0), row.get(1)))
-    }
-}
-
-/// Rejects labels that would make one of `deployments` its own ancestor.
-pub(crate) async fn reject_parent_cycle(
-    transaction: &Transaction<'_>,
-    tenant: &TenantName,
-    labels: &Value,
-    deployments: &[String],
-) -> Result<(), StoreError> {
-    // The function `deployments_above` stops after 50 levels. `UNION` ends this query even if a cycle already exists.
-    let sql = "WITH RECURSIVE ancestors (id) AS (
-            SELECT l ->> 'value' FROM jsonb_array_elements($2::jsonb) l WHERE l ->> 'key' = 'csys-obj-parent'
-            UNION
-            SELECT l ->> 'value' FROM ancestors a JOIN deployments d ON d.tenant_name = $1 AND d.id = a.id
-                CROSS JOIN jsonb_array_elements(d.labels) l WHERE l ->> 'key' = 'csys-obj-parent')
-        SELECT id FROM ancestors WHERE id = ANY($3) ORDER BY id LIMIT 1";
-    let cycle = transaction.read_opt(sql, &[&tenant, &labels, &deployments]).await?;
-    match cycle {
-        None => Ok(()),
-        Some(row) => Err(StoreError::Conflict(format!(
-            "the label csys-obj-parent results in cyclic deployment-labels dependencies: {} would be its own ancestor",
-            row.get::<_, String>(0)
-        ))),
     }
 }

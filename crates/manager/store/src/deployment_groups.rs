@@ -7,7 +7,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::access::{reserve_id, row_visible_condition};
-use crate::children::reject_parent_cycle;
+use crate::ancestry::reject_parent_cycle;
 use crate::connection::Transaction;
 use crate::deployments::insert_deployment;
 use crate::{NewDeployment, Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};

@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio_postgres::types::Json;
 
 use crate::access::{check_visibility_not_wider, reserve_id, row_visible_condition};
-use crate::children::reject_parent_cycle;
+use crate::ancestry::reject_parent_cycle;
 use crate::connection::{INSERT_BATCH_SIZE, Transaction};
 use crate::dependencies::{NewDependency, insert_dependencies, reject_if_depended_on};
 use crate::deployment_groups::join_default_group;
@@ -297,6 +297,9 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         requested => requested,
     };
     check_visibility_not_wider(&new.id, visibility, ("blueprint", &new.blueprint), blueprint_visibility)?;
+    // The children of a deployment that was deleted by force still name its ID.
+    let labels = serde_json::json!(new.labels);
+    reject_parent_cycle(transaction, new.tenant.name(), &labels, &[new.id.to_string()]).await?;
     let insert = "INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, visibility, created_by,
             description, inputs, outputs, capabilities, workflows, groups, scaling_groups, labels,
             runtime_only_evaluation, create_execution_id, resource_tags)

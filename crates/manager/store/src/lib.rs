@@ -15,6 +15,7 @@ mod connection_manager;
 
 mod access;
 mod agents;
+mod ancestry;
 mod audit;
 mod authority;
 mod batcher;

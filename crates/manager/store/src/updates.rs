@@ -5,6 +5,7 @@ use serde_json::Value;
 use tokio_postgres::types::Json;
 use uuid::Uuid;
 
+use crate::ancestry::reject_parent_cycle;
 use crate::connection::Transaction;
 use crate::dependencies::{NewDependency, insert_dependencies};
 use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment, put_nodes};
@@ -345,6 +346,8 @@ async fn set_sections(
     (blueprint, labels): (String, Value),
     sections: &Value,
 ) -> Result<(), StoreError> {
+    // Other deployments' labels may have changed while the update was queued.
+    reject_parent_cycle(transaction, &claim.tenant, &labels, &[claim.deployment.to_string()]).await?;
     let sql = "UPDATE deployments SET blueprint_row_id = b.row_id, description = $4::jsonb ->> 'description',
             inputs = $4 -> 'inputs', outputs = $4 -> 'outputs', capabilities = $4 -> 'capabilities',
             workflows = $4 -> 'workflows', groups = $4 -> 'groups',

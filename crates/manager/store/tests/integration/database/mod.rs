@@ -1,5 +1,6 @@
 //! Tests the store against a real PostgreSQL server.
 
+mod ancestry;
 mod clock;
 mod hold;
 mod leases;
@@ -750,43 +751,5 @@ async fn instance_update_retried_after_lost_response_does_not_conflict_with_itse
             .node_instance_update(&proofs::object(TENANT, "a_abc123"), &"a_abc123".into(), &patch)
             .await;
         assert!(matches!(repeated, Err(StoreError::Conflict(_))), "{repeated:?}");
-    }
-}
-
-#[tokio::test]
-async fn descendants_at_any_depth_are_listed_and_cannot_become_the_parent() {
-    let server = TestDatabase::create().await;
-    let store = store(&server).await;
-    create_deployment(&store).await;
-    let set_parent = async |id: &str, parent: &str| {
-        let labels = json!([{"key": "csys-obj-parent", "value": parent}]);
-        let change = conclave_store::DeploymentChange {
-            labels: Some(serde_json::from_value(labels).unwrap()),
-            display_name: None,
-            creator: None,
-        };
-        store.deployment_change(&proofs::object(TENANT, id), &change).await
-    };
-    let mut deepest = "dep".to_owned();
-    for level in 1..=60 {
-        let id = format!("level-{level}");
-        let deployment = new_deployment(TENANT, &id, "bp");
-        store.deployment_create(&deployment).await.unwrap();
-        set_parent(&id, &deepest).await.unwrap();
-        deepest = id;
-    }
-
-    let descendants = store
-        .deployment_descendants(&TENANT.into(), &"dep".into())
-        .await
-        .unwrap();
-    let names: Vec<String> = descendants.iter().map(ToString::to_string).collect();
-    let deepest_first: Vec<String> = (1..=60).rev().map(|level| format!("level-{level}")).collect();
-    assert_eq!(names, deepest_first);
-
-    for parent in ["dep", "level-1", "level-2", "level-60"] {
-        let error = set_parent("dep", parent).await.unwrap_err();
-        let is_cycle = matches!(&error, StoreError::Conflict(message) if message.contains("its own ancestor"));
-        assert!(is_cycle, "{parent}: {error:?}");
     }
 }
