@@ -52,6 +52,8 @@ struct State {
     /// The time that the current step may take in addition to the task's limit.
     allowance: Duration,
     poll_started: Option<Instant>,
+    /// See [`mark_overdue`].
+    failing_since: Option<Instant>,
     /// Whether the error of an overdue task has been logged.
     is_logged: bool,
 }
@@ -68,11 +70,13 @@ impl Tracker {
         let late = limit.filter(|limit| age > *limit).map(|_| age);
         let poll_time = state.poll_started.map(|started| started.elapsed());
         let max_poll_time = MAX_POLL_TIME.get().saturating_add(state.allowance);
+        let blocked = poll_time.filter(|time| *time > max_poll_time);
+        let failing = state.failing_since.map(|since| since.elapsed());
         TaskProgress {
             name: self.name,
             since_success: state.last_success.map(|at| at.elapsed()),
             max_age: self.max_age,
-            overdue: late.or(poll_time.filter(|time| *time > max_poll_time)),
+            overdue: failing.or(late).or(blocked),
         }
     }
 }
@@ -94,6 +98,7 @@ impl Registry {
             counted_from: Instant::now(),
             allowance: Duration::ZERO,
             poll_started: None,
+            failing_since: None,
             is_logged: false,
         };
         let tracker = Arc::new(Tracker {
@@ -135,7 +140,16 @@ pub fn record_success() {
     let mut state = tracker.state();
     state.last_success = Some(now);
     state.counted_from = now;
+    state.failing_since = None;
     state.is_logged = false;
+}
+
+/// Makes the current task overdue until its next success. A task needs this if its failed rounds spend most of their
+/// time in [`allow`] or [`idle`], because that time does not count towards its limit.
+pub fn mark_overdue(failing_since: Instant) {
+    if let Some(tracker) = current() {
+        tracker.state().failing_since = Some(failing_since);
+    }
 }
 
 /// Records that a round has failed. The first error after the task has become overdue is logged, because the status is

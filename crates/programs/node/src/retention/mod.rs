@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 /// The time for which passes may fail before the status names the task.
 const MAX_AGE: Duration = Duration::from_secs(600);
+/// Each failover fails a pass, and a long backlog can span several of them.
+const TOLERATED_FAILURES: u32 = 3;
 const PASS_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The pause after a batch is this many times its duration, so that a backlog leaves the database to its users.
@@ -44,14 +46,22 @@ pub(crate) fn start(config: &NodeConfig, store: &Store, schema: &watch::Receiver
 
 async fn repeat<F: Future<Output = Result<()>>>(pass: impl Fn() -> F) {
     loop {
-        match progress::record(pass().await) {
-            Ok(()) => progress::idle(tokio::time::sleep(PASS_INTERVAL)).await,
-            Err(error) => {
-                tracing::warn!("failed to delete old history; retrying: {error:#}");
-                // This delay is not idle time, so passes that keep failing make the task overdue.
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+        retry_until_success(&pass).await;
+        progress::idle(tokio::time::sleep(PASS_INTERVAL)).await;
+    }
+}
+
+async fn retry_until_success<F: Future<Output = Result<()>>>(pass: impl Fn() -> F) {
+    let mut first_failure = None;
+    let mut failures = 0;
+    while let Err(error) = progress::record(pass().await) {
+        tracing::warn!("failed to delete old history; retrying: {error:#}");
+        failures += 1;
+        let failing_since = *first_failure.get_or_insert_with(Instant::now);
+        if failures > TOLERATED_FAILURES && failing_since.elapsed() > MAX_AGE {
+            progress::mark_overdue(failing_since);
         }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -136,6 +146,26 @@ mod tests {
     async fn passes_that_keep_failing_or_hang_make_the_task_overdue() {
         assert!(becomes_overdue(|| async { anyhow::bail!("permission denied") }).await);
         assert!(becomes_overdue(|| endless_backlog(10 * MAX_AGE)).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn passes_that_fail_slowly_make_the_task_overdue_until_one_succeeds() {
+        let repaired_at = Instant::now() + 2 * MAX_AGE;
+        let pass = move || async move {
+            let batch = async {
+                sleep(Duration::from_secs(60)).await;
+                Ok(())
+            };
+            paced(batch).await?;
+            anyhow::ensure!(Instant::now() > repaired_at, "permission denied");
+            Ok(())
+        };
+        let tasks = Tasks::new("test");
+        tasks.spawn_periodic("retention", MAX_AGE, repeat(pass));
+        tokio::time::sleep_until(repaired_at).await;
+        assert!(tasks.progress()[0].overdue.is_some());
+        sleep(MAX_AGE).await;
+        assert_eq!(tasks.progress()[0].overdue, None);
     }
 
     #[tokio::test(start_paused = true)]
