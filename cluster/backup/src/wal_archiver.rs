@@ -172,6 +172,8 @@ impl WalArchiver {
             let advanced = self.slot(client).retain_from(next.segment.end()).await;
             self.archived(next.segment, next.lost);
             advanced?;
+            // A round lasts until the backlog is archived, and the recovery point must advance meanwhile.
+            self.update_status(|status| status.trouble = None);
             progress::record_success();
         }
     }
@@ -195,8 +197,6 @@ impl WalArchiver {
             status.timeline = timeline;
             status.archived_until = segment.end();
             status.archived_at = Some(clock::now());
-            // A round lasts until the backlog is archived, and the recovery point must advance meanwhile.
-            status.trouble = None;
         });
     }
 

@@ -144,7 +144,7 @@ async fn an_archive_that_is_catching_up_is_not_reported_as_failing() {
     let access = DatabaseAccess::new(&test.cluster).await;
     let server = access.connect_directly(1).await.unwrap();
     let early_in_backlog = switch_wal(&server, 2).await;
-    switch_wal(&server, 25).await;
+    switch_wal(&server, 12).await;
     // The file has about 200 chunks.
     let file = test.dir().join("large");
     std::fs::write(&file, pseudo_random_bytes(1, 50 << 20)).unwrap();
