@@ -76,13 +76,15 @@ def start_cluster(program: str, index: int = 0) -> Iterator[Cluster]:
 
 
 def cpu_seconds(pid: int) -> float:
-    threads = pathlib.Path(f"/proc/{pid}/task").glob("*/schedstat")
-    return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
+    """Returns the CPU time of a process, including that of its threads that have exited."""
+    fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    user_ticks, system_ticks = fields[11:13]
+    return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
 
 
 def measure_idle(cluster: Cluster) -> Figures:
     pid = cluster.leader()["pid"]
-    # Threads of the start exit after ten idle seconds, and take their CPU time with them.
+    # The work of the start must have ended.
     time.sleep(12)
     before = cpu_seconds(pid)
     time.sleep(IDLE_SECONDS)
