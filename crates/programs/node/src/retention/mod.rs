@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use conclave_config::{NodeConfig, Retention};
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::{Tasks, progress, timeout_scale};
 use conclave_store::{ExpiringRows, ExpiryCursor, Store, StoreError};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -58,7 +58,7 @@ async fn retry_until_success<F: Future<Output = Result<()>>>(pass: impl Fn() -> 
         tracing::warn!("failed to delete old history; retrying: {error:#}");
         failures += 1;
         let failing_since = *first_failure.get_or_insert_with(Instant::now);
-        if failures > TOLERATED_FAILURES && failing_since.elapsed() > MAX_AGE {
+        if failures > TOLERATED_FAILURES && failing_since.elapsed() > MAX_AGE * timeout_scale() {
             progress::mark_overdue(failing_since);
         }
         tokio::time::sleep(RETRY_DELAY).await;
