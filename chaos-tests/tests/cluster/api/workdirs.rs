@@ -201,6 +201,25 @@ async fn a_killed_operation_stores_its_runtime_properties_before_the_next_execut
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_killed_operation_stores_its_runtime_properties_before_its_execution_is_resumed() {
+    let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    let stack = Scripted::create(&test.client(1), "stack").await;
+    let script = "import pathlib, signal, sys, time\nfrom cloudify import ctx\n\
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))\n\
+        if 'machine' not in ctx.instance.runtime_properties:\n  \
+        try:\n    pathlib.Path('STARTED').touch()\n    time.sleep(600)\n  \
+        finally:\n    time.sleep(1)\n    ctx.instance.runtime_properties['machine'] = 'saved'\n    \
+        ctx.instance.update()";
+    start_and_kill(&test, &stack, script).await;
+    let killed = api.list("/executions?status=cancelled").await.remove(0);
+    let resume = format!("POST /executions/{}", killed["id"].as_str().unwrap());
+    api.send(&resume, json!({"action": "force-resume"})).await;
+    let instance = api.list("/node-instances?deployment_id=stack").await.remove(0);
+    assert_eq!(instance["runtime_properties"]["machine"], "saved", "{instance}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_waits_until_a_killed_operation_has_ended() {
     let test = TestCluster::standalone().await;
     let stack = Scripted::create(&test.client(1), "stack").await;

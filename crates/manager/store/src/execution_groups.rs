@@ -210,7 +210,10 @@ impl Store {
         new_token_hash: fn() -> String,
         reset_started: bool,
     ) -> Result<(), StoreError> {
-        for execution in self.execution_group_unfinished(by.tenant_of(&id)?, id.0).await? {
+        let executions = self.execution_group_unfinished(by.tenant_of(&id)?, id.0).await?;
+        let subject = format!("execution group {id}");
+        self.executions_wait_for_stopping(&subject, &executions).await?;
+        for execution in executions {
             // The result is ignored: an execution that was resumed concurrently runs as well.
             self.resume(by, execution, &new_token_hash(), reset_started).await?;
         }

@@ -144,6 +144,8 @@ impl Store {
         reset_started: bool,
     ) -> Result<bool, StoreError> {
         self.execution_get(by.tenant_of(&id)?, id).await?;
+        self.executions_wait_for_stopping(&format!("execution {id}"), &[id])
+            .await?;
         self.resume(by, id, token_hash, reset_started).await
     }
 

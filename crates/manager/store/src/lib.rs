@@ -79,6 +79,7 @@ mod sessions;
 mod settings;
 mod sites;
 mod snapshots;
+mod stopping;
 mod tenants;
 mod tokens;
 mod updates;

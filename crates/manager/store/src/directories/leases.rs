@@ -1,19 +1,12 @@
 //! The leases that let attempts use a deployment's directories.
 
-use std::time::{Duration, Instant};
-
-use conclave_attempts::{Admission, Applicant, Holder, LeaseTimes, LeaseWatch, admit};
-use conclave_model::{DeploymentId, TenantName};
+use conclave_attempts::{Admission, Applicant, Holder, admit};
 use conclave_types::ExecutionId;
 use tokio_postgres::Row;
 
 use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::{Store, StoreError};
-
-/// The longest wait of a deletion for the operations of ended executions, beyond the timeout of their leases.
-const STOPPING_TIMEOUT: Duration = Duration::from_secs(50);
-const STOPPING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Ends the leases with the token hashes `$1`. An attempt without further changes leaves its last checkpoint as its
 /// final version. The leases are locked first, in the same order as for a renewal, which prevents a deadlock.
@@ -152,34 +145,6 @@ impl Store {
         }
         transaction.commit().await?;
         Ok(true)
-    }
-
-    /// Waits until the operations of a deployment's ended executions have stopped, or their leases have expired.
-    pub(crate) async fn directory_wait_for_stopping(
-        &self,
-        tenant: &TenantName,
-        id: &DeploymentId,
-    ) -> Result<(), StoreError> {
-        let sql = "SELECT sum(l.renewals + coalesce(t.renewals, 0))::bigint
-            FROM directories.heads h JOIN directories.leases l USING (deployment)
-                LEFT JOIN remote_tasks t ON t.token_hash = l.token_hash
-            WHERE h.tenant = $1 AND h.id = $2 AND NOT EXISTS (SELECT FROM executions e
-                WHERE e.id = l.execution_id AND e.status NOT IN ('terminated', 'failed', 'cancelled'))";
-        let times = LeaseTimes::scaled(conclave_runtime::timeout_scale());
-        let mut watch = LeaseWatch::default();
-        let mut read_at = Instant::now();
-        let deadline = read_at + times.timeout + STOPPING_TIMEOUT;
-        while read_at < deadline {
-            let renewals: Option<i64> = self.client().await?.read_one(sql, &[&tenant, &id]).await?.get(0);
-            let gap = std::mem::replace(&mut read_at, Instant::now()).elapsed();
-            if renewals.is_none_or(|renewals| watch.has_expired(renewals, gap, times)) {
-                return Ok(());
-            }
-            tokio::time::sleep(STOPPING_POLL_INTERVAL).await;
-        }
-        Err(StoreError::Conflict(format!(
-            "operations of deployment {id} are still stopping; try again"
-        )))
     }
 
     /// Gives a lease to the open task of an operation that release 3 started.

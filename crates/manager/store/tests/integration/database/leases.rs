@@ -188,6 +188,9 @@ async fn a_resume_keeps_the_lease_of_an_attempt_that_is_still_stopping() {
     store.lease_create(&claim, &stopping).await.unwrap();
     let cancelled = store.execution_finish(&claim, ExecutionStatus::Cancelled, None, &[]);
     cancelled.await.unwrap();
+    // A resume in the first minute waits for the attempt instead.
+    let backdate = "UPDATE executions SET ended_at = ended_at - interval '2 minutes'";
+    connect(&server).await.batch_execute(backdate).await.unwrap();
 
     let proof = proofs::object_with_id(TENANT, claim.id);
     assert!(store.execution_resume(&proof, claim.id, "hash", true).await.unwrap());
