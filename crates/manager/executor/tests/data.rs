@@ -91,6 +91,10 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
     let on_host = json!([{"target_name": "host", "target_id": format!("host_{id}1"), "type": "t"}]);
     let mut instances: Vec<NewInstance> = (1..=3).map(|index| instance("bed", index, on_host.clone())).collect();
     instances.push(instance("host", 1, json!([])));
+    let labels = match id {
+        "env" => json!([]),
+        _ => json!([{"key": "csys-obj-parent", "value": "env"}]),
+    };
     let deployment = NewDeployment {
         display_name: format!("The {id}"),
         visibility,
@@ -101,7 +105,7 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
             "lost": {"value": {"get_capability": ["nowhere", "soil"]}},
         }),
         capabilities,
-        labels: serde_json::from_value(json!([{"key": "csys-obj-parent", "value": "env"}])).unwrap(),
+        labels: serde_json::from_value(labels).unwrap(),
         resource_tags: json!({"by": {"get_sys": ["deployment", "owner"]}}),
         nodes: vec![node("host", 1, json!([])), node("bed", 3, contained)],
         instances,
