@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_consensus::identity_dir;
 use conclave_net::NodeIdentity;
-use conclave_testkit::TestDatabase;
+use conclave_testkit_store::TestDatabase;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 /// The proxy's default port.

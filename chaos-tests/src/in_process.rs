@@ -9,7 +9,8 @@ use conclave_config::NodeConfig;
 use conclave_localcluster::{ClusterSpec, LocalCluster};
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use conclave_store::{Store, StoreOptions};
-use conclave_testkit::{TestDatabase, TestPostgres};
+use conclave_testkit::TestPostgres;
+use conclave_testkit_store::TestDatabase;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 

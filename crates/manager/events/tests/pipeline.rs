@@ -9,8 +9,9 @@ use conclave_events::{EventPipeline, EventSink, PipelineOptions, PipelineStatus}
 use conclave_messaging::{Message, Publisher, topology};
 use conclave_runtime::{Tasks, clock};
 use conclave_store::{ListQuery, NewBlueprint, Resource, Store, TenantScope, Visibility};
-use conclave_testkit::proofs;
-use conclave_testkit::{TestBroker, TestDatabase};
+use conclave_testkit_broker::TestBroker;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::proofs;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use tokio::sync::watch;

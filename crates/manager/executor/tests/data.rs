@@ -12,9 +12,9 @@ use conclave_store::{
     ClaimedExecution, GroupChange, GroupMembers, InstancePatch, NewBlueprint, NewDeployment, NewInstance, NewNode,
     Store, StoreError, TenantUser, Visibility,
 };
-use conclave_testkit::TestDatabase;
-use conclave_testkit::fixtures::new_deployment;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::fixtures::new_deployment;
+use conclave_testkit_store::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus, OperationId};
 use imbl::OrdMap;
 use parking_lot::Mutex;

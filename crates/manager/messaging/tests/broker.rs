@@ -13,7 +13,8 @@ use conclave_messaging::{
 };
 use conclave_net::MemberKeys;
 use conclave_runtime::Tasks;
-use conclave_testkit::{TestBroker, free_port, wait_until};
+use conclave_testkit::{free_port, wait_until};
+use conclave_testkit_broker::TestBroker;
 use tokio::sync::{mpsc, watch};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 
-use crate::{free_port, wait_until};
+use crate::{SharedFixture, free_port, wait_until};
 
 /// A running PostgreSQL server. Dropping this value stops it.
 pub struct TestPostgres {
@@ -79,6 +79,14 @@ impl TestPostgres {
     pub fn bin_dir() -> PathBuf {
         bin_dir()
     }
+
+    /// Starts a server that outlives this test, and returns its port. The PID namespace of the test run stops it.
+    pub async fn start_shared(fixture: &SharedFixture) -> u16 {
+        let base = initialize(fixture.dir()).await;
+        let port = free_port();
+        drop(launch(&base, port));
+        port
+    }
 }
 
 impl Drop for TestPostgres {
@@ -88,7 +96,7 @@ impl Drop for TestPostgres {
 }
 
 /// Runs `initdb` in a subdirectory of `dir` and returns the server's base directory.
-pub(crate) async fn initialize(dir: &Path) -> PathBuf {
+async fn initialize(dir: &Path) -> PathBuf {
     let account = Account::for_children("postgres").expect("failed to look up the postgres user");
     let base = dir.join("pg");
     let bin = bin_dir();
@@ -126,7 +134,7 @@ pub(crate) async fn initialize(dir: &Path) -> PathBuf {
 }
 
 /// Starts the server in `base` and waits until it accepts connections.
-pub(crate) fn launch(base: &Path, port: u16) -> Child {
+fn launch(base: &Path, port: u16) -> Child {
     let account = Account::for_children("postgres").expect("failed to look up the postgres user");
     let data = base.join("data");
     let mut server = Command::new(bin_dir().join("postgres"));

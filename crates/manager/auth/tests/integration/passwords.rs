@@ -6,8 +6,8 @@ use base64::Engine;
 use conclave_auth::{AuthError, Authenticator, hash_password};
 use conclave_runtime::Tasks;
 use conclave_store::StoreError;
-use conclave_testkit::TestDatabase;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::proofs;
 use http::HeaderMap;
 
 const USER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));

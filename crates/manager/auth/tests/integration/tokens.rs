@@ -6,8 +6,8 @@ use std::time::Duration;
 use conclave_auth::{ApiToken, AuthError, Authenticator};
 use conclave_runtime::{StopReport, Tasks};
 use conclave_store::{NewToken, Resource, Store, TenantScope};
-use conclave_testkit::TestDatabase;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::proofs;
 use http::HeaderMap;
 
 const CLIENT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use conclave_store::{InstancePatch, StoreError};
-use conclave_testkit::{TestDatabase, proofs};
+use conclave_testkit_store::{TestDatabase, proofs};
 
 /// The crates that serve users' requests.
 const REQUEST_CRATES: [&str; 4] = ["console", "fileserver", "rest", "services"];

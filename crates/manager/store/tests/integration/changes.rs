@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use conclave_runtime::Tasks;
-use conclave_testkit::{TestDatabase, TestPostgres};
+use conclave_testkit::TestPostgres;
+use conclave_testkit_store::TestDatabase;
 
 /// Opens a transaction that has a transaction ID, as one that writes does.
 async fn begin_writing(address: &str, tasks: &Tasks) -> tokio_postgres::Client {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_runtime::Tasks;
 use conclave_store::{MarkerExpiry, Store, StoreError, request_transaction};
-use conclave_testkit::{TestDatabase, proofs};
+use conclave_testkit_store::{TestDatabase, proofs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

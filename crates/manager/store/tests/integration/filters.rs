@@ -4,8 +4,8 @@ use conclave_store::{
     FilterKey, FilterRule, LabelOperator, ListQuery, NewBlueprint, NewFilter, Operator, Resource, StoreError,
     TenantScope, TenantUser, Visibility,
 };
-use conclave_testkit::TestDatabase;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::proofs;
 use conclave_types::ExecutionId;
 use serde_json::json;
 use uuid::Uuid;

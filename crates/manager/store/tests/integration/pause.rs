@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use conclave_store::{Store, StoreOptions};
-use conclave_testkit::TestDatabase;
+use conclave_testkit_store::TestDatabase;
 use tokio::sync::watch;
 
 #[tokio::test]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{NewSecret, StoreError, Visibility};
-use conclave_testkit::TestDatabase;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::proofs;
 use tokio::sync::oneshot;
 
 #[tokio::test]

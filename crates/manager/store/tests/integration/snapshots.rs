@@ -5,9 +5,9 @@ use conclave_store::{
     ListQuery, NewBlueprint, NewExecution, NewSnapshot, NewSnapshotJob, Resource, SnapshotJob, SnapshotTask, Store,
     StoreError, TableRows, TenantScope, TenantUser, Visibility,
 };
-use conclave_testkit::TestDatabase;
-use conclave_testkit::fixtures::new_deployment;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::fixtures::new_deployment;
+use conclave_testkit_store::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;

@@ -7,9 +7,9 @@ use conclave_store::{
     NewNode, NewProvider, NewSecret, NewSite, Resource, SiteChange, Store, StoreError, TenantScope, TenantUser,
     Visibility, WritableTenant,
 };
-use conclave_testkit::TestDatabase;
-use conclave_testkit::fixtures::new_deployment;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::fixtures::new_deployment;
+use conclave_testkit_store::proofs;
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::{Value, json};
 use uuid::Uuid;

@@ -6,8 +6,8 @@ use conclave_store::{
     ExecutionGroupChange, GroupChange, GroupExecution, ListQuery, NewExecution, NewExecutionGroup, Occurrence,
     Resource, ScheduleSpec, Store, StoreOptions, TenantScope,
 };
-use conclave_testkit::TestDatabase;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::proofs;
 use conclave_types::{ExecutionId, ExecutionStatus};
 use futures::future::join_all;
 use jiff::Timestamp;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use conclave_model::ExecutionGroupId;
 use conclave_store::{NewPluginsUpdate, PolicyConditions, RecoveredStore, TaskOffer};
-use conclave_testkit::proofs;
+use conclave_testkit_store::proofs;
 
 use super::clock::connect;
 use super::*;

@@ -20,9 +20,9 @@ use conclave_store::{
     StoreError, StoredOperation, TenantScope, TenantUser, Transition, UpdateEnd, UpdateStart, Visibility,
     request_transaction,
 };
-use conclave_testkit::TestDatabase;
-use conclave_testkit::fixtures::new_deployment;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::fixtures::new_deployment;
+use conclave_testkit_store::proofs;
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus, GraphId, OperationId, OperationState};
 use serde_json::{Value, json};
 use uuid::Uuid;

@@ -2,8 +2,8 @@
 
 use conclave_model::PluginId;
 use conclave_store::{NewBlueprint, NewPlugin, PluginHost, PluginPatch, PluginRow, Resource, StoreError, Visibility};
-use conclave_testkit::TestDatabase;
-use conclave_testkit::proofs;
+use conclave_testkit_store::TestDatabase;
+use conclave_testkit_store::proofs;
 use conclave_types::{ExecutionId, Package};
 use serde_json::json;
 use uuid::Uuid;

@@ -1,7 +1,7 @@
 //! Tests the safeguards for executions and agents.
 
 use conclave_store::AgentRow;
-use conclave_testkit::proofs;
+use conclave_testkit_store::proofs;
 
 use super::*;
 

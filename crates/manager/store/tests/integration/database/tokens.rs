@@ -1,7 +1,7 @@
 //! API tokens.
 
 use conclave_store::{NewToken, StoreError};
-use conclave_testkit::{TestDatabase, proofs};
+use conclave_testkit_store::{TestDatabase, proofs};
 use serde_json::json;
 
 use super::store;

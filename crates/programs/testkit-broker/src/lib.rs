@@ -10,11 +10,10 @@ use conclave_net::{
     CaBundle, CertificateAuthority, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request,
 };
 use conclave_runtime::Tasks;
+use conclave_testkit::free_port;
 use futures::FutureExt;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-use crate::free_port;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);

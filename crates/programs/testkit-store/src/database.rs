@@ -4,11 +4,9 @@ use std::time::Duration;
 
 use conclave_runtime::Tasks;
 use conclave_store::{Store, StoreOptions};
+use conclave_testkit::{SharedFixture, TestPostgres};
 use tokio::sync::watch;
 use uuid::Uuid;
-
-use crate::postgres::{initialize, launch};
-use crate::{SharedFixture, TestPostgres, free_port};
 
 const TEMPLATE: &str = "conclave_template";
 
@@ -74,10 +72,7 @@ async fn shared_server(fixture: &SharedFixture) -> u16 {
     if let Some(port) = fixture.description() {
         return port.parse().expect("the shared server's port is invalid");
     }
-    let base = initialize(fixture.dir()).await;
-    let port = free_port();
-    // The server outlives this test. The PID namespace of the test run stops it.
-    drop(launch(&base, port));
+    let port = TestPostgres::start_shared(fixture).await;
     create_template(port).await;
     fixture.publish(&port.to_string());
     port
