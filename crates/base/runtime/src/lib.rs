@@ -14,6 +14,7 @@ mod disk;
 pub mod durable;
 mod failure_timeout;
 pub mod isolation;
+pub mod job;
 mod poll_monitor;
 pub mod process;
 pub mod progress;

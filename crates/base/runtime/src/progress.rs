@@ -1,18 +1,18 @@
 //! Evidence that a permanent task makes progress.
 //!
-//! A task that is spawned with [`crate::Tasks::spawn_periodic`] calls [`record_success`] after each successful round.
-//! It is overdue once its last success is too old, so a task that hangs, keeps failing or never reports shows in the
-//! status. The functions of this module do nothing outside such a task.
+//! The driver of [`crate::job`] records the result of each round here. A job is overdue once it has hung or kept
+//! failing for too long, which the status shows. The functions of this module do nothing outside a permanent task.
 
-use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::FailureTimeout;
+use crate::job::JobSettings;
 
 /// The limit for a task that has a round every few seconds.
 pub const MAX_AGE: Duration = Duration::from_secs(120);
@@ -20,6 +20,8 @@ pub const MAX_AGE: Duration = Duration::from_secs(120);
 pub const LONG_ROUND: Duration = Duration::from_secs(6 * 3600);
 /// A task that has not returned from one poll for this long is blocked in a system call or on a lock.
 const MAX_POLL_TIME: FailureTimeout = FailureTimeout::from_secs(30);
+/// The number of failed rounds that long work may outlast. Each failover fails a round, and a backlog can span several.
+const TOLERATED_FAILURES: u32 = 3;
 
 tokio::task_local! {
     static CURRENT: Arc<Tracker>;
@@ -35,11 +37,14 @@ pub struct TaskProgress {
     pub max_age: Option<Duration>,
     /// The time without progress, if it exceeds the task's limit.
     pub overdue: Option<Duration>,
+    /// The number of rounds that have failed since the last success.
+    pub failures: u32,
 }
 
 #[derive(Debug)]
-struct Tracker {
+pub(crate) struct Tracker {
     name: &'static str,
+    job: Option<JobSettings>,
     max_age: Option<Duration>,
     state: Mutex<State>,
 }
@@ -52,10 +57,18 @@ struct State {
     /// The time that the current step may take in addition to the task's limit.
     allowance: Duration,
     poll_started: Option<Instant>,
-    /// See [`mark_overdue`].
-    failing_since: Option<Instant>,
-    /// Whether the error of an overdue task has been logged.
-    is_logged: bool,
+    /// Whether the job waits for a condition, such as the leadership.
+    is_suspended: bool,
+    failures: Option<Failures>,
+}
+
+/// The rounds that have failed since the last success.
+#[derive(Debug, Clone, Copy)]
+struct Failures {
+    since: Instant,
+    count: u32,
+    /// Once this is set, only a success ends the report. An allowance or partial work does not.
+    are_overdue: bool,
 }
 
 impl Tracker {
@@ -63,7 +76,7 @@ impl Tracker {
         self.state.lock()
     }
 
-    fn progress(&self) -> TaskProgress {
+    pub(crate) fn progress(&self) -> TaskProgress {
         let state = self.state();
         let age = state.counted_from.elapsed();
         let limit = self.max_age.map(|max_age| max_age.saturating_add(state.allowance));
@@ -71,13 +84,76 @@ impl Tracker {
         let poll_time = state.poll_started.map(|started| started.elapsed());
         let max_poll_time = MAX_POLL_TIME.get().saturating_add(state.allowance);
         let blocked = poll_time.filter(|time| *time > max_poll_time);
-        let failing = state.failing_since.map(|since| since.elapsed());
+        let overdue_failures = state.failures.filter(|failures| failures.are_overdue);
+        let failing = overdue_failures.map(|failures| failures.since.elapsed());
+        let since_success = if state.is_suspended {
+            Some(Duration::ZERO)
+        } else {
+            state.last_success.map(|at| at.elapsed())
+        };
         TaskProgress {
             name: self.name,
-            since_success: state.last_success.map(|at| at.elapsed()),
+            since_success,
             max_age: self.max_age,
             overdue: failing.or(late).or(blocked),
+            failures: state.failures.map_or(0, |failures| failures.count),
         }
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        self.state().failures.is_some()
+    }
+
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
+        let mut state = self.state();
+        state.is_suspended = is_suspended;
+        state.last_success = Some(Instant::now());
+    }
+
+    /// Keeps a job that has failed for too long overdue, whatever time its next round is allowed.
+    pub(crate) fn record_round_start(&self) {
+        let is_overdue = self.progress().overdue.is_some();
+        if let Some(failures) = &mut self.state().failures {
+            failures.are_overdue |= is_overdue;
+        }
+    }
+
+    pub(crate) fn record_success(&self) {
+        self.state().failures = None;
+        self.record_partial_success();
+    }
+
+    pub(crate) fn record_partial_success(&self) {
+        let mut state = self.state();
+        state.counted_from = Instant::now();
+        if state.failures.is_none() {
+            state.last_success = Some(state.counted_from);
+        }
+    }
+
+    pub(crate) fn record_failure(&self) {
+        let mut state = self.state();
+        let failures = state.failures.get_or_insert(Failures {
+            since: Instant::now(),
+            count: 0,
+            are_overdue: false,
+        });
+        failures.count = failures.count.saturating_add(1);
+        // Allowed time and partial work do not count towards the limit, so they could hide rounds that fail slowly.
+        let has_lasted = self.max_age.is_some_and(|max_age| failures.since.elapsed() > max_age);
+        failures.are_overdue |= has_lasted && failures.count > TOLERATED_FAILURES;
+    }
+
+    /// Runs `work` as the task that this tracker describes.
+    pub(crate) async fn track(self: Arc<Self>, work: BoxFuture<'static, ()>) {
+        let mut work = pin!(CURRENT.scope(Arc::clone(&self), work));
+        std::future::poll_fn(|context| {
+            self.state().poll_started = Some(Instant::now());
+            let poll = work.as_mut().poll(context);
+            self.state().poll_started = None;
+            poll
+        })
+        .await;
     }
 }
 
@@ -86,38 +162,28 @@ impl Tracker {
 pub(crate) struct Registry(Arc<Mutex<Vec<Arc<Tracker>>>>);
 
 impl Registry {
-    /// Registers `work` and returns the future that runs it. The limit is multiplied by `timeout_scale`.
-    pub(crate) fn track<F: Future>(
-        &self,
-        name: &'static str,
-        max_age: Option<Duration>,
-        work: F,
-    ) -> impl Future<Output = F::Output> + use<F> {
+    /// Registers a job or an event loop. A job's limit is multiplied by `timeout_scale`.
+    pub(crate) fn register(&self, name: &'static str, job: Option<JobSettings>) -> Arc<Tracker> {
         let state = State {
             last_success: None,
             counted_from: Instant::now(),
             allowance: Duration::ZERO,
             poll_started: None,
-            failing_since: None,
-            is_logged: false,
+            is_suspended: false,
+            failures: None,
         };
         let tracker = Arc::new(Tracker {
             name,
-            max_age: max_age.map(|max_age| max_age * crate::timeout_scale()),
+            job,
+            max_age: job.map(|job| job.max_age * crate::timeout_scale()),
             state: Mutex::new(state),
         });
         self.trackers().push(Arc::clone(&tracker));
-        let work = Box::pin(work);
-        async move {
-            let mut work = pin!(CURRENT.scope(Arc::clone(&tracker), work));
-            std::future::poll_fn(|context| {
-                tracker.state().poll_started = Some(Instant::now());
-                let poll = work.as_mut().poll(context);
-                tracker.state().poll_started = None;
-                poll
-            })
-            .await
-        }
+        tracker
+    }
+
+    pub(crate) fn jobs(&self) -> Vec<JobSettings> {
+        self.trackers().iter().filter_map(|tracker| tracker.job).collect()
     }
 
     pub(crate) fn progress(&self) -> Vec<TaskProgress> {
@@ -131,49 +197,6 @@ impl Registry {
 
 fn current() -> Option<Arc<Tracker>> {
     CURRENT.try_with(Arc::clone).ok()
-}
-
-/// Records that the current task has completed a round of its work.
-pub fn record_success() {
-    let Some(tracker) = current() else { return };
-    let now = Instant::now();
-    let mut state = tracker.state();
-    state.last_success = Some(now);
-    state.counted_from = now;
-    state.failing_since = None;
-    state.is_logged = false;
-}
-
-/// Makes the current task overdue until its next success. A task needs this if its failed rounds spend most of their
-/// time in [`allow`] or [`idle`], because that time does not count towards its limit.
-pub fn mark_overdue(failing_since: Instant) {
-    if let Some(tracker) = current() {
-        tracker.state().failing_since = Some(failing_since);
-    }
-}
-
-/// Records that a round has failed. The first error after the task has become overdue is logged, because the status is
-/// public and does not show it.
-pub fn record_failure(error: &dyn Display) {
-    let Some(tracker) = current().filter(|tracker| tracker.progress().overdue.is_some()) else {
-        return;
-    };
-    let was_logged = std::mem::replace(&mut tracker.state().is_logged, true);
-    if !was_logged {
-        tracing::warn!(task = tracker.name, %error, "a periodic task keeps failing; retrying");
-    }
-}
-
-/// Records the result of a round, and returns it.
-///
-/// # Errors
-/// Returns the error of `result`.
-pub fn record<T, E: Display>(result: Result<T, E>) -> Result<T, E> {
-    match &result {
-        Ok(_) => record_success(),
-        Err(error) => record_failure(error),
-    }
-    result
 }
 
 /// Awaits a step that may take up to `limit`, in addition to the task's own limit. Its duration does not count towards
@@ -211,60 +234,5 @@ impl Drop for Allowance {
         let mut state = self.tracker.state();
         state.allowance = self.previous;
         state.counted_from = Instant::now().min(state.counted_from + self.started.elapsed());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::sleep;
-
-    use super::*;
-    use crate::Tasks;
-
-    const LIMIT: Duration = Duration::from_secs(10);
-
-    fn overdue(tasks: &Tasks) -> Vec<&'static str> {
-        let late = tasks.progress().into_iter().filter(|task| task.overdue.is_some());
-        late.map(|task| task.name).collect()
-    }
-
-    async fn repeat(round: impl Fn()) {
-        loop {
-            round();
-            sleep(LIMIT / 4).await;
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_task_is_overdue_unless_it_keeps_succeeding() {
-        let tasks = Tasks::new("test");
-        tasks.spawn_periodic("works", LIMIT, repeat(record_success));
-        tasks.spawn_periodic("fails", LIMIT, repeat(|| record(Err::<(), _>("broken")).unwrap_or(())));
-        tasks.spawn_periodic("never reports", LIMIT, repeat(|| ()));
-        tasks.child("child").spawn_periodic("hangs", LIMIT, async {
-            record_success();
-            std::future::pending::<()>().await;
-        });
-        tasks.spawn_event_loop("waits for events", std::future::pending::<()>());
-        sleep(LIMIT / 2).await;
-        assert_eq!(overdue(&tasks), [""; 0]);
-        sleep(LIMIT).await;
-        assert_eq!(overdue(&tasks), ["fails", "never reports", "hangs"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn allowed_time_does_not_count_and_is_no_success() {
-        let tasks = Tasks::new("test");
-        tasks.spawn_periodic("idle", LIMIT, idle(std::future::pending::<()>()));
-        tasks.spawn_periodic("long step", LIMIT, allow(LIMIT * 5, std::future::pending::<()>()));
-        tasks.spawn_periodic("after a long step", LIMIT, async {
-            allow(LIMIT * 5, sleep(LIMIT * 4)).await;
-            std::future::pending::<()>().await;
-        });
-        sleep(LIMIT * 9 / 2).await;
-        assert_eq!(overdue(&tasks), [""; 0]);
-        sleep(LIMIT * 2).await;
-        assert_eq!(overdue(&tasks), ["long step", "after a long step"]);
-        assert!(tasks.progress().iter().all(|task| task.since_success.is_none()));
     }
 }

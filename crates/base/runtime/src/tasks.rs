@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::progress::{Registry, TaskProgress};
+use crate::job::{BoxedWork, Driver, Job, JobSettings, Work};
+use crate::progress::{Registry, TaskProgress, Tracker};
 use crate::{Shutdown, ShutdownTrigger, watched};
 
 /// A set of tasks with one owner and one shutdown signal. The tasks run on the runtime in which the set was created,
@@ -126,12 +128,16 @@ impl Tasks {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
+        self.spawn_boxed(name, Box::pin(work))
+    }
+
+    /// With a trait object, the compiler generates Tokio's task code for each result type instead of each caller. The
+    /// wrappers below also do not copy a large future on the stack, which would overflow it in an unoptimized build.
+    fn spawn_boxed<T: Send + 'static>(&self, name: &'static str, work: BoxFuture<'static, T>) -> TaskHandle<T> {
         let inner = Arc::clone(&self.inner);
         let id = inner.next_id.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         inner.lock_running().push((id, name));
         let entry = RunningEntry { inner, id };
-        // Each wrapper would copy a large future on the stack, which overflows it in an unoptimized build.
-        let work = Box::pin(work);
         let work = watched(name, async move {
             let outcome = std::panic::AssertUnwindSafe(work).catch_unwind().await;
             let owner = entry.inner.owner.clone();
@@ -151,16 +157,24 @@ impl Tasks {
         TaskHandle { handle }
     }
 
-    /// Spawns a permanent task that repeats some work. It must call [`crate::progress::record_success`] at least once
-    /// in `max_age`, or [`Self::progress`] shows it as overdue.
+    /// Spawns a permanent task that runs the rounds of a background job.
     ///
     /// A permanent task must run until shutdown. If it panics or returns earlier, [`Self::critical_failure`] resolves,
     /// so that the process can restart instead of running without it.
-    pub fn spawn_periodic<F>(&self, name: &'static str, max_age: Duration, work: F)
-    where
-        F: Future<Output: Send + 'static> + Send + 'static,
-    {
-        self.spawn_permanent(name, self.inner.registry.track(name, Some(max_age), work));
+    pub fn spawn_job(&self, job: Job, work: impl Work) {
+        self.spawn_boxed_job(job, Box::new(work));
+    }
+
+    fn spawn_boxed_job(&self, job: Job, work: Box<dyn BoxedWork>) {
+        let name = job.settings.name;
+        let tracker = self.inner.registry.register(name, Some(job.settings));
+        let driver = Driver::new(job, work, Arc::clone(&tracker), self.shutdown());
+        self.spawn_permanent(name, tracker, driver.run());
+    }
+
+    /// Returns the settings of the jobs of this set and of its children.
+    pub fn jobs(&self) -> Vec<JobSettings> {
+        self.inner.registry.jobs()
     }
 
     /// Spawns a permanent task that has nothing to do until an event arrives, such as a listener. It is overdue only
@@ -169,7 +183,8 @@ impl Tasks {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        self.spawn_permanent(name, self.inner.registry.track(name, None, work));
+        let tracker = self.inner.registry.register(name, None);
+        self.spawn_permanent(name, tracker, Box::pin(work).map(drop).boxed());
     }
 
     /// Returns the progress of the permanent tasks of this set and of its children.
@@ -177,14 +192,10 @@ impl Tasks {
         self.inner.registry.progress()
     }
 
-    fn spawn_permanent<T, F>(&self, name: &'static str, work: F)
-    where
-        T: Send + 'static,
-        F: Future<Output = T> + Send + 'static,
-    {
+    fn spawn_permanent(&self, name: &'static str, tracker: Arc<Tracker>, work: BoxFuture<'static, ()>) {
         let failure = self.inner.failure.clone();
         let shutdown = self.shutdown();
-        let work = Box::pin(work);
+        let work = tracker.track(work);
         self.spawn(name, async move {
             let outcome = std::panic::AssertUnwindSafe(work).catch_unwind().await;
             if !shutdown.is_requested() {
