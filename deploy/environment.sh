@@ -5,6 +5,9 @@ repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Outside of the clone, so that fresh clones build on what is there.
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/conclave"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$cache/target}"
+# With these options, each dependency has the same features whichever packages are built beside conclave-cli. Cargo would
+# otherwise compile it again for each selection.
+shared_features=(--features conclave-cli/shared-build)
 
 say() { printf '\033[1m%s\033[0m\n' "$*" >&2; }
 
@@ -132,7 +135,7 @@ need_wheels() {
 # The development build, whose artifacts deploy/test shares.
 build_development_programs() {
     say "building (8 to 20 minutes on two cores the first time)"
-    build_with --features shared-build
+    build_with "${shared_features[@]}"
 }
 
 # Sets $programs to a directory with `conclave`, `conclave-local` and the load generators, all optimized. If
@@ -146,8 +149,7 @@ need_bench_programs() {
         programs="$CARGO_TARGET_DIR/release"
         return
     fi
-    # Selecting a test gives the dependencies the features of deploy/test, so that its artifacts are used.
-    "${build[@]}" --workspace --bins --test serialized_forms
+    "${build[@]}" --workspace "${shared_features[@]}" --bins
     programs="$cache/bench-programs"
     install -D -t "$programs" "$CARGO_TARGET_DIR"/debug/{conclave-local,*-bench} "$CONCLAVE_PROGRAM"{,-agent}
 }

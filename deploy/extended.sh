@@ -32,7 +32,9 @@ run_suites() {
 
 # Runs the #[ignore] tests whose names match a regular expression.
 long_tests() {
-    cargo nextest run --cargo-quiet --workspace --profile extended --run-ignored only -E "test(/$1/)"
+    local selection=()
+    build_tests -E "test(/$1/)"
+    cargo nextest run --cargo-quiet "${selection[@]}" --profile extended --run-ignored only -E "test(/$1/)"
 }
 
 suite_dependencies() {

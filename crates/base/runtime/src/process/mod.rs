@@ -4,23 +4,6 @@
 //! [`detached_command`] builds the command for such a process. A [`Process`] is identified by its PID *and* its start
 //! time. It can therefore be saved to a file and later be found, monitored and stopped by another program, without
 //! being confused with a process that has reused the PID.
-//!
-//! ```no_run
-//! # use conclave_runtime::process::{Process, Signal, detached_command};
-//! # async fn example(file: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
-//! let server = match Process::read_pid_file(file) {
-//!     Some(running) => running,
-//!     None => {
-//!         let child = detached_command("/usr/bin/influxd").spawn()?;
-//!         let started = Process::from_child(&child)?;
-//!         started.write_pid_file(file)?;
-//!         started
-//!     }
-//! };
-//! server.terminate(Signal::SIGTERM, std::time::Duration::from_secs(10)).await?;
-//! # Ok(())
-//! # }
-//! ```
 
 mod activity;
 mod memory;
