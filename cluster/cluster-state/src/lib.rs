@@ -9,6 +9,8 @@
 //! come from the proposer's clock. They are used only for information and for token expiry, never for ordering.
 
 pub mod backup;
+pub mod codec;
+mod command_versions;
 mod condition;
 pub mod consul;
 pub mod database;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_cluster_state::{Command, NodePorts, Proposal, RequestId};
+use conclave_cluster_state::{Command, NodePorts, Proposal, RequestId, codec};
 use conclave_net::{
     CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, join_channel,
     new_key_and_request,
@@ -209,7 +209,7 @@ pub(crate) fn ensure_no_identity(data_dir: &Path) -> Result<(), ConsensusError> 
 pub(crate) fn pending_proposal(data_dir: &Path) -> Result<Option<Proposal>, ConsensusError> {
     let failed = ConsensusError::storage("read the cluster initialization file");
     let command = match std::fs::read(bootstrap_file(data_dir)) {
-        Ok(text) => serde_json::from_slice(&text).map_err(|error| failed(error.into()))?,
+        Ok(text) => codec::decode_json_command(&text).map_err(failed)?,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
     };

@@ -7,7 +7,7 @@
 use std::io;
 
 use bytes::Bytes;
-use conclave_cluster_state::{ClusterState, Proposal, Rejection, Response};
+use conclave_cluster_state::{ClusterState, Proposal, Rejection, Response, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -42,11 +42,11 @@ impl<'de> Deserialize<'de> for EncodedProposal {
 
 impl EncodedProposal {
     pub(crate) fn new(proposal: &Proposal) -> io::Result<Self> {
-        Ok(Self(pack(proposal)?.into()))
+        Ok(Self(codec::encode_proposal(proposal)?.into()))
     }
 
     pub(crate) fn decode(&self) -> io::Result<Proposal> {
-        unpack(&self.0)
+        codec::decode_proposal(&self.0)
     }
 
     /// Applies the proposal to `state` as log entry `index` of term `entry_term`, and returns the response. Fails only

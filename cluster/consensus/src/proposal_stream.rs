@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_cluster_state::codec;
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::propose_response::Outcome;
 use conclave_proto::consensus::{ProposeRequest, ProposeResponse};
@@ -15,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use crate::encoding::{EncodedProposal, unpack};
+use crate::encoding::EncodedProposal;
 use crate::network::MESSAGE_BYTES_MAX;
 use crate::rpc::{PeerError, ProposeOutcome};
 
@@ -138,7 +139,7 @@ async fn run_stream(
 
 fn outcome(response: ProposeResponse) -> ProposeResult {
     match response.outcome {
-        Some(Outcome::Applied(bytes)) => unpack(&bytes)
+        Some(Outcome::Applied(bytes)) => codec::decode_response(&bytes)
             .map(ProposeOutcome::Applied)
             .map_err(|error| PeerError::InvalidResponse(error.to_string())),
         Some(Outcome::NotLeader(_)) => Ok(ProposeOutcome::NotLeader),

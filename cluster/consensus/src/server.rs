@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use conclave_cluster_state::{Proposal, Response};
+use conclave_cluster_state::{Proposal, Response, codec};
 use conclave_net::NodeIdentity;
 use conclave_proto::consensus::membership_server::{Membership, MembershipServer};
 use conclave_proto::consensus::propose_response::Outcome;
@@ -130,7 +130,7 @@ impl Membership for Service {
 }
 
 async fn handle_proposal(consensus: Consensus, request: ProposeRequest) -> Result<ProposeResponse, Status> {
-    let mut proposal = EncodedProposal(request.proposal);
+    let proposal = EncodedProposal(request.proposal);
     let result = if request.to_leader_only {
         consensus.propose_as_leader(proposal).await
     } else {
@@ -138,18 +138,17 @@ async fn handle_proposal(consensus: Consensus, request: ProposeRequest) -> Resul
         let decoded = proposal
             .decode()
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if decoded.after.is_none() {
-            let after = consensus.applied();
-            proposal = EncodedProposal::new(&Proposal { after, ..decoded }).map_err(internal)?;
-        }
-        match consensus.propose_encoded(&proposal).await {
+        let after = decoded.after.or_else(|| consensus.applied());
+        match consensus.propose_request(&Proposal { after, ..decoded }).await {
             Ok(response) => ProposeOutcome::Applied(response),
             Err(ConsensusError::Rejected(rejection)) => ProposeOutcome::Applied(Response::Refused(rejection)),
             Err(error) => ProposeOutcome::Failed(error.to_string()),
         }
     };
     let outcome = match result {
-        ProposeOutcome::Applied(response) => Outcome::Applied(pack(&response).map_err(internal)?.into()),
+        ProposeOutcome::Applied(response) => {
+            Outcome::Applied(codec::encode_response(&response).map_err(internal)?.into())
+        }
         ProposeOutcome::NotLeader => Outcome::NotLeader(true),
         ProposeOutcome::Failed(reason) => Outcome::Failed(reason),
     };

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::{ClusterState, codec};
 use conclave_wal::{Disk, DiskFile};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -65,7 +65,7 @@ impl SnapshotFile {
 pub(crate) fn read<D: DeserializeOwned>(file: &dyn DiskFile) -> io::Result<(D, ClusterState)> {
     let (mut reader, description) = BlockReader::open(file)?;
     let metadata = unpack(&description)?;
-    let state = rmp_serde::from_read(&mut reader).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    let state = codec::decode_state(&mut reader)?;
     reader.finish()?;
     Ok((metadata, state))
 }
@@ -170,7 +170,7 @@ impl SnapshotStore {
             }
         };
         let mut writer = BlockWriter::new(&*temp_file.file, &pack(metadata)?, &mut pause)?;
-        rmp_serde::encode::write_named(&mut writer, state).map_err(io::Error::other)?;
+        codec::encode_state(state, &mut writer)?;
         temp_file.bytes = writer.finish()?;
         Ok(temp_file)
     }
