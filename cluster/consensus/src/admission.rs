@@ -7,7 +7,7 @@ use std::time::Duration;
 use conclave_cluster_state::{ClusterState, Command, NodeId, NodePorts, NodeRecord, Rejection, Response, TokenId};
 use conclave_net::{JoinSecret, sha256_hex};
 use conclave_proto::consensus::{JoinRequest, JoinResponse};
-use conclave_runtime::{Backoff, clock};
+use conclave_runtime::{Retry, clock};
 use tonic::Status;
 
 use crate::ConsensusError;
@@ -105,14 +105,14 @@ impl Service {
             Err(Rejection::UnknownToken(_)) => Some(self.unknown_token_permits.acquire().await.map_err(internal)?),
             Err(rejection) => return Err(unauthenticated(&rejection)),
         };
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
-        let current_state = loop {
-            match self.member.consensus.linearizable().await {
-                Ok(state) => break state,
-                Err(error) => tracing::debug!(%error, "a join request is waiting for a leader"),
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        };
+        let retry = Retry::with_backoff(Duration::from_millis(10), Duration::from_millis(200));
+        let read = || self.member.consensus.linearizable();
+        let current_state = retry
+            .until_ok(
+                read,
+                |error| tracing::debug!(%error, "a join request is waiting for a leader"),
+            )
+            .await;
         current_state
             .check_token(id, secret_hash, clock::now())
             .map_err(|rejection| unauthenticated(&rejection))?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::files::{ContentHash, FilePath, LiveEntry, Manifest, Origin};
 use conclave_consensus::SharedStateLog;
-use conclave_runtime::{Backoff, Shutdown, Tasks};
+use conclave_runtime::{Backoff, Retry, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -203,18 +203,14 @@ impl Reconciler {
     /// removed files. Without a majority this function waits, as local edits would have to.
     async fn current_manifest(&self) -> Result<Manifest, FileSyncError> {
         let shutdown = self.tasks.shutdown();
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
-        loop {
-            let state = shutdown.run_until(self.consensus.linearizable());
-            match state.await.ok_or(FileSyncError::Interrupted)? {
-                Ok(state) => return Ok(state.files().clone()),
-                Err(error) => {
-                    let why = format!("file replication is waiting for the cluster: {error}");
-                    self.status.send_modify(|status| status.error = Some(why));
-                }
-            }
-            shutdown.sleep(backoff.next_delay()).await;
-        }
+        let retry = Retry::with_backoff(Duration::from_millis(10), Duration::from_secs(1));
+        let read = || self.consensus.linearizable();
+        let reading = retry.until_ok(read, |error| {
+            let why = format!("file replication is waiting for the cluster: {error}");
+            self.status.send_modify(|status| status.error = Some(why));
+        });
+        let state = shutdown.run_until(reading).await.ok_or(FileSyncError::Interrupted)?;
+        Ok(state.files().clone())
     }
 
     async fn open(&self) -> Result<TreeState, FileSyncError> {

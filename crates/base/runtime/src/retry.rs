@@ -11,6 +11,7 @@ use crate::Backoff;
 #[must_use]
 pub struct Retry<E> {
     backoff: Backoff,
+    has_jitter: bool,
     attempt_timeout: Option<Timeout<E>>,
     total_timeout: Option<Timeout<E>>,
     give_up_after: Duration,
@@ -27,9 +28,18 @@ impl<E> Retry<E> {
     pub fn with_backoff(initial: Duration, max: Duration) -> Self {
         Self {
             backoff: Backoff::new(initial, max),
+            has_jitter: true,
             attempt_timeout: None,
             total_timeout: None,
             give_up_after: Duration::MAX,
+        }
+    }
+
+    /// Creates a policy with a constant delay. It is deterministic.
+    pub fn with_interval(interval: Duration) -> Self {
+        Self {
+            has_jitter: false,
+            ..Self::with_backoff(interval, interval)
         }
     }
 
@@ -52,7 +62,7 @@ impl<E> Retry<E> {
         self
     }
 
-    /// Calls `attempt` until it succeeds. `is_retryable` receives every error, so it can also log or count them. Drop
+    /// Calls `attempt` until it succeeds. `is_retryable` classifies the errors, and can also log or count them. Drop
     /// the future to stop, for example with [`crate::Shutdown::run_until`].
     ///
     /// # Errors
@@ -65,40 +75,54 @@ impl<E> Retry<E> {
     where
         F: Future<Output = Result<T, E>>,
     {
+        let start = Instant::now();
+        let mut backoff = self.backoff.clone();
         let mut last_error = None;
-        tokio::select! {
-            biased;
-            result = self.run_attempts(&mut attempt, &mut is_retryable, &mut last_error) => result,
-            error = expire(self.total_timeout.as_ref()) => Err(last_error.unwrap_or(error)),
+        loop {
+            // Boxing keeps the size of this future independent of the attempt's.
+            let running = Box::pin(attempt());
+            let error = match self.run_attempt(running, start, last_error).await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            if self.time_left(start).is_zero() || !is_retryable(&error) || start.elapsed() >= self.give_up_after {
+                return Err(error);
+            }
+            let delay = if self.has_jitter {
+                backoff.next_delay()
+            } else {
+                backoff.next_delay_with(1.0)
+            };
+            tokio::time::sleep(delay.min(self.time_left(start))).await;
+            if self.time_left(start).is_zero() {
+                return Err(error);
+            }
+            last_error = Some(error);
         }
     }
 
-    async fn run_attempts<T, F>(
+    /// Runs one attempt until the earlier of the two timeouts.
+    async fn run_attempt<T>(
         &self,
-        attempt: &mut impl FnMut() -> F,
-        is_retryable: &mut impl FnMut(&E) -> bool,
-        last_error: &mut Option<E>,
-    ) -> Result<T, E>
-    where
-        F: Future<Output = Result<T, E>>,
-    {
-        let start = Instant::now();
-        let mut backoff = self.backoff.clone();
-        loop {
-            let error = tokio::select! {
-                biased;
-                result = attempt() => match result {
-                    Ok(value) => return Ok(value),
-                    Err(error) => error,
-                },
-                error = expire(self.attempt_timeout.as_ref()) => error,
-            };
-            if !is_retryable(&error) || start.elapsed() >= self.give_up_after {
-                return Err(error);
-            }
-            *last_error = Some(error);
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
+        attempt: impl Future<Output = Result<T, E>>,
+        start: Instant,
+        last_error: Option<E>,
+    ) -> Result<T, E> {
+        let time_left = self.time_left(start);
+        let (limit, error) = match (&self.attempt_timeout, &self.total_timeout) {
+            (Some(timeout), _) if timeout.duration < time_left => (timeout.duration, (timeout.error)()),
+            (_, Some(total)) => (time_left, last_error.unwrap_or_else(total.error)),
+            (_, None) => return attempt.await,
+        };
+        tokio::time::timeout(limit, attempt).await.unwrap_or(Err(error))
+    }
+
+    fn time_left(&self, start: Instant) -> Duration {
+        let total = self
+            .total_timeout
+            .as_ref()
+            .map_or(Duration::MAX, |total| total.duration);
+        total.saturating_sub(start.elapsed())
     }
 
     /// Like [`Self::run`], for an operation that has no permanent errors. It starts over when the time is up.
@@ -116,15 +140,6 @@ impl<E> Retry<E> {
             }
         }
     }
-}
-
-/// Waits for the timeout and returns its error. Without a timeout, it never returns.
-async fn expire<E>(timeout: Option<&Timeout<E>>) -> E {
-    let Some(timeout) = timeout else {
-        return std::future::pending().await;
-    };
-    tokio::time::sleep(timeout.duration).await;
-    (timeout.error)()
 }
 
 #[cfg(test)]

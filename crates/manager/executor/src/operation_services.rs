@@ -1,14 +1,17 @@
 //! Services that a running operation can call: logging, resource files and node instances.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_agent_protocol::TaskLogLine;
 use conclave_events::EventSink;
 use conclave_operations::{NodeWithInstance, OperationServices, Origin, ServiceError};
-use conclave_runtime::{Backoff, clock};
-use conclave_store::{ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint, retry_on_unavailable};
+use conclave_runtime::{Retry, clock};
+use conclave_store::{
+    ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint, Transient, retry_on_unavailable,
+};
 use conclave_types::{EventKind, EventRecord, OperationId};
 use conclave_workdirs::Workdirs;
 use conclave_worker::LocalServices;
@@ -227,21 +230,23 @@ impl OperationServices for ManagerOperationServices {
             ..InstancePatch::default()
         };
         let instance = id.into();
-        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-        let mut unknown_outcomes = 0;
-        loop {
-            let update = self
-                .store
-                .node_instance_update_retry(&self.claim, &instance, &patch, unknown_outcomes);
-            match update.await {
-                Ok(version) => return Ok(version),
-                Err(StoreError::NotFound(missing)) => return Err(ServiceError::NotFound(missing)),
-                Err(StoreError::Conflict(_)) => return Err(ServiceError::Conflict(id.to_owned())),
-                Err(StoreError::UnknownOutcome) => unknown_outcomes += 1,
-                Err(StoreError::Unavailable(_)) => {}
-                Err(other) => return Err(ServiceError::Failed(other.to_string())),
+        let unknown_outcomes = AtomicI32::new(0);
+        let update = || {
+            let earlier_calls = unknown_outcomes.load(Ordering::Relaxed);
+            self.store
+                .node_instance_update_retry(&self.claim, &instance, &patch, earlier_calls)
+        };
+        let is_retryable = |error: &StoreError| {
+            if matches!(error, StoreError::UnknownOutcome) {
+                unknown_outcomes.fetch_add(1, Ordering::Relaxed);
             }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
+            error.is_transient()
+        };
+        let retry = Retry::with_backoff(Duration::from_millis(50), Duration::from_secs(1));
+        retry.run(update, is_retryable).await.map_err(|error| match error {
+            StoreError::NotFound(missing) => ServiceError::NotFound(missing),
+            StoreError::Conflict(_) => ServiceError::Conflict(id.to_owned()),
+            other => ServiceError::Failed(other.to_string()),
+        })
     }
 }

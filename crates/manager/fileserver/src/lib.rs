@@ -24,7 +24,7 @@ use conclave_auth::Authenticator;
 use conclave_auth::Permission;
 use conclave_auth::{TenantPermit, TenantPool};
 use conclave_filesync::{FileSync, UploadLimits};
-use conclave_store::{RetryPolicy, Store};
+use conclave_store::{Store, request_retry};
 use conclave_workdirs::Workdirs;
 use http::HeaderMap;
 use serde::Deserialize;
@@ -125,23 +125,16 @@ impl FileServer {
         }
         // Retry while the database is unavailable. Cloudify's library does not retry, so a failover would otherwise
         // fail an operation that is downloading its script.
-        let mut retry = RetryPolicy::with_timeout(self.store.timeout());
-        loop {
-            let attempt = async {
-                let principal = self.authenticator.authenticate(headers, client).await?;
-                let filter = self.visibility_filter(&principal, &target).await?;
-                Ok::<_, FileServerError>((principal, filter))
-            };
-            match attempt.await {
-                Err(error) if error.is_database_unavailable() && !retry.is_expired() => retry.wait().await,
-                result => {
-                    let (principal, filter) = result?;
-                    let first_tenant = principal.tenants().into_iter().next();
-                    let caller = first_tenant.map_or(principal.user.username.0, |tenant| tenant.0);
-                    return Ok(AuthorizedRead { target, filter, caller });
-                }
-            }
-        }
+        let attempt = || async {
+            let principal = self.authenticator.authenticate(headers, client).await?;
+            let filter = self.visibility_filter(&principal, &target).await?;
+            Ok((principal, filter))
+        };
+        let retry = request_retry(self.store.timeout());
+        let (principal, filter) = retry.run(attempt, FileServerError::is_database_unavailable).await?;
+        let first_tenant = principal.tenants().into_iter().next();
+        let caller = first_tenant.map_or(principal.user.username.0, |tenant| tenant.0);
+        Ok(AuthorizedRead { target, filter, caller })
     }
 
     /// Authorizes a write and returns the requested path.

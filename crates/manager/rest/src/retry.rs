@@ -7,8 +7,8 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
-use conclave_services::Result;
-use conclave_store::{RetryPolicy, request_transaction};
+use conclave_services::{Error, Result};
+use conclave_store::{request_retry, request_transaction};
 
 /// Marks a response whose only error is that the database became unavailable.
 #[derive(Debug, Clone, Copy)]
@@ -22,21 +22,16 @@ const MAX_ATTEMPTS: u32 = 3;
 
 /// Repeats work that has changed nothing because the database became unavailable. An unknown outcome is never retried,
 /// and neither is one part of a larger transaction.
-pub(crate) async fn retry_rolled_back<T, F>(mut attempt: impl FnMut() -> F) -> Result<T>
+pub(crate) async fn retry_rolled_back<T, F>(attempt: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    let mut retry = RetryPolicy::with_timeout(RETRY_TIMEOUT);
     let mut attempts = 0;
-    loop {
-        let result = attempt().await;
+    let is_retryable = |error: &Error| {
         attempts += 1;
-        let is_rolled_back = result.as_ref().is_err_and(|error| error.is_database_unavailable);
-        if !is_rolled_back || attempts == MAX_ATTEMPTS || retry.is_expired() || request_transaction::is_active() {
-            return result;
-        }
-        retry.wait().await;
-    }
+        error.is_database_unavailable && attempts < MAX_ATTEMPTS && !request_transaction::is_active()
+    };
+    request_retry(RETRY_TIMEOUT).run(attempt, is_retryable).await
 }
 
 pub(crate) async fn retry_reads(request: Request, next: Next) -> Response {
@@ -44,19 +39,20 @@ pub(crate) async fn retry_reads(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
     let (parts, _empty) = request.into_parts();
-    let mut retry = RetryPolicy::with_timeout(RETRY_TIMEOUT);
-    loop {
+    let attempt = || async {
         let request = Request::from_parts(parts.clone(), Body::empty());
         let response = next.clone().run(request).await;
-        if response.extensions().get::<DatabaseUnavailable>().is_none() || retry.is_expired() {
-            return response;
+        if response.extensions().get::<DatabaseUnavailable>().is_none() {
+            return Ok(response);
         }
         tracing::debug!(
             path = parts.uri.path(),
-            "the database connection was lost during a read; retrying"
+            "the database connection was lost during a read"
         );
-        retry.wait().await;
-    }
+        Err(response)
+    };
+    let outcome = request_retry(RETRY_TIMEOUT).run(attempt, |_| true).await;
+    outcome.unwrap_or_else(|last_response| last_response)
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! Node instances.
 
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicI32, Ordering};
 
 use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
 use conclave_types::InstallToken;
 use serde_json::Value;
 
-use crate::{ObjectAuthority, RetryPolicy, Store, StoreError};
+use crate::{ObjectAuthority, Store, StoreError, request_retry};
 
 /// Changes to a node instance. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default)]
@@ -74,19 +75,20 @@ impl Store {
         patch: &InstancePatch,
         earlier_calls: i32,
     ) -> Result<i32, StoreError> {
-        let mut retry = RetryPolicy::with_timeout(self.timeout());
-        let mut unknown_outcomes = earlier_calls;
-        loop {
-            match self.node_instance_write(by, id, patch, unknown_outcomes).await {
-                Err(StoreError::UnknownOutcome) => unknown_outcomes += 1,
-                Err(StoreError::Unavailable(_)) if unknown_outcomes > 0 => {}
-                other => return other,
+        let unknown_outcomes = AtomicI32::new(earlier_calls);
+        let write = || async {
+            let earlier = unknown_outcomes.load(Ordering::Relaxed);
+            match self.node_instance_write(by, id, patch, earlier).await {
+                Err(StoreError::UnknownOutcome) => {
+                    unknown_outcomes.fetch_add(1, Ordering::Relaxed);
+                    Err(StoreError::UnknownOutcome)
+                }
+                Err(StoreError::Unavailable(_)) if earlier > 0 => Err(StoreError::UnknownOutcome),
+                other => other,
             }
-            if retry.is_expired() {
-                return Err(StoreError::UnknownOutcome);
-            }
-            retry.wait().await;
-        }
+        };
+        let is_unknown = |error: &StoreError| matches!(error, StoreError::UnknownOutcome);
+        request_retry(self.timeout()).run(write, is_unknown).await
     }
 
     /// Removes the secrets from the install links of the tenant's agents. Other links could not be completed again.

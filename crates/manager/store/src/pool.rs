@@ -1,15 +1,14 @@
 //! The connection pool and its retries.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_runtime::Backoff;
 use conclave_types::{Credential, ExecutionId};
 use deadpool::managed::QueueMode;
 use deadpool_postgres::Runtime;
 use futures::FutureExt;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_postgres::Config;
 
 use crate::batcher::Batcher;
@@ -18,7 +17,7 @@ use crate::connection_manager::{ConnectionManager, Object, Pool, check_out};
 use crate::list::TotalsCache;
 use crate::request_transaction::{self, RequestTransaction};
 use crate::sessions::APPLICATION_NAME;
-use crate::{Authority, Coalescer, InstanceRow, RequestPreconditions, StoreError, TaskLease, TaskOffer};
+use crate::{Authority, Coalescer, InstanceRow, RequestPreconditions, StoreError, TaskLease, TaskOffer, request_retry};
 
 /// See [`Store::revision`]. It is the number of transactions that have ended, without the probe commits.
 pub(crate) const REVISION: &str = "(pg_snapshot_xmax(pg_current_snapshot())::text::bigint
@@ -154,29 +153,33 @@ impl Store {
 
     /// Returns a pooled connection. During a failover, it retries with backoff until the store's timeout expires.
     pub(crate) async fn pooled_client(&self) -> Result<Object, StoreError> {
-        let deadline = Instant::now() + self.timeout;
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
-        loop {
-            let mut pause = self.pause.clone();
-            // A closed channel does not pause callers: its sender has stopped, so this process is shutting down.
-            if let Err(_elapsed) = tokio::time::timeout_at(deadline, pause.wait_for(|pause| !pause)).await {
-                return Err(StoreError::Unavailable(
-                    "a failover or switchover is in progress".into(),
-                ));
-            }
-            let error = match tokio::time::timeout_at(deadline, check_out(self.pool_of_caller())).await {
-                // The pause began while the connection was being opened, and this process may have been reported as
-                // idle since.
-                Ok(Ok(_)) if *pause.borrow() && pause.has_changed().is_ok() => continue,
-                Ok(Ok(client)) => return Ok(client),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => return Err(StoreError::Unavailable("timed out connecting".into())),
-            };
-            if Instant::now() >= deadline {
-                return Err(StoreError::Unavailable(error));
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
+        let retry = request_retry(self.timeout).total_timeout(self.timeout, || Cow::from("timed out connecting"));
+        match retry.run(|| self.check_out_after_pause(), |_| true).await {
+            Ok(client) => Ok(client),
+            Err(_) if self.is_pause_active() => Err(StoreError::Unavailable(
+                "a failover or switchover is in progress".into(),
+            )),
+            Err(reason) => Err(StoreError::Unavailable(reason.into_owned())),
         }
+    }
+
+    async fn check_out_after_pause(&self) -> Result<Object, Cow<'static, str>> {
+        let mut pause = self.pause.clone();
+        loop {
+            drop(pause.wait_for(|is_paused| !is_paused).await);
+            let client = check_out(self.pool_of_caller())
+                .await
+                .map_err(|error| error.to_string())?;
+            // If a pause began while the connection was being opened, this process may have been reported as idle.
+            if !self.is_pause_active() {
+                return Ok(client);
+            }
+        }
+    }
+
+    /// A closed channel does not pause callers: its sender has stopped, so this process is shutting down.
+    fn is_pause_active(&self) -> bool {
+        *self.pause.borrow() && self.pause.has_changed().is_ok()
     }
 
     /// Returns the timeout for getting a connection while there is no primary.

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_runtime::Backoff;
-use tokio::time::Instant;
+use conclave_runtime::Retry;
 
 use crate::{StoreError, request_transaction};
 
@@ -14,41 +13,9 @@ const FIRST_REQUEST_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// This delay adds to the pause that a client sees during a failover, so it must stay short.
 const MAX_REQUEST_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The delays between the attempts of one database request, and the deadline for retrying it. The caller decides which
-/// failures to retry.
-#[derive(Debug)]
-pub struct RetryPolicy {
-    backoff: Backoff,
-    deadline: Option<Instant>,
-}
-
-impl RetryPolicy {
-    /// Creates the policy for a request that a client is waiting for. The timeout starts now, so create the policy
-    /// before the first attempt.
-    pub fn with_timeout(timeout: Duration) -> Self {
-        Self {
-            backoff: Backoff::new(FIRST_REQUEST_RETRY_DELAY, MAX_REQUEST_RETRY_DELAY),
-            deadline: Some(Instant::now() + timeout),
-        }
-    }
-
-    fn without_timeout() -> Self {
-        Self {
-            backoff: Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY),
-            deadline: None,
-        }
-    }
-
-    /// Returns whether the deadline has passed, in which case the caller must stop retrying.
-    pub fn is_expired(&self) -> bool {
-        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
-    }
-
-    /// Waits until the next attempt is due.
-    pub async fn wait(&mut self) {
-        let delay = self.backoff.next_delay();
-        tokio::time::sleep(delay).await;
-    }
+/// Returns the policy for a request that a client is waiting for. It never cancels an attempt.
+pub fn request_retry<E>(timeout: Duration) -> Retry<E> {
+    Retry::with_backoff(FIRST_REQUEST_RETRY_DELAY, MAX_REQUEST_RETRY_DELAY).give_up_after(timeout)
 }
 
 /// An error that a database outage can cause.
@@ -76,14 +43,9 @@ where
     E: Transient,
     F: Future<Output = Result<T, E>>,
 {
-    let mut retry = RetryPolicy::without_timeout();
-    loop {
-        match request().await {
-            Err(error) if error.is_transient() && !request_transaction::is_active() => {}
-            result => return result,
-        }
-        retry.wait().await;
-    }
+    let retry = Retry::with_backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
+    let is_retryable = |error: &E| error.is_transient() && !request_transaction::is_active();
+    retry.run(request, is_retryable).await
 }
 
 #[cfg(test)]
@@ -110,18 +72,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn policy_with_timeout_waits_at_most_50_ms_and_expires() {
-        let timeout = Duration::from_secs(1);
-        // Tokio's timer rounds up to the next millisecond.
-        let max_delay = Duration::from_millis(51);
-        let start = Instant::now();
-        let mut retry = RetryPolicy::with_timeout(timeout);
-        while start.elapsed() < timeout {
-            assert!(!retry.is_expired());
-            let before = Instant::now();
-            retry.wait().await;
-            assert!(before.elapsed() <= max_delay);
-        }
-        assert!(retry.is_expired());
+    async fn request_retry_waits_at_most_50_ms_and_expires() {
+        let mut attempts = 0;
+        let fail = || {
+            attempts += 1;
+            std::future::ready(Err::<(), ()>(()))
+        };
+        assert!(
+            request_retry(Duration::from_secs(1))
+                .run(fail, |()| true)
+                .await
+                .is_err()
+        );
+        assert!(attempts > 20, "{attempts}");
     }
 }

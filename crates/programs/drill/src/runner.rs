@@ -9,7 +9,7 @@ use conclave_cluster_state::NodeRecord;
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Inspection};
 use conclave_net::NodeIdentity;
-use conclave_runtime::{FailureTimeout, Shutdown, ShutdownTrigger, clock};
+use conclave_runtime::{FailureTimeout, Retry, Shutdown, ShutdownTrigger, clock};
 use conclave_status::{ClusterStatus, DrillReport, Severity, StepReport};
 use futures::future::join_all;
 use uuid::Uuid;
@@ -472,12 +472,11 @@ impl Run<'_> {
         }
         let fault_end = self.now();
         let timeout = self.runner.objectives.max_healing_seconds + RECOVERY_GRACE_PERIOD.as_secs_f64();
-        loop {
-            match self.healthy_status().await {
-                Err(_) if self.now() < fault_end + timeout => tokio::time::sleep(HEALTH_INTERVAL).await,
-                status => return (fault_end, status.context("the cluster did not recover")),
-            }
-        }
+        let retry = Retry::with_interval(HEALTH_INTERVAL);
+        let status = retry
+            .run(|| self.healthy_status(), |_| self.now() < fault_end + timeout)
+            .await;
+        (fault_end, status.context("the cluster did not recover"))
     }
 
     /// Returns the status if no node reports an error.

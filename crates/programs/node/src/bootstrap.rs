@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use conclave_cluster_state::settings::ADMIN_PASSWORD_HASH;
 use conclave_consensus::Consensus;
-use conclave_postgres::Database;
-use conclave_runtime::{Backoff, Shutdown, Tasks};
+use conclave_postgres::{Database, DatabaseError};
+use conclave_runtime::{Retry, Shutdown, Tasks};
 use conclave_store::{SchemaRelease, Store, StoreError};
 use tokio::sync::watch;
 
@@ -50,32 +50,23 @@ async fn run(
             None
         })
     };
-    let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-    if let Some(managed) = managed {
-        loop {
-            match shutdown.run_until(managed.set_up_manager_role()).await {
-                None => return false,
-                Some(Ok(())) => break,
-                Some(Err(error)) => tracing::debug!(%error, "the manager's database role is not set up yet"),
-            }
-            if !shutdown.sleep(backoff.next_delay()).await {
-                return false;
-            }
+    let preparing = async {
+        if let Some(managed) = managed {
+            let set_up = || managed.set_up_manager_role();
+            let log = |error: &DatabaseError| tracing::debug!(%error, "the manager's database role is not set up yet");
+            retry().until_ok(set_up, log).await;
         }
-    }
-    loop {
-        let Some(outcome) = shutdown.run_until(prepare(store, release, hash.as_deref())).await else {
-            return false;
+        let log = |error: &StoreError| match error {
+            StoreError::Unavailable(reason) => tracing::debug!(reason, "the database is not ready yet"),
+            error => tracing::warn!(%error, "failed to prepare the database; retrying"),
         };
-        match outcome {
-            Ok(()) => return true,
-            Err(StoreError::Unavailable(reason)) => tracing::debug!(reason, "the database is not ready yet"),
-            Err(error) => tracing::warn!(%error, "failed to prepare the database; retrying"),
-        }
-        if !shutdown.sleep(backoff.next_delay()).await {
-            return false;
-        }
-    }
+        retry().until_ok(|| prepare(store, release, hash.as_deref()), log).await;
+    };
+    shutdown.run_until(preparing).await.is_some()
+}
+
+fn retry<E>() -> Retry<E> {
+    Retry::with_backoff(Duration::from_millis(20), Duration::from_secs(1))
 }
 
 async fn prepare(store: &Store, release: &SchemaRelease, admin_hash: Option<&str>) -> Result<(), StoreError> {

@@ -14,6 +14,7 @@ use conclave_filesync::{
     Entry, Expected, FileEntry, FilePath, FileReader, FileSyncError, Listing, Namespace, NewFile, PreviousVersion,
     parse_path,
 };
+use conclave_runtime::Retry;
 use conclave_store::DirectoryHead;
 use conclave_trees::Quota;
 use conclave_trees::{Content, ContentReader, Entries, ObjectReader, Tree};
@@ -120,13 +121,10 @@ impl ResourceTree {
     /// Fails if the file is too large, or if no node has its content.
     pub async fn read(&self, path: &str) -> Result<Option<Bytes>> {
         let Ok(path) = parse_path(path) else { return Ok(None) };
-        loop {
-            let reading = async { self.open(&path, None).await?.read_to_end().await };
-            match reading.await {
-                Err(FileSyncError::NotFound(_)) => return Ok(None),
-                Err(error) if is_outage(&error) => tokio::time::sleep(RETRY_DELAY).await,
-                read => return read.map(Some),
-            }
+        let read = || async { self.open(&path, None).await?.read_to_end().await };
+        match Retry::with_interval(RETRY_DELAY).run(read, is_outage).await {
+            Err(FileSyncError::NotFound(_)) => Ok(None),
+            content => content.map(Some),
         }
     }
 

@@ -8,6 +8,7 @@ use conclave_cluster_state::database::DatabaseCommand;
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Inspection, StoppedNode};
 use conclave_postgres::{StoppedDatabase, superuser_password};
+use conclave_runtime::Retry;
 use conclave_runtime::account::Account;
 use conclave_status::{ClusterStatus, Component, NodeReport};
 use serde_json::json;
@@ -110,18 +111,13 @@ async fn upgrade_through_standby(
 /// Waits until no change of the replication configuration is in progress. The coordinator aborts a change that takes
 /// too long.
 async fn wait_for_change_to_finish(admin: &AdminClient) -> Result<Inspection> {
-    let mut last_response_at = Instant::now();
+    let retry = Retry::with_interval(POLL_INTERVAL).give_up_after(RESPONSE_TIMEOUT);
     loop {
-        match admin.inspect().await {
-            Ok(inspection) if inspection.database.change.is_none() => return Ok(inspection),
-            Ok(_) => last_response_at = Instant::now(),
-            Err(error) if last_response_at.elapsed() > RESPONSE_TIMEOUT => {
-                return Err(error).context(
-                    "lost contact with the cluster; the upgrade continues in the background: see `conclave cluster \
-                     status`",
-                );
-            }
-            Err(_between_leaders) => {}
+        let inspection = retry.run(|| admin.inspect(), |_| true).await.context(
+            "lost contact with the cluster; the upgrade continues in the background: see `conclave cluster status`",
+        )?;
+        if inspection.database.change.is_none() {
+            return Ok(inspection);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
