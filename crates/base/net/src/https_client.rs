@@ -1,15 +1,18 @@
 //! The HTTP client for the user-facing APIs and for external servers.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
+use tokio::sync::Notify;
 
 use crate::client::{CONNECT_TIMEOUT, format_error_chain};
+use crate::progress_body::ProgressBody;
 use crate::proxy::{Connector, ProxyRules};
 use crate::public_certificate::CLUSTER_CLIENT_PROTOCOL;
 use crate::tls::{external_client, user_client};
@@ -27,7 +30,7 @@ const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// a client for external servers uses the proxy that the environment names.
 #[derive(Clone)]
 pub struct HttpsClient {
-    inner: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    inner: Client<HttpsConnector<Connector>, Either<Full<Bytes>, ProgressBody>>,
     proxies: ProxyRules,
 }
 
@@ -174,7 +177,7 @@ impl HttpsClient {
     ) -> Result<http::Response<hyper::body::Incoming>, NetError> {
         let peer = request.uri().to_string();
         self.proxies.authorize(&mut request);
-        let reason = match tokio::time::timeout(deadline, self.inner.request(request)).await {
+        let reason = match tokio::time::timeout(deadline, self.inner.request(request.map(Either::Left))).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if error.is_connect() => {
                 return Err(NetError::Connect {
@@ -186,6 +189,27 @@ impl HttpsClient {
             Err(_) => format!("no response within {} ms", deadline.as_millis()),
         };
         Err(NetError::NoResponse { peer, reason })
+    }
+
+    /// Like [`Self::send_streaming`], but the timeout starts again whenever the upload makes progress.
+    pub(crate) async fn send_until_stalled(
+        &self,
+        mut request: http::Request<Bytes>,
+        timeout: Duration,
+    ) -> Result<http::Response<hyper::body::Incoming>, String> {
+        self.proxies.authorize(&mut request);
+        let progress = Arc::new(Notify::new());
+        let request = request.map(|remaining| ProgressBody {
+            remaining,
+            progress: Arc::clone(&progress),
+        });
+        let stalled = async { while tokio::time::timeout(timeout, progress.notified()).await.is_ok() {} };
+        let response = self.inner.request(request.map(Either::Right));
+        tokio::select! {
+            biased;
+            response = response => response.map_err(|error| format_error_chain(&error)),
+            () = stalled => Err(format!("no response within {} ms", timeout.as_millis())),
+        }
     }
 
     /// Sends a request and reads the complete response within `deadline`.
@@ -206,7 +230,7 @@ impl HttpsClient {
         let exchange = async {
             let response = self
                 .inner
-                .request(request)
+                .request(request.map(Either::Left))
                 .await
                 .map_err(|error| failed(format_error_chain(&error)))?;
             let (parts, body) = response.into_parts();

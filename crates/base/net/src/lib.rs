@@ -2,7 +2,7 @@
 //! configurations for nodes and clients.
 //!
 //! This is the only crate that uses rustls directly. It also has the HTTP client, which [`download()`] uses for
-//! user-supplied URLs. It does not interpret the data sent over the connections.
+//! user-supplied URLs, and [`ManagerClient`], which fails over between managers.
 //!
 //! A node's certificate contains its identity as a DNS name, `node-<id>.<cluster id>.conclave.internal`. Clients verify
 //! that exact name, so the handshake fails if an address now belongs to another node.
@@ -24,8 +24,10 @@ mod https_client;
 mod identity;
 mod join_token;
 mod key;
+mod manager_client;
 mod member_keys;
 mod probe;
+mod progress_body;
 mod proxy;
 mod public_certificate;
 mod read_ahead;
@@ -49,6 +51,7 @@ pub use https_client::{BufferedResponse, HttpsClient};
 pub use identity::{NodeIdentity, PeerIdentity, new_key_and_request};
 pub use join_token::{JoinSecret, sha256_hex};
 pub use key::ClusterKey;
+pub use manager_client::{ApiAccess, FailoverOptions, ManagerClient, ManagerError, ManagerRequest};
 pub use member_keys::{FIRST_GENERATION, Generation, Generations, MemberKeys};
 pub use probe::{ProbeClient, ProbeTls};
 pub use public_certificate::PublicCertificate;

@@ -7,7 +7,7 @@ use conclave_agent_protocol::{TaskLogLine, TaskRequest};
 use conclave_operations::OperationCall;
 use conclave_runtime::clock;
 use conclave_types::Credential;
-use conclave_worker::{ManagerClient, ManagerError, TaskChannel, TaskServices};
+use conclave_worker::{ManagerClient, ManagerError, TaskChannel, TaskRequests, TaskServices};
 use serde_json::Value;
 use tokio::sync::mpsc;
 

@@ -7,7 +7,7 @@ use conclave_agent_protocol::{STOP_OPERATION, TaskRequest};
 use conclave_messaging::Delivery;
 use conclave_operations::{Environments, OperationCall, OperationError, OperationServices, Outcome, PluginSpec};
 use conclave_runtime::{Shutdown, ShutdownTrigger};
-use conclave_worker::ManagerError;
+use conclave_worker::{ManagerError, TaskRequests};
 use serde_json::Value;
 use uuid::Uuid;
 

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_net::{BufferedResponse, CaBundle, HttpsClient, NetError};
-use conclave_runtime::Backoff;
-use http::{Method, Request, header};
-use http_body_util::Full;
+use conclave_net::{ApiAccess, ManagerClient, ManagerError, ManagerRequest, NetError};
+use conclave_runtime::FailureTimeout;
+use http::Method;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -15,62 +14,24 @@ use crate::services::ServiceError;
 
 /// Timeout for one request, including retries. It is below the 30 s timeout of the `ctx` command.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// The request goes to another manager after this long without progress.
+const FIRST_STALL_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(6);
+/// Later attempts get most of the remaining time, because the request itself may be slow.
+const STALL_TIMEOUT: Duration = Duration::from_secs(17);
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// The characters to percent-encode in a path: all except letters, digits and `/._-`.
 const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_').remove(b'-');
-
-/// The addresses and CA certificates that operations use to connect to the manager's REST API and file server.
-#[derive(Debug, Clone)]
-pub struct ApiAccess {
-    /// The hosts, in the order in which they are tried. Clones share the list. A manager lists only itself.
-    hosts: tokio::sync::watch::Sender<Vec<String>>,
-    pub port: u16,
-    /// The CAs that verify the server certificate.
-    pub authorities: CaBundle,
-}
-
-impl ApiAccess {
-    #[must_use]
-    pub fn new(hosts: Vec<String>, port: u16, authorities: CaBundle) -> Self {
-        Self {
-            hosts: tokio::sync::watch::Sender::new(hosts),
-            port,
-            authorities,
-        }
-    }
-
-    /// Returns the hosts in the order in which they should be tried.
-    #[must_use]
-    pub fn hosts(&self) -> Vec<String> {
-        self.hosts.borrow().clone()
-    }
-
-    /// Replaces the hosts after a change in cluster membership.
-    pub fn replace_hosts(&self, hosts: Vec<String>) {
-        self.hosts.send_replace(hosts);
-    }
-
-    /// Moves a host that did not respond to the end of the list.
-    pub fn deprioritize_host(&self, host: &str) {
-        self.hosts.send_modify(|hosts| hosts.sort_by_key(|other| other == host));
-    }
-
-    /// Returns the URL of a path on one of the hosts.
-    #[must_use]
-    pub fn url(&self, host: &str, path: &str) -> String {
-        format!("https://{}{path}", conclave_net::host_port(host, self.port))
-    }
-}
 
 /// HTTPS client that calls the manager on behalf of operations.
 pub(crate) struct ManagerApi {
     access: ApiAccess,
     /// The client, or the error from creating it. The error is reported when a request is sent.
-    client: Result<HttpsClient, NetError>,
+    client: Result<ManagerClient, NetError>,
 }
 
 impl ManagerApi {
     pub(crate) fn new(access: ApiAccess) -> Self {
-        let client = HttpsClient::trusting(&access.authorities);
+        let client = ManagerClient::new(access.clone());
         Self { access, client }
     }
 
@@ -81,14 +42,14 @@ impl ManagerApi {
     /// Fetches a JSON object from the REST API.
     pub(crate) async fn get(&self, call: &OperationCall, path: &str) -> Result<Value, ServiceError> {
         let response = self
-            .send_with_retry(call, Method::GET, &format!("/api/v3.1{path}"), RequestBody::default())
+            .send(call, Method::GET, &format!("/api/v3.1{path}"), RequestBody::default())
             .await?;
         serde_json::from_slice(&response).map_err(|error| ServiceError::Failed(format!("{path}: {error}")))
     }
 
     /// Downloads a file from the file server. `path` may include a query string.
     pub(crate) async fn get_file(&self, call: &OperationCall, path: &str) -> Result<Bytes, ServiceError> {
-        self.send_with_retry(call, Method::GET, &format!("/resources/{path}"), RequestBody::default())
+        self.send(call, Method::GET, &format!("/resources/{path}"), RequestBody::default())
             .await
     }
 
@@ -101,7 +62,7 @@ impl ManagerApi {
         modified: Option<&str>,
     ) -> Result<(), ServiceError> {
         let content = RequestBody::form(file, modified);
-        self.send_with_retry(call, Method::PUT, &format!("/resources/{path}"), content)
+        self.send(call, Method::PUT, &format!("/resources/{path}"), content)
             .await
             .map(drop)
     }
@@ -109,14 +70,13 @@ impl ManagerApi {
     /// Deletes a file from the file server.
     pub(crate) async fn delete_file(&self, call: &OperationCall, path: &str) -> Result<(), ServiceError> {
         let path = format!("/resources/{path}");
-        self.send_with_retry(call, Method::DELETE, &path, RequestBody::default())
+        self.send(call, Method::DELETE, &path, RequestBody::default())
             .await
             .map(drop)
     }
 
-    /// Sends a request, and retries with backoff after connection errors and statuses 502 to 504, so that it survives a
-    /// manager failover.
-    async fn send_with_retry(
+    /// Sends a request with the token of an operation, and fails over between the managers.
+    async fn send(
         &self,
         call: &OperationCall,
         method: Method,
@@ -124,49 +84,35 @@ impl ManagerApi {
         content: RequestBody,
     ) -> Result<Bytes, ServiceError> {
         let failed = |reason: &dyn std::fmt::Display| ServiceError::Failed(format!("the manager's {path}: {reason}"));
-        let client = self.client.as_ref().map_err(|error| failed(error))?;
-        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-        let mut last_error = "the request timed out".to_owned();
-        let retry_loop = async {
-            loop {
-                let host = self.access.hosts().into_iter().next().unwrap_or_default();
-                let request = self
-                    .request(call, &method, &self.access.url(&host, path), &content)
-                    .map_err(|error| failed(&error))?;
-                match client.send(request, REQUEST_TIMEOUT).await {
-                    Ok(response) => match response.status {
-                        502..=504 => last_error = error_message(&response),
-                        // The file server also returns 404 for files that the caller may not read.
-                        404 => return Err(ServiceError::NotFound(path.to_owned())),
-                        400.. => return Err(failed(&error_message(&response))),
-                        _ => return Ok(response.body),
-                    },
-                    Err(error) => last_error = error.to_string(),
-                }
-                self.access.deprioritize_host(&host);
-                tokio::time::sleep(backoff.next_delay()).await;
-            }
-        };
-        match tokio::time::timeout(REQUEST_TIMEOUT, retry_loop).await {
-            Ok(response) => response,
-            Err(_) => Err(failed(&last_error)),
+        let client = self.configured_client().map_err(|error| failed(error))?;
+        let request = ManagerRequest::new(method, path.to_owned(), content.body)
+            .with_header("content-type", &content.content_type)
+            .with_header("execution-token", call.token.expose())
+            .with_header("tenant", call.context.tenant.as_deref().unwrap_or("default_tenant"));
+        match client.send(&request, REQUEST_TIMEOUT).await {
+            Ok(body) => Ok(body),
+            // The file server also returns 404 for files that the caller may not read.
+            Err(ManagerError::Rejected { status: 404, .. }) => Err(ServiceError::NotFound(path.to_owned())),
+            Err(ManagerError::Rejected { message, .. }) => Err(failed(&message)),
+            Err(error) => Err(failed(&error)),
         }
     }
 
-    fn request(
-        &self,
-        call: &OperationCall,
-        method: &Method,
-        url: &str,
-        content: &RequestBody,
-    ) -> Result<Request<Full<Bytes>>, http::Error> {
-        Request::builder()
-            .method(method)
-            .uri(url)
-            .header(header::CONTENT_TYPE, &content.content_type)
-            .header("Execution-Token", call.token.expose())
-            .header("Tenant", call.context.tenant.as_deref().unwrap_or("default_tenant"))
-            .body(Full::new(content.body.clone()))
+    /// Returns a client whose timeouts suit the current number of managers.
+    fn configured_client(&self) -> Result<ManagerClient, &NetError> {
+        let mut client = self.client.as_ref()?.clone();
+        let options = &mut client.options;
+        options.total_timeout = REQUEST_TIMEOUT;
+        options.max_retry_delay = Duration::from_secs(2);
+        options.retried_statuses = 502..=504;
+        options.max_response_bytes = MAX_RESPONSE_BYTES;
+        if self.access.hosts().len() > 1 {
+            options.first_stall_timeout = FIRST_STALL_TIMEOUT.get();
+            options.stall_timeout = STALL_TIMEOUT;
+        } else {
+            options.stall_timeout = REQUEST_TIMEOUT;
+        }
+        Ok(client)
     }
 }
 
@@ -207,11 +153,4 @@ impl RequestBody {
 /// Percent-encodes one or more path segments. Slashes are preserved.
 pub(crate) fn encode_path(text: &str) -> String {
     utf8_percent_encode(text, PATH_ENCODE_SET).to_string()
-}
-
-/// Returns the message of an error response, or its status if it has no message.
-fn error_message(response: &BufferedResponse) -> String {
-    let body: Option<Value> = serde_json::from_slice(&response.body).ok();
-    let message = body.as_ref().and_then(|body| body["message"].as_str());
-    message.map_or_else(|| format!("it responded with {}", response.status), str::to_owned)
 }

@@ -1,9 +1,9 @@
 //! Builds the Cloudify context that is passed to an operation (docs/reference/operation-protocol.md#the-context). Does
 //! no I/O.
 
+use conclave_net::ApiAccess;
 use serde_json::{Map, Value, json};
 
-use crate::api::ApiAccess;
 use crate::call::{EndOfRelationship, NodeWithInstance, OperationCall, Subject};
 
 /// The queue and worker name for operations that run on a manager.

@@ -50,11 +50,11 @@ mod session;
 mod suspension;
 mod termination;
 
-pub use api::ApiAccess;
 pub use call::{
     ContextError, EndOfRelationship, InstanceView, NodeView, NodeWithInstance, OperationCall, OperationContext, Subject,
 };
 pub use commands::run_as_command;
+pub use conclave_net::ApiAccess;
 pub use ctx::{CtxModel, parse_ctx_request};
 pub use directories::{Area, Directories, DirectoryName, is_node_local};
 pub use dispatcher::{Dispatcher, SCRIPT_TASK};

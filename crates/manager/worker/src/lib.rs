@@ -1,7 +1,7 @@
 //! Runs operations outside the manager, and delivers their output and results to any manager
 //! (docs/applications/management-worker.md).
 //!
-//! Host agents and the management worker share the HTTPS client ([`ManagerClient`]) and the services that operations
+//! Host agents and the management worker share the task routes ([`TaskRequests`]) and the services that operations
 //! use ([`TaskServices`]). The rest of this crate is the management worker: [`process`] is the worker itself, and
 //! [`ManagementWorker`] is the handle that the manager on the same node uses. They communicate over a Unix socket.
 //!
@@ -14,15 +14,16 @@
 
 mod client;
 mod directory;
-mod manager_client;
 mod pause;
 pub mod process;
 mod protocol;
 mod services;
+mod task_requests;
 
 pub use client::{LocalServices, ManagementWorker, TaskLost, WorkerOptions, WorkerTask};
+pub use conclave_net::{ManagerClient, ManagerError, ManagerRequest};
 pub use directory::{discard_results, worker_processes};
-pub use manager_client::{ManagerClient, ManagerError, ManagerRequest};
 pub use pause::while_paused;
 pub use protocol::{DirectoryUse, TaskInfo};
 pub use services::{TaskChannel, TaskServices};
+pub use task_requests::TaskRequests;

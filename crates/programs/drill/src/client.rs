@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use conclave_cluster_state::NodeRecord;
-use conclave_net::{HttpsClient, NodeIdentity};
+use conclave_net::{ApiAccess, HttpsClient, ManagerClient, NodeIdentity};
 use conclave_runtime::FailureTimeout;
 use conclave_status::ClusterStatus;
 use http::{Method, Request, header};
@@ -20,7 +20,7 @@ pub(crate) const REQUEST_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(15)
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 
 pub(crate) struct Client {
-    pub(crate) https: HttpsClient,
+    https: HttpsClient,
     identity: NodeIdentity,
 }
 
@@ -30,6 +30,13 @@ impl Client {
             https: HttpsClient::trusting(&identity.ca_bundle)?,
             identity,
         })
+    }
+
+    /// Returns a client that fails over between these nodes.
+    pub(crate) fn managers(&self, nodes: &[NodeRecord], port: u16) -> Result<ManagerClient> {
+        let hosts = nodes.iter().map(|node| node.address.clone()).collect();
+        let access = ApiAccess::new(hosts, port, self.identity.ca_bundle.clone());
+        Ok(ManagerClient::new(access)?)
     }
 
     pub(crate) async fn status(&self, node: &NodeRecord) -> Result<ClusterStatus> {

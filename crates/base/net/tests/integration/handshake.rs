@@ -15,7 +15,7 @@ use jiff::SignedDuration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-fn identity(authority: &CertificateAuthority, cluster_id: &str, node_id: u64) -> NodeIdentity {
+pub fn identity(authority: &CertificateAuthority, cluster_id: &str, node_id: u64) -> NodeIdentity {
     identity_with_lifetime(authority, cluster_id, node_id, SignedDuration::from_hours(24))
 }
 

@@ -4,3 +4,4 @@
 
 mod early_rejection;
 mod handshake;
+mod manager_client;

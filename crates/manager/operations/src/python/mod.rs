@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_net::ApiAccess;
 use conclave_runtime::durable::{self, Durability, FileOptions};
 use conclave_runtime::{Shutdown, Tasks};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::api::ApiAccess;
 use crate::call::{OperationCall, OperationContext};
 use crate::context;
 use crate::directories::{DirectoryName, TEMP_DIR, create_dir_with_mode};

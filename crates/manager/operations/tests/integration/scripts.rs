@@ -1,6 +1,7 @@
 //! Tests that run real scripts as processes, with the real `ctx` command.
 
 mod directories;
+mod failover;
 mod options;
 mod privileges;
 

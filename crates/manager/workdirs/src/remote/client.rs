@@ -10,7 +10,7 @@ use conclave_filesync::{ContentHash, FileSyncError, run_blocking};
 use conclave_operations::Directories;
 use conclave_trees::{Head, ObjectReader, ObjectStore, Proposal, Purpose, Repository};
 use conclave_worker::process::{FileDelivery, FinishedOperation};
-use conclave_worker::{ManagerClient, ManagerError, ManagerRequest, TaskInfo};
+use conclave_worker::{ManagerClient, ManagerError, ManagerRequest, TaskInfo, TaskRequests};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::runtime::Handle;

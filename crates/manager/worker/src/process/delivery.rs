@@ -17,7 +17,7 @@ use super::spool::{self, SpooledResult};
 use super::task::{Response, Task};
 use super::{FinishedOperation, Worker};
 use crate::protocol::{Connection, FromManager, FromWorker, Query, Reader, Writer};
-use crate::{ManagerError, TaskServices};
+use crate::{ManagerError, TaskRequests, TaskServices};
 
 /// A manager pings every second. After this long without a message, the worker treats it as frozen.
 pub(super) const PING_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(4);

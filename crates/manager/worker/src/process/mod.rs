@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_agent_protocol::ClusterEndpoints;
+use conclave_agent_protocol::{ClusterEndpoints, WORKER_HEADER};
 use conclave_net::CaBundle;
 use conclave_operations::{
     ApiAccess, Directories, Dispatcher, Environment, Environments, ExecutionEnvironmentOptions, OperationError,
@@ -184,6 +184,8 @@ impl Worker {
         let authorities = CaBundle::new(&cluster.authorities)?;
         let access = || ApiAccess::new(cluster.rest_host.clone(), cluster.rest_port, authorities.clone());
         let api = access();
+        let mut managers = ManagerClient::new(access())?;
+        managers.options.secret_header = Some((WORKER_HEADER, secret.into()));
         let tasks = Tasks::new("management worker");
         let python = PythonOptions {
             environments: Arc::new(ManagerEnvironments),
@@ -201,7 +203,7 @@ impl Worker {
             directory,
             dispatcher: Dispatcher::new(environment_options, python)?,
             api,
-            managers: ManagerClient::for_management_worker(access(), secret)?,
+            managers,
             files: setup.files,
             pauses: pause::Pauses::default(),
             operations: watch::Sender::default(),

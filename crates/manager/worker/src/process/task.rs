@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::lease::Lease;
 use super::output::Output;
 use crate::protocol::{Connection, FromWorker, Query};
-use crate::{ManagerClient, ManagerError, TaskChannel, TaskInfo};
+use crate::{ManagerClient, ManagerError, TaskChannel, TaskInfo, TaskRequests};
 
 pub(super) type Response = Result<Bytes, ManagerError>;
 

@@ -1,15 +1,12 @@
 //! A REST client for the drill's tenant, which tries the nodes in turn during a fault.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use bytes::Bytes;
-use conclave_cluster_state::NodeRecord;
-use conclave_net::{BufferedResponse, HttpsClient};
-use conclave_runtime::FailureTimeout;
-use http::{Method, Request, header};
-use http_body_util::Full;
+use conclave_net::{ManagerClient, ManagerError, ManagerRequest};
+use conclave_runtime::{FailureTimeout, Retry};
+use http::Method;
 use serde_json::Value;
 
 use super::TENANT;
@@ -21,36 +18,26 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Repeats an action until it succeeds. After the timeout, it returns the last error.
 pub(super) async fn retry<T, F: Future<Output = Result<T>>>(action: impl Fn() -> F) -> Result<T> {
-    let deadline = Instant::now() + RETRY_TIMEOUT.get();
-    loop {
-        let result = action().await;
-        if result.is_ok() || Instant::now() >= deadline {
-            return result;
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
+    let retry = Retry::with_interval(RETRY_INTERVAL).give_up_after(RETRY_TIMEOUT.get());
+    retry.run(action, |_| true).await
 }
 
 pub(super) struct TenantApi {
-    https: HttpsClient,
-    nodes: Vec<NodeRecord>,
+    managers: ManagerClient,
     token: DrillToken,
-    next_node: AtomicUsize,
 }
 
 impl TenantApi {
-    pub(super) fn new(https: HttpsClient, nodes: Vec<NodeRecord>, token: DrillToken) -> Self {
-        Self {
-            https,
-            nodes,
-            token,
-            next_node: AtomicUsize::new(0),
-        }
+    pub(super) fn new(mut managers: ManagerClient, token: DrillToken) -> Self {
+        managers.options.stall_timeout = REQUEST_TIMEOUT.get();
+        managers.options.max_retry_delay = RETRY_INTERVAL;
+        managers.options.retried_statuses = 500..=599;
+        Self { managers, token }
     }
 
     pub(super) async fn get(&self, path: &str) -> Result<Value> {
         let response = self.send(Method::GET, path, Bytes::new(), &[]).await?;
-        Ok(serde_json::from_slice(&response.body)?)
+        Ok(serde_json::from_slice(&response.unwrap_or_default())?)
     }
 
     pub(super) async fn list(&self, path: &str) -> Result<Vec<Value>> {
@@ -60,7 +47,7 @@ impl TenantApi {
 
     pub(super) async fn exists(&self, path: &str) -> Result<bool> {
         let response = self.send(Method::GET, path, Bytes::new(), &[404]).await?;
-        Ok(response.status != 404)
+        Ok(response.is_some())
     }
 
     pub(super) async fn post(&self, path: &str, body: &Value) -> Result<()> {
@@ -87,38 +74,22 @@ impl TenantApi {
             .map(drop)
     }
 
-    /// Sends a request until a node handles it. An error status fails unless it is `accepted`.
-    async fn send(&self, method: Method, path: &str, body: Bytes, accepted: &[u16]) -> Result<BufferedResponse> {
-        let response = retry(|| self.send_to_next_node(&method, path, body.clone())).await;
-        let response = response.with_context(|| format!("{method} /{path} failed"))?;
-        ensure!(
-            response.status < 300 || accepted.contains(&response.status),
-            "{method} /{path} was rejected: {}",
-            String::from_utf8_lossy(&response.body)
-        );
-        Ok(response)
-    }
-
-    async fn send_to_next_node(&self, method: &Method, path: &str, body: Bytes) -> Result<BufferedResponse> {
-        let node = &self.nodes[self.next_node.fetch_add(1, Ordering::Relaxed) % self.nodes.len()];
-        let address = conclave_net::host_port(&node.address, node.ports.internal);
-        let mut request = Request::builder()
-            .method(method)
-            .uri(format!("https://{address}/api/v3.1/{path}"))
-            .header("Authentication-Token", &self.token.value)
-            .header(header::CONTENT_TYPE, "application/json");
+    /// Sends a request until a node handles it. Returns `None` for an error status that is `accepted`.
+    async fn send(&self, method: Method, path: &str, body: Bytes, accepted: &[u16]) -> Result<Option<Bytes>> {
+        let request = ManagerRequest::new(method.clone(), format!("/api/v3.1/{path}"), body);
+        let mut request = request.with_header("authentication-token", &self.token.value);
         // These requests are also sent while the tenant does not exist.
         if !path.starts_with("tenants/") && !path.starts_with("tokens/") {
-            request = request.header("Tenant", TENANT);
+            request = request.with_header("tenant", TENANT);
         }
-        let request = request.body(Full::new(body))?;
-        let response = self.https.send(request, REQUEST_TIMEOUT.get()).await?;
-        ensure!(
-            response.status < 500,
-            "{}: {}",
-            node.name,
-            String::from_utf8_lossy(&response.body)
-        );
-        Ok(response)
+        // Each request begins at another node, so that every node has work when the fault occurs.
+        if let Some(previous) = self.managers.access.hosts().first() {
+            self.managers.access.deprioritize_host(previous);
+        }
+        match self.managers.send(&request, RETRY_TIMEOUT.get()).await {
+            Ok(body) => Ok(Some(body)),
+            Err(ManagerError::Rejected { status, .. }) if accepted.contains(&status) => Ok(None),
+            Err(error) => Err(error).with_context(|| format!("{method} /{path} failed")),
+        }
     }
 }

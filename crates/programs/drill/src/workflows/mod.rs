@@ -71,13 +71,14 @@ pub(crate) struct Workload {
 impl Workload {
     /// Obtains an API token. The caller must call [`Self::remove`] afterwards.
     pub(crate) async fn connect(client: &Client, own: &NodeRecord, nodes: &[NodeRecord]) -> Result<Self> {
+        let managers = client.managers(nodes, own.ports.internal)?;
         let token = client.create_token(own).await?;
         let deployment = |number| Deployment {
             id: format!("{BLUEPRINT}-{number}"),
             next_operation: AtomicU32::new(0),
         };
         Ok(Self {
-            api: TenantApi::new(client.https.clone(), nodes.to_vec(), token),
+            api: TenantApi::new(managers, token),
             deployments: (1..=nodes.len() * DEPLOYMENTS_PER_NODE).map(deployment).collect(),
         })
     }
