@@ -10,6 +10,7 @@ mod monitoring;
 mod node;
 #[cfg(test)]
 mod reference;
+mod shared;
 mod type_errors;
 
 pub use backup::{BackupSection, S3Section};
