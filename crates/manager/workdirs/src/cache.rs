@@ -7,8 +7,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use conclave_filesync::{FileSyncError, run_blocking};
 use conclave_operations::{Area, Directories, DirectoryName};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Round, RoundResult, Work};
 use conclave_trees::recorded_usage;
 
+use crate::jobs::{is_tenant_error, maintenance_job};
 use crate::state_dir::StateDir;
 use crate::storage::DeploymentKey;
 use crate::{Result, Workdirs};
@@ -25,16 +28,41 @@ struct LocalCopy {
     last_used: Option<SystemTime>,
 }
 
-impl Workdirs {
-    pub(crate) async fn limit_cache(&self) {
-        loop {
-            self.used.notified().await;
-            tokio::time::sleep(MIN_PAUSE).await;
-            match self.evict_copies().await {
-                Ok(listing_time) => tokio::time::sleep(listing_time * PAUSE_FACTOR).await,
-                Err(error) => tracing::warn!(%error, "failed to list the local copies of directories"),
-            }
+/// Runs a pass after an operation has ended.
+struct CacheEviction {
+    workdirs: Workdirs,
+    /// No pass is due at the start, when the operations of the previous manager process have no sessions yet.
+    is_due: bool,
+    pause: Duration,
+}
+
+impl Work for CacheEviction {
+    async fn round(&mut self) -> RoundResult {
+        if !self.is_due {
+            return Ok(Round::NotDue);
         }
+        tokio::time::sleep(MIN_PAUSE).await;
+        let listing_time = self.workdirs.evict_copies().await?;
+        self.pause = listing_time * PAUSE_FACTOR;
+        self.is_due = false;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        tokio::time::sleep(self.pause).await;
+        self.workdirs.used.notified().await;
+        self.is_due = true;
+    }
+}
+
+impl Workdirs {
+    pub(crate) fn start_cache_eviction(&self, tasks: &Tasks) {
+        let eviction = CacheEviction {
+            workdirs: self.clone(),
+            is_due: false,
+            pause: Duration::ZERO,
+        };
+        tasks.spawn_job(maintenance_job("directory cache"), eviction);
     }
 
     /// Deletes the least recently used copies until the rest fit. Returns the time that it took to list them.
@@ -56,6 +84,7 @@ impl Workdirs {
         copies.sort_by_key(|copy| copy.last_used);
         // The last one stays in any case, because its execution probably continues.
         copies.pop();
+        let mut result = Ok(listing_time);
         for LocalCopy { key, bytes, .. } in copies {
             if total <= self.shared.cache_bytes || in_use.contains(&DirectoryName::new(&key.tenant, &key.id)) {
                 continue;
@@ -64,11 +93,14 @@ impl Workdirs {
             match evicted.await {
                 Ok(true) => total -= bytes,
                 Ok(false) => {}
-                Err(error) => tracing::warn!(key.tenant, deployment = key.id, %error, "failed to evict a local copy"),
+                Err(error) if is_tenant_error(&error) => {
+                    tracing::warn!(key.tenant, deployment = key.id, %error, "failed to evict a local copy");
+                }
+                Err(error) => result = Err(error),
             }
             self.deployments.close(&DirectoryName::new(&key.tenant, &key.id), || ());
         }
-        Ok(listing_time)
+        result
     }
 }
 

@@ -9,7 +9,7 @@ use conclave_trees::{Checkout, CommitReport, Purpose};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::checkpoints::CheckpointSchedule;
+use crate::checkpoints::{CheckpointFailures, CheckpointSchedule};
 use crate::conclusion::Committed;
 use crate::state_dir::StateDir;
 use crate::storage::{DeploymentKey, RESOURCES, Storage, StoredDirectories};
@@ -30,6 +30,7 @@ pub(crate) struct Deployment {
     /// The start of the last preparation, if it succeeded.
     prepared_at: Mutex<Option<Instant>>,
     next_checkpoint: tokio::sync::Mutex<CheckpointSchedule>,
+    checkpoint_failures: Arc<CheckpointFailures>,
 }
 
 /// One operation's use of a deployment's directories.
@@ -54,6 +55,7 @@ impl Workdirs {
                 generation: AtomicI64::new(-1),
                 prepared_at: Mutex::default(),
                 next_checkpoint: CheckpointSchedule::new(Instant::now()).into(),
+                checkpoint_failures: Arc::clone(&self.checkpoint_failures),
             })
         };
         self.deployments.open(&name, |open| open.key == *key, create)
@@ -219,6 +221,9 @@ impl Deployment {
     fn close(&self, writer: &Arc<StoredDirectories>) -> bool {
         let mut writers = self.writers();
         writers.retain(|other| !Arc::ptr_eq(other, writer));
+        if writers.is_empty() {
+            self.checkpoint_failures.clear(&self.key);
+        }
         writers.is_empty()
     }
 
@@ -244,12 +249,15 @@ impl Session {
 
     /// Exchanges changes with the store while the operation runs. Returns [`Checkout::rewritten_bytes`].
     pub(crate) async fn checkpoint(&self) -> Result<u64> {
+        let exchange = self.deployment.locked(|deployment, checkout| {
+            deployment.exchange(checkout, true)?;
+            Ok(checkout.rewritten_bytes())
+        });
+        let result = exchange.await;
         self.deployment
-            .locked(|deployment, checkout| {
-                deployment.exchange(checkout, true)?;
-                Ok(checkout.rewritten_bytes())
-            })
-            .await
+            .checkpoint_failures
+            .record(&self.deployment.key, &result);
+        result
     }
 
     /// Commits all changes after the operation has ended, and closes the session.

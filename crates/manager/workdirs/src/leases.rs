@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_events::EventSink;
-use conclave_runtime::progress;
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job};
 use conclave_store::{Store, StoreError};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -74,16 +75,16 @@ impl LeaseRenewal {
         renewed_at.is_some_and(|time| time.elapsed() < limit)
     }
 
-    pub(crate) async fn run(&self, store: &Store) {
-        loop {
-            tokio::time::sleep(RENEWAL_INTERVAL).await;
-            if let Err(error) = progress::record(self.renew(store).await) {
-                tracing::debug!(%error, "failed to renew the leases on directories; retrying");
-            }
-        }
+    pub(crate) fn start(self: &Arc<Self>, store: Store, tasks: &Tasks) {
+        let job = Job::new("directory leases")
+            .every(RENEWAL_INTERVAL)
+            .first_delay(RENEWAL_INTERVAL)
+            .quiet();
+        let renewal = job::from_fn(Arc::clone(self), move |leases| leases.renew(store.clone()));
+        tasks.spawn_job(job, renewal);
     }
 
-    async fn renew(&self, store: &Store) -> Result<(), StoreError> {
+    async fn renew(self: Arc<Self>, store: Store) -> Result<(), StoreError> {
         let mut due = Vec::new();
         let mut abandoned = Vec::new();
         for (token_hash, state) in self.lock().iter() {

@@ -15,6 +15,7 @@ mod checkout;
 mod checkpoints;
 mod conclusion;
 mod deployment;
+mod jobs;
 mod leases;
 mod maintenance;
 mod namespace;
@@ -23,18 +24,21 @@ mod registry;
 mod remote;
 mod state_dir;
 mod storage;
+#[cfg(test)]
+mod tests;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use conclave_filesync::{FileSync, Namespace};
 use conclave_operations::{Directories, DirectoryName};
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
 use conclave_store::Store;
 use conclave_trees::Result;
 use tokio::sync::Notify;
 
 use blueprint::Blueprint;
+use checkpoints::CheckpointFailures;
 pub use conclave_trees::Quota;
 use deployment::Deployment;
 use leases::LeaseRenewal;
@@ -80,6 +84,7 @@ pub struct Workdirs {
     deployments: Arc<Registry<DirectoryName, Deployment>>,
     blueprints: Arc<Registry<DirectoryName, Blueprint>>,
     leases: Arc<LeaseRenewal>,
+    checkpoint_failures: Arc<CheckpointFailures>,
     /// Notified when an operation has ended.
     used: Arc<Notify>,
 }
@@ -103,23 +108,14 @@ impl Workdirs {
             deployments: Arc::default(),
             blueprints: Arc::default(),
             leases: Arc::default(),
+            checkpoint_failures: Arc::default(),
             used: Arc::default(),
         };
-        let this = workdirs.clone();
-        let cleanup = tasks.until_shutdown(async move { this.maintain().await });
-        tasks.spawn_periodic("directory cleanup", progress::LONG_ROUND, cleanup);
-        let this = workdirs.clone();
-        tasks.spawn_event_loop(
-            "directory cache",
-            tasks.until_shutdown(async move { this.limit_cache().await }),
-        );
-        let storage = workdirs.storage.clone();
-        let shutdown = tasks.shutdown();
-        let collection = tasks.until_shutdown(async move { storage.maintain(&shutdown).await });
-        tasks.spawn_periodic("directory garbage collection", progress::LONG_ROUND, collection);
-        let this = workdirs.clone();
-        let renewal = tasks.until_shutdown(async move { this.leases.run(&this.shared.store).await });
-        tasks.spawn_periodic("directory leases", progress::MAX_AGE, renewal);
+        workdirs.start_cleanup(tasks);
+        workdirs.start_cache_eviction(tasks);
+        workdirs.storage.start_collection(tasks);
+        workdirs.leases.start(workdirs.shared.store.clone(), tasks);
+        workdirs.checkpoint_failures.start_reporting(tasks);
         Ok(workdirs)
     }
 

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use conclave_filesync::{FileSyncError, run_blocking};
 use conclave_operations::{Area, Directories, DirectoryName};
-use conclave_runtime::{Backoff, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Round, RoundResult, Work};
 use conclave_store::FileOwner;
 use conclave_trees::Purpose;
 
 use crate::Workdirs;
+use crate::jobs::{MIN_PAUSE, file_store_changed, is_tenant_error, maintenance_job};
 use crate::state_dir::StateDir;
 use crate::storage::{DeploymentKey, database_error};
 
 /// The longest pause between two passes, and the time for which an unused working copy stays in memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The shortest pause between two passes.
-const MIN_PAUSE: Duration = Duration::from_secs(2);
 /// Lengthens the pause for each directory, so that passes take a small share of a node's time.
 const PAUSE_PER_DIRECTORY: Duration = Duration::from_millis(10);
 
@@ -37,37 +37,48 @@ struct Inventory {
     recorded: Vec<FileOwner>,
 }
 
+/// Runs a pass at the start and after changes of the file store, which include the deletion of a deployment.
+struct Cleanup {
+    workdirs: Workdirs,
+    /// The version of the file store at the start of the last pass.
+    seen: u64,
+    /// The number of directories in the last pass, or `None` if they could not be listed.
+    directories: Option<u32>,
+}
+
+impl Work for Cleanup {
+    async fn round(&mut self) -> RoundResult {
+        let workdirs = &self.workdirs;
+        self.seen = workdirs.shared.files.watch_status().borrow().seen;
+        self.directories = None;
+        let inventory = workdirs.inventory().await?;
+        self.directories = Some(u32::try_from(inventory.deployments.len()).unwrap_or(u32::MAX));
+        let result = workdirs.run_pass(inventory).await;
+        workdirs.deployments.evict(IDLE_TIMEOUT);
+        workdirs.blueprints.evict(IDLE_TIMEOUT);
+        result
+    }
+
+    async fn wake(&mut self) {
+        tokio::time::sleep(MIN_PAUSE + PAUSE_PER_DIRECTORY * self.directories.unwrap_or(0)).await;
+        file_store_changed(&self.workdirs.shared.files, self.seen).await;
+    }
+
+    /// Retries the listing without backoff, so that an adoption starts as soon as the database is available.
+    fn next_delay(&self) -> Option<Duration> {
+        self.directories.is_none().then_some(MIN_PAUSE)
+    }
+}
+
 impl Workdirs {
-    /// Runs a pass at the start and after changes of the file store, which include the deletion of a deployment.
-    pub(crate) async fn maintain(&self) {
-        let mut status = self.shared.files.watch_status();
-        let mut backoff = Backoff::new(MIN_PAUSE, IDLE_TIMEOUT);
-        loop {
-            let seen = status.borrow_and_update().seen;
-            let inventory = match self.inventory().await {
-                Ok(inventory) => inventory,
-                Err(error) => {
-                    tracing::debug!(%error, "failed to list the deployments for directory cleanup; retrying");
-                    tokio::time::sleep(MIN_PAUSE).await;
-                    continue;
-                }
-            };
-            let directories = u32::try_from(inventory.deployments.len()).unwrap_or(u32::MAX);
-            let is_complete = self.run_pass(inventory).await;
-            self.deployments.evict(IDLE_TIMEOUT);
-            self.blueprints.evict(IDLE_TIMEOUT);
-            tokio::time::sleep(IDLE_TIMEOUT.min(MIN_PAUSE + PAUSE_PER_DIRECTORY * directories)).await;
-            if !is_complete {
-                tokio::time::sleep(backoff.next_delay()).await;
-                continue;
-            }
-            progress::record_success();
-            backoff.reset();
-            let changed = async { status.wait_for(|status| status.seen != seen).await.is_ok() };
-            if tokio::time::timeout(IDLE_TIMEOUT, changed).await == Ok(false) {
-                return;
-            }
-        }
+    pub(crate) fn start_cleanup(&self, tasks: &Tasks) {
+        let job = maintenance_job("directory cleanup").every(IDLE_TIMEOUT).quiet();
+        let cleanup = Cleanup {
+            workdirs: self.clone(),
+            seen: 0,
+            directories: None,
+        };
+        tasks.spawn_job(job, cleanup);
     }
 
     /// Reads the database after the disk, so that every directory of an existing deployment is found there.
@@ -83,9 +94,9 @@ impl Workdirs {
         Ok(inventory)
     }
 
-    /// Returns whether every adoption and removal succeeded.
-    async fn run_pass(&self, inventory: Inventory) -> bool {
-        let mut is_complete = true;
+    /// Attempts every adoption and removal, even if one of them fails.
+    async fn run_pass(&self, inventory: Inventory) -> RoundResult {
+        let mut outcome = Ok(Round::Done);
         let of_kind = |kind: &'static str| inventory.recorded.iter().filter(move |entry| entry.kind == kind);
         let deployments: HashMap<DirectoryName, &FileOwner> = of_kind("deployments")
             .map(|entry| (DirectoryName::new(&entry.tenant, &entry.id), entry))
@@ -100,7 +111,6 @@ impl Workdirs {
                 None => self.remove_deployment(local).await,
             };
             if let Err(error) = result {
-                is_complete = false;
                 let tenant = name.tenant();
                 let deployment = name.id();
                 tracing::warn!(
@@ -109,6 +119,9 @@ impl Workdirs {
                     %error,
                     "failed to adopt or remove a working directory; retrying later"
                 );
+                if !is_tenant_error(&error) {
+                    outcome = Err(error.into());
+                }
             }
         }
         // The copy of a global blueprint is stored under the tenant that uses it, so only the ID is compared.
@@ -120,11 +133,11 @@ impl Workdirs {
             if !ids.contains(name.id())
                 && let Err(error) = self.remove_blueprint(name).await
             {
-                is_complete = false;
                 tracing::warn!(%error, "failed to remove the copy of a deleted blueprint; retrying later");
+                outcome = Err(error.into());
             }
         }
-        is_complete
+        outcome
     }
 
     /// Merges a directory that an earlier release left on this node into the store.
@@ -143,12 +156,7 @@ impl Workdirs {
             report.exceeded.map_or(Ok(()), |_| Err(too_large))
         });
         for warning in warnings {
-            tracing::warn!(
-            %tenant,
-            deployment = id,
-                            warning,
-                            "adopted a working directory with a warning"
-                        );
+            tracing::warn!(%tenant, deployment = id, warning, "adopted a working directory with a warning");
         }
         committed
     }

@@ -96,6 +96,12 @@ impl Store {
             .map(|row| row.get(0)))
     }
 
+    /// Restarts the hour until the next garbage collection, and keeps the epoch.
+    pub async fn collection_postpone(&self) -> Result<(), StoreError> {
+        let sql = "UPDATE directories.state SET collected_at = now()";
+        self.writer(&Bookkeeping).await?.write(sql, &[]).await.map(drop)
+    }
+
     /// Deletes expired versions, and returns the trees that must stay. A version stays for an hour after it was
     /// replaced, for its readers. The last 50 that are not checkpoints stay for 30 days.
     pub async fn collection_roots(&self) -> Result<Vec<Value>, StoreError> {

@@ -3,6 +3,9 @@
 //! A collection starts a new epoch, and then reads the roots. A later commit consists of objects that those roots reach
 //! and of objects that its writer stored or reserved in a valid epoch, so the collection keeps both kinds. It can be
 //! interrupted at any point, and several can run at once.
+//!
+//! The node whose collection has failed retries it in the current epoch. A new epoch for each retry would invalidate
+//! the uploads in progress.
 
 use std::collections::HashSet;
 
@@ -18,18 +21,46 @@ fn as_hash(key: &[u8]) -> Option<ContentHash> {
     key.try_into().ok().map(ContentHash)
 }
 
+/// The next step of a collection that has started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CollectionStep {
+    /// Deletes and compacts packs, unless a later collection has started.
+    Packs { epoch: i64 },
+    /// Marks and sweeps objects.
+    Objects,
+}
+
 impl Storage {
-    /// Runs a collection if one is due in the cluster.
-    pub(super) fn collect_garbage(&self) -> Result<()> {
-        let Some(epoch) = self.query(|| self.store.collection_start())? else {
-            return Ok(());
+    /// Runs a collection if one is due in the cluster, or else the `remaining` steps of one that has failed.
+    pub(super) fn collect_garbage(&self, remaining: &mut Option<CollectionStep>) -> Result<()> {
+        let started = self.query(|| self.store.collection_start())?;
+        let epoch = match started {
+            Some(epoch) => {
+                *remaining = Some(CollectionStep::Packs { epoch });
+                epoch
+            }
+            // The epoch is read again, because a restore of the database may have lowered it.
+            None if remaining.is_some() => self.query(|| self.store.objects_epoch())?,
+            None => return Ok(()),
         };
         let oldest_valid = oldest_valid_epoch(epoch);
         // A pack is deleted one collection after it became unused. Its readers have finished by then, and a backup
-        // never pairs an index that refers to it with a manifest that lacks it.
-        let packs = self.collect_packs(oldest_valid)?;
+        // never pairs an index that refers to it with a manifest that lacks it. A retry therefore does not repeat the
+        // deletion, and postpones the next collection when it may leave packs unused.
+        let postpone_if_retry = || match started {
+            Some(_) => Ok(()),
+            None => self.query(|| self.store.collection_postpone()),
+        };
+        let mut packs = 0;
+        if *remaining == Some(CollectionStep::Packs { epoch }) {
+            packs = self.collect_packs(oldest_valid)?;
+            *remaining = Some(CollectionStep::Objects);
+            postpone_if_retry()?;
+        }
         let reachable = self.mark()?;
+        postpone_if_retry()?;
         let objects = self.sweep(&reachable, oldest_valid)?;
+        *remaining = None;
         tracing::info!(epoch, objects, packs, "deleted the unused objects of directories");
         Ok(())
     }
@@ -86,7 +117,8 @@ impl Storage {
         if !unused.is_empty() {
             self.wait(self.files.remove_all(&unused))?;
         }
-        // A full disk must not prevent the sweep that frees it.
+        // A full disk must not prevent the sweep that frees it. A full disk, lost contents and an outage have their own
+        // causes in the status.
         if let Err(error) = sparse.iter().try_for_each(|name| self.repack(name)) {
             tracing::warn!(%error, "failed to compact a pack; retrying in the next collection");
         }

@@ -3,16 +3,16 @@
 //! The functions block unless they are `async`, and need a Tokio runtime.
 
 mod collection;
+mod job;
 mod manifest;
 mod objects;
 mod repository;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use conclave_filesync::{FilePath, FileSync, FileSyncError, parse_path, run_blocking};
-use conclave_runtime::{Backoff, Shutdown, progress};
+use conclave_runtime::Shutdown;
 use conclave_store::{DirectoryHead, Store, StoreError, Transient, retry_on_unavailable};
 use conclave_trees::Tree;
 use serde::{Deserialize, Serialize};
@@ -32,8 +32,6 @@ pub(crate) const RESOURCES: &str = "resources";
 
 /// Each of these threads may wait for another blocking thread, so they must leave most of the pool free.
 const MAX_THREADS: usize = 64;
-const MIN_PAUSE: Duration = Duration::from_secs(2);
-const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 /// Identifies a deployment. The number keeps it from inheriting the files of a deleted one with the same ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,41 +114,6 @@ impl Storage {
             work(&storage)
         })
         .await
-    }
-
-    /// Migrates the directories of release 3, and then collects garbage whenever that is due.
-    pub(crate) async fn maintain(&self, shutdown: &Shutdown) {
-        let storage = Self {
-            stop: shutdown.clone(),
-            ..self.clone()
-        };
-        let mut status = self.files.watch_status();
-        let mut backoff = Backoff::new(MIN_PAUSE, MAX_PAUSE);
-        let mut is_migrated = false;
-        loop {
-            let seen = status.borrow_and_update().seen;
-            let pass = storage.run(move |storage| {
-                let migrated = if is_migrated { Ok(true) } else { storage.migrate_all() };
-                storage.collect_garbage()?;
-                migrated
-            });
-            match progress::record(pass.await) {
-                Ok(is_done) => is_migrated = is_done,
-                Err(error) => {
-                    if !crate::conclusion::is_outage(&error) {
-                        tracing::warn!(%error, "failed to migrate or clean up the stored directories; retrying");
-                    }
-                    tokio::time::sleep(backoff.next_delay()).await;
-                    continue;
-                }
-            }
-            backoff.reset();
-            tokio::time::sleep(MIN_PAUSE).await;
-            if is_migrated {
-                let changed = async { drop(status.wait_for(|status| status.seen != seen).await) };
-                let _changed_or_elapsed = tokio::time::timeout(MAX_PAUSE, changed).await;
-            }
-        }
     }
 
     pub(crate) fn wait<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {

@@ -1,0 +1,187 @@
+//! Tests that the jobs report real failures, on one node with a database and without Raft.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_cluster_state::NodeId;
+use conclave_consensus::{BootstrapOptions, InMemoryStateLog, bootstrap_cluster, identity_dir};
+use conclave_filesync::{Expected, FileSync, FileSyncOptions, chunk_hash};
+use conclave_net::NodeIdentity;
+use conclave_operations::{Area, Directories, DirectoryName, TenantAccounts};
+use conclave_runtime::Tasks;
+use conclave_runtime::account::Account;
+use conclave_testkit::wait_until_async;
+use conclave_testkit_store::TestDatabase;
+use conclave_trees::{ObjectStore, Purpose};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+
+use crate::deployment::Session;
+use crate::storage::DeploymentKey;
+use crate::{NodeSettings, Quota, Workdirs, WorkdirsOptions};
+
+const TENANT: &str = "default_tenant";
+const COLLECTION: &str = "directory garbage collection";
+const CHECKPOINTS: &str = "directory checkpoints";
+const QUOTA: Quota = Quota {
+    bytes: 1 << 20,
+    entries: 100,
+};
+
+struct Node {
+    workdirs: Workdirs,
+    tasks: Tasks,
+    client: tokio_postgres::Client,
+    _database: TestDatabase,
+    _directory: TempDir,
+}
+
+async fn start_file_store(node: &NodeSettings, tasks: &Tasks) -> FileSync {
+    let bootstrap = BootstrapOptions {
+        data_dir: node.data_dir.clone(),
+        node_name: node.name.clone(),
+        address: "127.0.0.1".into(),
+        ports: Default::default(),
+        settings: Default::default(),
+    };
+    bootstrap_cluster(&bootstrap).unwrap();
+    let identity = NodeIdentity::load(&identity_dir(&node.data_dir)).unwrap();
+    let state_log = InMemoryStateLog::bootstrap(&node.data_dir, NodeId(identity.node_id)).unwrap();
+    let options = FileSyncOptions {
+        data_dir: node.data_dir.clone(),
+        identity,
+        listener: TcpListener::bind("127.0.0.1:0").await.unwrap(),
+    };
+    FileSync::start(options, Arc::new(state_log), tasks).unwrap()
+}
+
+impl Node {
+    async fn start() -> Self {
+        let tasks = Tasks::new("test");
+        let database = TestDatabase::create().await;
+        let connected = tokio_postgres::connect(&database.connection_string(), tokio_postgres::NoTls).await;
+        let (client, connection) = connected.unwrap();
+        tasks.spawn("connection", tasks.until_shutdown(connection));
+        let add_deployment = "INSERT INTO directories.heads (deployment, tenant, id) VALUES (1, $1, 'app')";
+        client.execute(add_deployment, &[&TENANT]).await.unwrap();
+
+        let directory = tempfile::tempdir().unwrap();
+        let node = NodeSettings {
+            name: "node1".into(),
+            data_dir: directory.path().join("node1"),
+            quota: QUOTA,
+        };
+        let files = start_file_store(&node, &tasks).await;
+        let accounts = TenantAccounts::single(Account::for_children("nobody").unwrap());
+        let directories = Directories::prepare(node.data_dir.join("operations"), Arc::new(accounts)).unwrap();
+        let options = WorkdirsOptions {
+            node,
+            files,
+            store: database.store().await,
+            directories: Arc::new(directories),
+            cache_bytes: u64::MAX,
+        };
+        Self {
+            workdirs: Workdirs::start(options, &tasks).unwrap(),
+            tasks,
+            client,
+            _database: database,
+            _directory: directory,
+        }
+    }
+
+    async fn begin(&self) -> Session {
+        let key = DeploymentKey::new(TENANT, "app", 1);
+        let deployment = self.workdirs.open_deployment(&key).unwrap();
+        deployment.begin(None).await.unwrap().0
+    }
+
+    fn write_file(&self, content: &[u8]) {
+        let name = DirectoryName::new(TENANT, "app");
+        let directory = self.workdirs.shared.directories.path(Area::Work, &name);
+        std::fs::write(directory.join("state"), content).unwrap();
+    }
+
+    async fn execute(&self, sql: &str) {
+        self.client.batch_execute(sql).await.unwrap();
+    }
+
+    fn failures(&self, job: &str) -> u32 {
+        let progress = self.tasks.progress();
+        progress.iter().find(|task| task.name == job).unwrap().failures
+    }
+
+    async fn stop(self) {
+        self.tasks.stop(Duration::from_secs(60)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_collection_is_retried_in_its_epoch_until_it_succeeds() {
+    let node = Node::start().await;
+    let storage = &node.workdirs.storage;
+    let session = node.begin().await;
+    node.write_file(b"needed");
+    session.commit(Purpose::Final).await.unwrap();
+    let garbage = Bytes::from_static(b"garbage");
+    let garbage_hash = chunk_hash(&garbage);
+    storage.run(|storage| storage.write(vec![garbage])).await.unwrap();
+
+    let damage = "CREATE TABLE saved AS TABLE directories.objects;
+        UPDATE directories.objects SET content = 'damaged';
+        UPDATE directories.state SET epoch = 10, collected_at = '2000-01-01'";
+    node.execute(damage).await;
+    // A change of the file store wakes the job.
+    let content = std::io::Cursor::new(b"change".to_vec());
+    let change = storage
+        .files
+        .put_file("global-resources/change", content, 0o600, None, Expected::Anything);
+    change.await.unwrap();
+    wait_until_async("a failed retry", || node.failures(COLLECTION) >= 2).await;
+
+    let repair = "UPDATE directories.objects o SET content = s.content FROM saved s WHERE s.hash = o.hash";
+    node.execute(repair).await;
+    wait_until_async("a successful retry", || node.failures(COLLECTION) == 0).await;
+    assert_eq!(storage.store.objects_epoch().await.unwrap(), 11);
+    let remaining = storage.store.objects_unused(11, &[]).await.unwrap();
+    assert!(!remaining.contains(&garbage_hash.0.to_vec()));
+    assert!(!remaining.is_empty(), "the deployment's objects must stay");
+    node.stop().await;
+}
+
+const REJECT_CHECKPOINTS: &str = "ALTER TABLE directories.versions ADD CONSTRAINT broken CHECK (NOT is_checkpoint)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_checkpoint_is_reported_until_one_succeeds() {
+    let node = Node::start().await;
+    let session = node.begin().await;
+    node.execute(REJECT_CHECKPOINTS).await;
+    node.write_file(b"changed");
+    session.checkpoint().await.unwrap_err();
+    wait_until_async("a lasting report", || node.failures(CHECKPOINTS) >= 2).await;
+
+    node.execute("ALTER TABLE directories.versions DROP CONSTRAINT broken")
+        .await;
+    session.checkpoint().await.unwrap();
+    wait_until_async("the end of the report", || node.failures(CHECKPOINTS) == 0).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exceeded_quota_and_ended_operation_are_not_reported_as_failed_checkpoints() {
+    let node = Node::start().await;
+    let check = || Arc::clone(&node.workdirs.checkpoint_failures).check();
+    let session = node.begin().await;
+    node.execute(REJECT_CHECKPOINTS).await;
+    node.write_file(&vec![1; 2 * QUOTA.bytes as usize]);
+    session.checkpoint().await.unwrap();
+    assert_eq!(check().await, Ok(()));
+
+    node.write_file(b"small");
+    session.checkpoint().await.unwrap_err();
+    assert!(check().await.unwrap_err().contains("default_tenant/app"));
+    drop(session);
+    assert_eq!(check().await, Ok(()));
+    node.stop().await;
+}
