@@ -7,9 +7,11 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use conclave_messaging::{BrokerAddress, BrokerCredentials, Consumer, ConsumerOptions, Delivery, Queue};
-use conclave_runtime::{Shutdown, Tasks, clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Shutdown, Tasks, clock};
 pub use conclave_status::details::PipelineStatus;
 use conclave_store::Store;
 use conclave_types::{EventRecord, ExecutionId};
@@ -18,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::content_ids::ContentIds;
-use crate::database::{Stopping, existing_executions, insert};
+use crate::database::{existing_executions, insert};
 use crate::parking::ParkingQueue;
 use crate::wire::parse;
 
@@ -70,6 +72,8 @@ impl EventPipeline {
         let (consumer, deliveries) = Consumer::start(consumer_options, tasks);
         let counts = Arc::<Counts>::default();
         let task = PipelineTask {
+            deliveries,
+            batch: Vec::new(),
             store: options.store,
             counts: Arc::clone(&counts),
             ids: ContentIds::new(),
@@ -77,7 +81,9 @@ impl EventPipeline {
             parking: ParkingQueue::new(MAX_PARKED),
             shutdown: tasks.shutdown(),
         };
-        tasks.spawn_periodic("event pipeline", progress::MAX_AGE, task.run(deliveries, options.ready));
+        // A round finishes at shutdown, so that it acknowledges the messages that it has stored.
+        let job = Job::new("event pipeline").needs(&options.ready).handles_shutdown();
+        tasks.spawn_job(job, task);
         Self { consumer, counts }
     }
 
@@ -92,12 +98,18 @@ impl EventPipeline {
     }
 }
 
+/// The error that is returned when shutdown interrupts the work.
+struct Stopping;
+
 struct ParsedMessage {
     record: EventRecord,
     delivery: Delivery,
 }
 
 struct PipelineTask {
+    deliveries: mpsc::Receiver<Delivery>,
+    /// The messages for the next round.
+    batch: Vec<Delivery>,
     store: Store,
     counts: Arc<Counts>,
     ids: ContentIds,
@@ -106,40 +118,31 @@ struct PipelineTask {
     shutdown: Shutdown,
 }
 
-impl PipelineTask {
-    async fn run(mut self, mut deliveries: mpsc::Receiver<Delivery>, mut ready: watch::Receiver<bool>) {
-        let mut batch = Vec::with_capacity(MAX_BATCH_SIZE);
-        let shutdown = self.shutdown.clone();
-        if !matches!(
-            shutdown.run_until(progress::idle(ready.wait_for(|ready| *ready))).await,
-            Some(Ok(_))
-        ) {
-            return;
+impl Work for PipelineTask {
+    async fn round(&mut self) -> RoundResult {
+        let batch = std::mem::take(&mut self.batch);
+        if self.process_batch(batch).await.is_err() || self.deliveries.is_closed() {
+            // No messages are lost, because the broker redelivers unacknowledged ones.
+            return Ok(Round::Stopped);
         }
-        loop {
-            progress::record_success();
-            let lookup_at = self.parking.next_lookup();
-            let lookup_timer = async {
-                match lookup_at {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
-            let count = tokio::select! {
-                () = shutdown.requested() => return,
-                count = progress::idle(deliveries.recv_many(&mut batch, MAX_BATCH_SIZE)) => Some(count),
-                () = lookup_timer => None,
-            };
-            if count == Some(0) || self.process_batch(&mut batch).await.is_err() {
-                // No messages are lost, because the broker redelivers unacknowledged ones.
-                return;
-            }
-        }
+        Ok(Round::Done)
     }
 
-    async fn process_batch(&mut self, batch: &mut Vec<Delivery>) -> Result<(), Stopping> {
+    async fn wake(&mut self) {
+        self.deliveries.recv_many(&mut self.batch, MAX_BATCH_SIZE).await;
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        let until_lookup = self.parking.next_lookup()?.saturating_duration_since(Instant::now());
+        // Without a delay the driver skips `wake`, so slow lookups would keep new messages waiting.
+        Some(until_lookup.max(Duration::from_millis(1)))
+    }
+}
+
+impl PipelineTask {
+    async fn process_batch(&mut self, batch: Vec<Delivery>) -> Result<(), Stopping> {
         let mut parsed = Vec::with_capacity(batch.len());
-        for delivery in batch.drain(..) {
+        for delivery in batch {
             match self.parse_delivery(&delivery) {
                 Ok(record) => parsed.push(ParsedMessage { record, delivery }),
                 Err(error) => {
@@ -176,7 +179,8 @@ impl PipelineTask {
         lookup_ids.dedup();
         lookup_ids.retain(|id| self.known.get(id).is_none());
         if !lookup_ids.is_empty() {
-            let known = existing_executions(&self.store, &lookup_ids, &self.shutdown).await?;
+            let lookup = existing_executions(&self.store, &lookup_ids);
+            let known = self.shutdown.run_until(lookup).await.ok_or(Stopping)?;
             for id in known {
                 self.known.put(id, ());
             }
@@ -213,7 +217,8 @@ impl PipelineTask {
         }
         let (records, deliveries): (Vec<EventRecord>, Vec<Delivery>) =
             ready.into_iter().map(|item| (item.record, item.delivery)).unzip();
-        let rejected = insert(&self.store, &records, &self.shutdown).await?;
+        let inserting = insert(&self.store, &records);
+        let rejected = self.shutdown.run_until(inserting).await.ok_or(Stopping)?;
         let stored = (records.len() - rejected.len()) as u64;
         self.counts.recorded.fetch_add(stored, Ordering::Relaxed);
         self.counts.rejected.fetch_add(rejected.len() as u64, Ordering::Relaxed);

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use conclave_runtime::{Shutdown, Tasks, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_store::{Store, StoreError};
 use conclave_types::EventRecord;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::database::{Stopping, insert};
+use crate::database::insert;
 
 /// The maximum number of lines in one transaction.
 const MAX_BATCH_SIZE: usize = 4000;
@@ -66,11 +67,14 @@ impl EventSink {
         let (queue, lines) = mpsc::channel(QUEUE_CAPACITY);
         let counts = Arc::<Counts>::default();
         let writer = Writer { store, filter };
-        tasks.spawn_periodic(
-            "log writer",
-            progress::MAX_AGE,
-            write_loop(writer.clone(), lines, Arc::clone(&counts), tasks.shutdown()),
-        );
+        let work = QueueWriter {
+            writer: writer.clone(),
+            lines,
+            batch: Vec::new(),
+            received: 0,
+            counts: Arc::clone(&counts),
+        };
+        tasks.spawn_job(Job::new("log writer").retry_after(LINGER).quiet(), work);
         Self { counts, queue, writer }
     }
 
@@ -123,50 +127,90 @@ impl EventSink {
     }
 }
 
-impl Writer {
-    /// Stores a batch, waiting for the database until `shutdown`.
-    async fn write(&self, batch: &mut Vec<EventRecord>, shutdown: &Shutdown) -> Result<(), Stopping> {
-        while let Err(error) = shutdown.run_until(self.filter.apply(batch)).await.ok_or(Stopping)? {
-            tracing::debug!(%error, "failed to filter log lines; retrying");
-            tokio::time::sleep(LINGER).await;
+/// Stores one batch of the queued lines in each round.
+struct QueueWriter {
+    writer: Writer,
+    lines: mpsc::Receiver<EventRecord>,
+    /// The lines that are not stored yet. They outlast a round that fails or is cancelled.
+    batch: Vec<EventRecord>,
+    /// The size of the batch, including the lines that the filter has dropped.
+    received: usize,
+    counts: Arc<Counts>,
+}
+
+impl QueueWriter {
+    /// Waits briefly for more lines, and adds them to the batch.
+    async fn fill_batch(&mut self) {
+        let _flushed_or_elapsed = tokio::time::timeout(LINGER, self.counts.flush_requested.notified()).await;
+        while self.received < MAX_BATCH_SIZE
+            && let Ok(line) = self.lines.try_recv()
+        {
+            self.batch.push(line);
+            self.received += 1;
         }
-        insert(&self.store, batch, shutdown).await.map(drop)
+    }
+
+    /// Stores the batch. The insert waits for the database until it is cancelled.
+    async fn write_batch(&mut self) -> Result<(), StoreError> {
+        self.writer.filter.apply(&mut self.batch).await?;
+        insert(&self.writer.store, &self.batch).await;
+        Ok(())
+    }
+
+    fn finish_batch(&mut self) {
+        let received = std::mem::take(&mut self.received);
+        self.counts
+            .recorded
+            .send_modify(|recorded| *recorded += received as u64);
+        self.batch.clear();
     }
 }
 
-async fn write_loop(writer: Writer, mut lines: mpsc::Receiver<EventRecord>, counts: Arc<Counts>, shutdown: Shutdown) {
-    let mut batch = Vec::new();
-    let mut dropped = 0;
-    progress::record_success();
-    while let Some(1..) = shutdown
-        .run_until(progress::idle(lines.recv_many(&mut batch, MAX_BATCH_SIZE)))
-        .await
-    {
-        if batch.len() < MAX_BATCH_SIZE {
-            let _flushed_or_elapsed = tokio::time::timeout(LINGER, counts.flush_requested.notified()).await;
-            let remaining = MAX_BATCH_SIZE - batch.len();
-            batch.extend(std::iter::from_fn(|| lines.try_recv().ok()).take(remaining));
+impl Work for QueueWriter {
+    async fn round(&mut self) -> RoundResult {
+        if self.received == 0 {
+            return Ok(if self.lines.is_closed() {
+                Round::Stopped
+            } else {
+                Round::Done
+            });
         }
-        let batch_size = batch.len();
-        let written = writer.write(&mut batch, &shutdown).await;
-        if written.is_err() {
-            dropped = batch_size - batch.len();
-            break;
+        if self.received < MAX_BATCH_SIZE {
+            self.fill_batch().await;
         }
-        counts.recorded.send_modify(|recorded| *recorded += batch_size as u64);
-        progress::record_success();
-        batch.clear();
+        self.write_batch().await?;
+        self.finish_batch();
+        Ok(Round::Done)
     }
-    // Close the queue so that remaining producers stop, and store the lines that they have already sent.
-    lines.close();
-    while lines.recv_many(&mut batch, QUEUE_CAPACITY).await > 0 {}
-    let never = Shutdown::never();
-    let lines = batch.len();
-    let storing = tokio::time::timeout(STOP_TIMEOUT, writer.write(&mut batch, &never));
-    if lines > 0 && !matches!(storing.await, Ok(Ok(()))) {
-        tracing::warn!(lines, "failed to store log lines before shutdown");
+
+    async fn wake(&mut self) {
+        // A batch that has failed waits for its retry.
+        if self.received > 0 {
+            return std::future::pending().await;
+        }
+        self.received = self.lines.recv_many(&mut self.batch, MAX_BATCH_SIZE).await;
     }
-    counts
-        .recorded
-        .send_modify(|recorded| *recorded += (lines + dropped) as u64);
+
+    /// Closes the queue so that remaining producers stop, and stores the lines that they have already sent.
+    async fn stop(&mut self) {
+        self.lines.close();
+        while let Some(line) = self.lines.recv().await {
+            self.batch.push(line);
+            self.received += 1;
+        }
+        let lines = self.batch.len();
+        if lines == 0 {
+            return self.finish_batch();
+        }
+        let storing = async {
+            while let Err(error) = self.write_batch().await {
+                tracing::debug!(%error, "failed to filter log lines; retrying");
+                tokio::time::sleep(LINGER).await;
+            }
+        };
+        if tokio::time::timeout(STOP_TIMEOUT, storing).await.is_err() {
+            tracing::warn!(lines, "failed to store log lines before shutdown");
+        }
+        self.finish_batch();
+    }
 }

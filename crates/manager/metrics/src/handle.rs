@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use conclave_executor::Executor;
 use conclave_messaging::{BrokerAddress, BrokerCredentials};
 use conclave_net::NodeIdentity;
+use conclave_runtime::Tasks;
 use conclave_runtime::process::StartMonitor;
-use conclave_runtime::{Tasks, progress};
 use conclave_status::details::MetricsDetails;
 use conclave_store::Store;
 use parking_lot::{Mutex, MutexGuard};
@@ -119,20 +119,15 @@ impl Metrics {
         let metrics = Self::unstarted(options);
         let (fired, firings) = mpsc::channel(FIRING_QUEUE_CAPACITY);
         let access = BrokerCredentials::for_managers(&metrics.options.identity);
-        // Dropping this future kills InfluxDB. Its write-ahead log contains every write that it has acknowledged.
-        let server = metrics.once_ready(tasks, |this| async move { this.supervise_server().await });
-        tasks.spawn_periodic("InfluxDB", progress::MAX_AGE, server);
+        metrics.start_server(tasks);
         let owner = tasks.clone();
         let ingest = metrics.once_ready(tasks, |this| async move { this.ingest(access, fired, &owner).await });
         tasks.spawn_event_loop("metrics consumer", ingest);
-        let writer = metrics.once_ready(tasks, |this| async move { this.run_writer().await });
-        tasks.spawn_periodic("metrics writer", progress::MAX_AGE, writer);
-        let policies = metrics.once_ready(tasks, |this| async move { this.poll_watches().await });
-        tasks.spawn_periodic("policies", progress::MAX_AGE, policies);
+        metrics.start_writer(tasks);
+        metrics.start_watches(tasks);
         let triggers = metrics.once_ready(tasks, |this| async move { this.run_triggers(firings).await });
         tasks.spawn_event_loop("policy triggers", triggers);
-        let scraper = metrics.once_ready(tasks, |this| async move { this.scrape().await });
-        tasks.spawn_periodic("metrics of the managers", progress::MAX_AGE, scraper);
+        metrics.start_scraper(tasks);
         metrics
     }
 
@@ -145,7 +140,7 @@ impl Metrics {
         let this = Arc::clone(self);
         tasks.until_shutdown(async move {
             let mut ready = this.options.ready.clone();
-            drop(progress::idle(ready.wait_for(|ready| *ready)).await);
+            drop(ready.wait_for(|ready| *ready).await);
             work(this).await;
         })
     }

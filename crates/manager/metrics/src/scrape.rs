@@ -1,11 +1,14 @@
 //! Scrapes the Prometheus metrics of all managers and stores them under the same names.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_net::HttpsClient;
+use conclave_net::{HttpsClient, NetError};
 use conclave_operations::ApiAccess;
-use conclave_runtime::{clock, progress};
+use conclave_runtime::job::{Job, Round, RoundError, RoundResult, Work};
+use conclave_runtime::{Tasks, clock};
+use tokio::time::Instant;
 
 use crate::handle::lock;
 use crate::{Metrics, line_protocol};
@@ -64,42 +67,77 @@ impl Metrics {
         lock(&self.metadata).clone()
     }
 
-    pub(crate) async fn scrape(&self) {
-        let access = ApiAccess::new(
-            Vec::new(),
-            self.options.status_port,
-            self.options.identity.ca_bundle.clone(),
-        );
-        let client = match HttpsClient::trusting(&access.authorities) {
-            Ok(client) => client,
-            Err(error) => return tracing::error!(%error, "failed to store the managers' own metrics"),
+    pub(crate) fn start_scraper(self: &Arc<Self>, tasks: &Tasks) {
+        let options = &self.options;
+        let job = Job::new("metrics of the managers").needs(&options.ready).quiet();
+        let access = ApiAccess::new(Vec::new(), options.status_port, options.identity.ca_bundle.clone());
+        let scraper = Scraper {
+            metrics: Arc::clone(self),
+            client: HttpsClient::trusting(&access.authorities),
+            access,
+            round_started: Instant::now(),
         };
-        let mut ticks = tokio::time::interval(SCRAPE_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        loop {
-            ticks.tick().await;
-            progress::record_success();
-            let nodes = self.options.brokers.borrow().clone();
-            for node in nodes {
-                let Ok(request) = http::Request::get(access.url(&node.host, "/metrics")).body(Default::default())
-                else {
-                    continue;
-                };
-                let page = match client.send(request, SCRAPE_TIMEOUT).await {
-                    Ok(response) if response.status == 200 => {
-                        format!("up 1\n{}", String::from_utf8_lossy(&response.body))
-                    }
-                    _ => "up 0".to_owned(),
-                };
-                collect_metadata(&page, &mut lock(&self.metadata));
-                let mut text = String::new();
-                let now = clock::now().as_millisecond();
-                let count = page
-                    .lines()
-                    .filter_map(|line| append_sample(&mut text, line, &node.name, now))
-                    .count();
-                self.enqueue_lines(MANAGERS_KEY, &text, count as u64).await;
-            }
-        }
+        tasks.spawn_job(job, scraper);
     }
+
+    async fn store_page(&self, node: &str, page: &str) {
+        collect_metadata(page, &mut lock(&self.metadata));
+        let mut text = String::new();
+        let now = clock::now().as_millisecond();
+        let count = page
+            .lines()
+            .filter_map(|line| append_sample(&mut text, line, node, now))
+            .count();
+        self.enqueue_lines(MANAGERS_KEY, &text, count as u64).await;
+    }
+}
+
+struct Scraper {
+    metrics: Arc<Metrics>,
+    client: Result<HttpsClient, NetError>,
+    access: ApiAccess,
+    round_started: Instant,
+}
+
+impl Work for Scraper {
+    async fn round(&mut self) -> RoundResult {
+        self.round_started = Instant::now();
+        let client = match &self.client {
+            Ok(client) => client,
+            Err(error) => {
+                tracing::error!(%error, "failed to store the managers' own metrics");
+                return Ok(Round::Stopped);
+            }
+        };
+        let options = &self.metrics.options;
+        let nodes = options.brokers.borrow().clone();
+        let mut result = Ok(Round::Done);
+        for node in nodes {
+            let page = match fetch_page(client, self.access.url(&node.host, "/metrics")).await {
+                Ok(page) => format!("up 1\n{page}"),
+                Err(error) => {
+                    // Another node that is down has its own cause in the status.
+                    if node.name == options.identity.name {
+                        result = Err(error);
+                    }
+                    "up 0".to_owned()
+                }
+            };
+            self.metrics.store_page(&node.name, &page).await;
+        }
+        result
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        Some(SCRAPE_INTERVAL.saturating_sub(self.round_started.elapsed()))
+    }
+}
+
+async fn fetch_page(client: &HttpsClient, url: String) -> Result<String, RoundError> {
+    let request = http::Request::get(&url).body(Default::default())?;
+    let response = client.send(request, SCRAPE_TIMEOUT).await?;
+    if response.status != 200 {
+        return Err(format!("{url} responded with status {}", response.status).into());
+    }
+    Ok(String::from_utf8_lossy(&response.body).into_owned())
 }

@@ -3,15 +3,17 @@
 
 use std::os::unix::fs::DirBuilderExt;
 use std::process::{Output, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::account::Account;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::process::Process;
-use conclave_runtime::{Backoff, progress};
+use conclave_runtime::{Retry, Tasks, progress};
 use tokio::process::{Child, Command};
 
 use crate::Metrics;
-use crate::influx::SOCKET;
+use crate::influx::{MetricsError, SOCKET};
 use crate::rollup_cache::RollupCache;
 
 /// Maximum number of rows in one response.
@@ -25,6 +27,8 @@ const UNREACHABLE_ADDRESS: &str = "224.0.0.0:0";
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A starting server that makes no progress for this long is restarted. It first replays its write-ahead log.
 const START_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(200);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// InfluxDB is considered hung if it neither responds nor makes progress for this long.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,29 +93,68 @@ async fn run_probe(program: &str, arguments: &[&str]) -> std::io::Result<Output>
     output.map_err(|stalled| std::io::Error::new(std::io::ErrorKind::TimedOut, format!("{program} {stalled}")))?
 }
 
-impl Metrics {
-    pub(crate) async fn supervise_server(&self) {
-        let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
-        let state = &self.influx.state;
-        loop {
-            let path = std::env::var_os("PATH").unwrap_or_default();
-            if std::env::split_paths(&path).any(|dir| dir.join(PROGRAM).exists()) {
-                let reason = match self.spawn().await {
-                    Ok(child) => self.monitor(child).await,
-                    Err(error) => format!("InfluxDB cannot be started in {}: {error}", self.options.dir.display()),
-                };
-                *self.rollups.lock().await = RollupCache::default();
-                tracing::warn!(reason, "restarting InfluxDB");
-                self.starts.record_failure(&reason);
-                if state.send_replace(ServerState::Failed(reason)) == ServerState::Running {
-                    backoff.reset();
-                }
-            } else {
-                state.send_replace(ServerState::NotInstalled);
-                progress::record_success();
+fn is_installed() -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|dir| dir.join(PROGRAM).exists())
+}
+
+/// A server process, which is killed when this value is dropped. Its write-ahead log has every acknowledged write.
+struct Server {
+    child: Child,
+    process: Process,
+}
+
+/// Starts the server or pings it in each round.
+struct Supervisor {
+    metrics: Arc<Metrics>,
+    server: Option<Server>,
+}
+
+impl Work for Supervisor {
+    async fn round(&mut self) -> RoundResult {
+        let metrics = &self.metrics;
+        let checked = match self.server.take() {
+            Some(server) => metrics.ping(server).await,
+            None if is_installed() => metrics.launch().await,
+            None => {
+                metrics.influx.state.send_replace(ServerState::NotInstalled);
+                return Ok(Round::Done);
             }
-            tokio::time::sleep(backoff.next_delay()).await;
+        };
+        match checked {
+            Ok(server) => {
+                self.server = Some(server);
+                Ok(Round::Done)
+            }
+            Err(reason) => {
+                *metrics.rollups.lock().await = RollupCache::default();
+                metrics.starts.record_failure(&reason);
+                metrics.influx.state.send_replace(ServerState::Failed(reason.clone()));
+                Err(reason.into())
+            }
         }
+    }
+
+    async fn wake(&mut self) {
+        match &mut self.server {
+            // The next round reads the exit status again, and reports it.
+            Some(server) => drop(server.child.wait().await),
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Metrics {
+    pub(crate) fn start_server(self: &Arc<Self>, tasks: &Tasks) {
+        let job = Job::new("InfluxDB")
+            .every(PING_INTERVAL)
+            .backoff(INITIAL_RESTART_DELAY, MAX_RESTART_DELAY)
+            .needs(&self.options.ready);
+        let supervisor = Supervisor {
+            metrics: Arc::clone(self),
+            server: None,
+        };
+        tasks.spawn_job(job, supervisor);
     }
 
     async fn spawn(&self) -> std::io::Result<Child> {
@@ -165,46 +208,47 @@ impl Metrics {
         }
     }
 
-    /// Initializes the server, and then pings it until it hangs. Returns the reason.
-    async fn wait_for_hang(&self, process: Process) -> String {
-        let mut last_error = String::new();
-        let initialized = async {
-            let _starting = self.starts.starting();
-            let mut backoff = Backoff::new(READY_POLL_INTERVAL, PING_INTERVAL);
-            while let Err(error) = self.influx.initialize().await {
-                last_error = error.to_string();
-                tokio::time::sleep(backoff.next_delay()).await;
-            }
-        };
-        let started = progress::idle(process.while_progressing(START_STALL_TIMEOUT, initialized)).await;
-        if let Err(stalled) = started {
-            return format!("InfluxDB did not start: it {stalled}. {last_error}");
+    /// Starts and initializes a server.
+    async fn launch(&self) -> Result<Server, String> {
+        let not_started = |error| format!("InfluxDB cannot be started in {}: {error}", self.options.dir.display());
+        let mut child = self.spawn().await.map_err(not_started)?;
+        let process = Process::from_child(&child).map_err(|error| format!("failed to monitor InfluxDB: {error}"))?;
+        tokio::select! {
+            initialized = self.initialize_server(process) => initialized?,
+            reason = self.wait_for_exit(&mut child) => return Err(reason),
         }
         self.starts.record_ready();
         self.influx.state.send_replace(ServerState::Running);
-        loop {
-            let response = process.while_progressing(UNRESPONSIVE_TIMEOUT, self.wait_for_response());
-            if let Err(stalled) = response.await {
-                return format!("InfluxDB has not responded: it {stalled}");
-            }
-            progress::record_success();
-            tokio::time::sleep(PING_INTERVAL).await;
-        }
+        Ok(Server { child, process })
     }
 
-    /// Monitors the server until it exits, fails to start or hangs, and returns the reason. The process is killed on
-    /// return.
-    async fn monitor(&self, mut child: Child) -> String {
-        let serving = match Process::from_child(&child) {
-            Ok(process) => self.wait_for_hang(process),
-            Err(error) => return format!("failed to monitor InfluxDB: {error}"),
-        };
-        let exit_status = tokio::select! {
-            reason = serving => return reason,
-            exit_status = child.wait() => match exit_status {
-                Ok(status) => status.to_string(),
-                Err(error) => error.to_string(),
-            },
+    async fn initialize_server(&self, process: Process) -> Result<(), String> {
+        let _starting = self.starts.starting();
+        let mut last_error = String::new();
+        let retry = Retry::<MetricsError>::with_backoff(READY_POLL_INTERVAL, PING_INTERVAL);
+        let initialized = retry.until_ok(|| self.influx.initialize(), |error| last_error = error.to_string());
+        let started = progress::idle(process.while_progressing(START_STALL_TIMEOUT, initialized)).await;
+        started.map_err(|stalled| format!("InfluxDB did not start: it {stalled}. {last_error}"))
+    }
+
+    /// Returns the server if it responds, and kills it if it hangs.
+    async fn ping(&self, mut server: Server) -> Result<Server, String> {
+        let response = server
+            .process
+            .while_progressing(UNRESPONSIVE_TIMEOUT, self.wait_for_response());
+        tokio::select! {
+            biased;
+            reason = self.wait_for_exit(&mut server.child) => return Err(reason),
+            response = response => response.map_err(|stalled| format!("InfluxDB has not responded: it {stalled}"))?,
+        }
+        Ok(server)
+    }
+
+    /// Waits until the server exits, and returns the cause for the status.
+    async fn wait_for_exit(&self, child: &mut Child) -> String {
+        let exit_status = match child.wait().await {
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
         };
         // The status is public and the log can contain tenants' queries, so the reason does not quote it.
         let log = self.options.dir.with_extension("log");

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use conclave_executor::Ring;
 use conclave_policies::{Engine, Firing, Point};
-use conclave_runtime::progress;
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job};
 use conclave_store::{PolicyDeployment, StoreError};
 
 use crate::Metrics;
@@ -79,16 +80,15 @@ impl Watches {
 }
 
 impl Metrics {
-    pub(crate) async fn poll_watches(&self) {
-        loop {
-            if let Err(error) = progress::record(self.refresh_watches().await) {
-                tracing::debug!(%error, "failed to load policies");
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    pub(crate) fn start_watches(self: &Arc<Self>, tasks: &Tasks) {
+        let job = Job::new("policies")
+            .every(POLL_INTERVAL)
+            .needs(&self.options.ready)
+            .quiet();
+        tasks.spawn_job(job, job::from_fn(Arc::clone(self), Self::refresh_watches));
     }
 
-    async fn refresh_watches(&self) -> Result<(), StoreError> {
+    async fn refresh_watches(self: Arc<Self>) -> Result<(), StoreError> {
         let store = &self.options.store;
         let me = &self.options.identity.name;
         let all = store.policy_deployments_list().await?;
@@ -155,6 +155,7 @@ impl Metrics {
                 }
                 Ok(None) => {}
                 Err(_) if source.contains("://") => {}
+                // The tenant chooses the path, and the file store has its own status, so the job does not fail.
                 Err(error) => {
                     let deployment = deployment.id.as_str();
                     tracing::info!(%error, deployment, source, "a policy is waiting for its source file");

@@ -59,9 +59,13 @@ impl WriteBuffer {
         self.added.notify_one();
     }
 
-    /// Waits until the writer is woken, then removes and returns all buffered lines.
-    pub(crate) async fn take(&self) -> LinesByTenant {
+    /// Waits until the writer is woken.
+    pub(crate) async fn woken(&self) {
         self.added.notified().await;
+    }
+
+    /// Removes and returns all buffered lines.
+    pub(crate) fn take(&self) -> LinesByTenant {
         let lines = std::mem::take(&mut *lock(&self.state)).lines;
         self.taken.notify_waiters();
         lines
@@ -85,10 +89,10 @@ mod tests {
         }
         assert_eq!(started_at.elapsed(), BACKPRESSURE_TIMEOUT);
 
-        assert_eq!(buffer.take().await["ours"].1, 1);
+        assert_eq!(buffer.take()["ours"].1, 1);
         assert!(buffer.add("ours", &many, 1).await);
-        let (is_added, _) = tokio::join!(biased; buffer.add("ours", "b", 1), buffer.take());
+        let (is_added, _) = tokio::join!(biased; buffer.add("ours", "b", 1), async { buffer.take() });
         assert!(is_added, "a slow writer must not cause dropped lines");
-        assert_eq!(buffer.take().await["ours"], ("b".into(), 1));
+        assert_eq!(buffer.take()["ours"], ("b".into(), 1));
     }
 }

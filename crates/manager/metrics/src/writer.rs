@@ -1,10 +1,12 @@
 //! Writes buffered points to InfluxDB a few times per second.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_runtime::{RESERVE_BYTES, free_bytes, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{RESERVE_BYTES, Retry, Tasks, free_bytes, progress};
 use tokio::time::Instant;
 
 use crate::handle::lock;
@@ -53,6 +55,56 @@ impl WriteFailure {
     }
 }
 
+struct Writer {
+    metrics: Arc<Metrics>,
+    next_write: Instant,
+    is_dropping: bool,
+}
+
+impl Work for Writer {
+    async fn round(&mut self) -> RoundResult {
+        let metrics = &self.metrics;
+        let started = Instant::now();
+        let pending = metrics.pending.take();
+        let has_free_space = metrics.has_free_space().await;
+        for (tenant_key, (lines, count)) in pending {
+            let writing = async {
+                if has_free_space {
+                    return metrics.write_lines(&tenant_key, lines.into()).await;
+                }
+                // This call applies a shortened retention period, which is how an operator frees space.
+                metrics.influx.ensure_database(&tenant_key).await?;
+                Err(MetricsError::DiskFull)
+            };
+            // The job's limit applies to each tenant's write separately.
+            let result = progress::allow(Duration::ZERO, writing).await;
+            // A write that fails has its own cause in the status, so it does not fail the round.
+            if let (Err(error), false) = (&result, self.is_dropping) {
+                tracing::warn!(%error, "dropping metrics");
+            }
+            self.is_dropping = result.is_err();
+            metrics.count_write(count, &result);
+        }
+        match metrics.load_rollups().await {
+            Ok(true) => metrics.pending.wake(),
+            Ok(false) => {}
+            // Rollups are a cache. The tenant's query goes to InfluxDB instead, and receives its error.
+            Err(error) => tracing::warn!(%error, "some series will have no rollup until they are queried again"),
+        }
+        if metrics.are_rollups_awaited().await {
+            metrics.pending.wake();
+        } else if !metrics.pending.is_full() {
+            self.next_write = started + WRITE_INTERVAL;
+        }
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        tokio::time::sleep_until(self.next_write).await;
+        self.metrics.pending.woken().await;
+    }
+}
+
 impl Metrics {
     /// Queues `count` lines for writing, or counts them as dropped if the buffer is full.
     pub(crate) async fn enqueue_lines(&self, tenant_key: &str, lines: &str, count: u64) {
@@ -61,42 +113,13 @@ impl Metrics {
         }
     }
 
-    pub(crate) async fn run_writer(&self) {
-        let mut is_failing = false;
-        loop {
-            let pending = progress::idle(self.pending.take()).await;
-            let pause = tokio::time::sleep(WRITE_INTERVAL);
-            let has_free_space = self.has_free_space().await;
-            for (tenant_key, (lines, count)) in pending {
-                let result = if has_free_space {
-                    self.write_lines(&tenant_key, lines.into()).await
-                } else {
-                    // This call applies a shortened retention period, which is how an operator frees space.
-                    self.influx
-                        .ensure_database(&tenant_key)
-                        .await
-                        .and(Err(MetricsError::DiskFull))
-                };
-                if let (Err(error), false) = (&result, is_failing) {
-                    tracing::warn!(%error, "dropping metrics");
-                }
-                is_failing = result.is_err();
-                self.count_write(count, &result);
-                // A write that fails has its own cause in the status.
-                progress::record_success();
-            }
-            match self.load_rollups().await {
-                Ok(true) => self.pending.wake(),
-                Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "some series will have no rollup until they are queried again"),
-            }
-            progress::record_success();
-            if self.are_rollups_awaited().await {
-                self.pending.wake();
-            } else if !self.pending.is_full() {
-                pause.await;
-            }
-        }
+    pub(crate) fn start_writer(self: &Arc<Self>, tasks: &Tasks) {
+        let writer = Writer {
+            metrics: Arc::clone(self),
+            next_write: Instant::now(),
+            is_dropping: false,
+        };
+        tasks.spawn_job(Job::new("metrics writer").needs(&self.options.ready), writer);
     }
 
     fn count_write(&self, count: u64, result: &Result<(), MetricsError>) {
@@ -134,17 +157,20 @@ impl Metrics {
     /// Writes lines to InfluxDB, and retries across a restart. Retrying is safe, because a point that is written twice
     /// is stored once.
     async fn write_with_retry(&self, tenant_key: &str, lines: &Bytes) -> Result<(), MetricsError> {
-        let mut states = self.influx.state.subscribe();
-        let mut attempts = 1;
-        loop {
-            let settled = states.wait_for(|state| matches!(state, ServerState::Running | ServerState::NotInstalled));
-            let is_running = settled.await.is_ok_and(|state| *state == ServerState::Running);
-            match self.influx.write(tenant_key, lines.clone()).await {
-                Err(MetricsError::Unavailable(_)) if is_running && attempts < MAX_WRITE_ATTEMPTS => attempts += 1,
-                result => return result,
-            }
-            tokio::time::sleep(WRITE_INTERVAL).await;
-        }
+        let write = || async {
+            let mut states = self.influx.state.subscribe();
+            let is_settled = |state: &ServerState| matches!(state, ServerState::Running | ServerState::NotInstalled);
+            drop(states.wait_for(is_settled).await);
+            self.influx.write(tenant_key, lines.clone()).await
+        };
+        let mut attempts = 0;
+        let is_retryable = |error: &MetricsError| {
+            attempts += 1;
+            let is_installed = *self.influx.state.borrow() != ServerState::NotInstalled;
+            matches!(error, MetricsError::Unavailable(_)) && is_installed && attempts < MAX_WRITE_ATTEMPTS
+        };
+        let retry = Retry::with_interval(WRITE_INTERVAL);
+        retry.run(write, is_retryable).await
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod accounts;
 mod installation;
+mod job;
 mod layout;
 mod process;
 mod settings;
@@ -20,12 +21,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use conclave_net::NodeIdentity;
+use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_runtime::process::{Process, StartMonitor};
-use conclave_runtime::{Backoff, Shutdown, Tasks, progress};
 pub use conclave_status::details::{BrokerState, BrokerStatus};
 use tokio::process::Child;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::access::{BrokerAddress, BrokerCredentials, MANAGER_USER, current_password};
@@ -43,12 +44,7 @@ const START_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Bounds of the interval between connection attempts. It grows, so that rejected logins do not look like progress.
 const MIN_CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_CONNECT_INTERVAL: Duration = Duration::from_secs(3);
-const MAX_START_DELAY: Duration = Duration::from_secs(10);
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(12);
-const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(200);
-const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
-/// The restart backoff is reset after the server has run for this long.
-const STABLE_AFTER: Duration = Duration::from_secs(60);
 const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A running server is restarted if its password cannot be changed for this long.
 const PASSWORD_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -96,7 +92,7 @@ impl Broker {
     /// Starts the supervisor task and returns immediately.
     pub fn start(options: BrokerOptions, tasks: &Tasks) -> Self {
         let (broker, task) = Self::with_task(options);
-        tasks.spawn_periodic("broker", progress::MAX_AGE, task.run(tasks.shutdown()));
+        job::start(task, tasks);
         broker
     }
 
@@ -121,6 +117,7 @@ impl Broker {
             options: options.clone(),
             status: status_sender,
             starts: StartMonitor::default(),
+            health_check_passed: Notify::new(),
         };
         let broker = Self {
             options: Arc::new(options),
@@ -172,42 +169,22 @@ struct Supervisor {
     status: watch::Sender<BrokerStatus>,
     keep_running: Arc<AtomicBool>,
     starts: StartMonitor,
+    health_check_passed: Notify,
 }
 
 impl Supervisor {
-    async fn run(self, shutdown: Shutdown) {
-        if Server::find_running(&self.layout).is_none()
-            && let Some(start_after) = &self.options.start_after
-        {
-            let mut start_after = start_after.clone();
-            let delay = tokio::time::timeout(MAX_START_DELAY, start_after.wait_for(|ready| *ready));
-            // The server starts now, whether the signal arrived or the wait timed out.
-            let _ready_or_elapsed = shutdown.run_until(delay).await;
-        }
-        let mut backoff = Backoff::new(INITIAL_RESTART_DELAY, MAX_RESTART_DELAY);
-        loop {
-            let start = Instant::now();
-            match shutdown.run_until(self.supervise_once()).await {
-                None => break,
-                Some(error) => {
-                    let text = error.to_string();
-                    tracing::warn!(error = text, "the broker failed; restarting it");
-                    self.starts.record_failure(&text);
-                    self.status.send_modify(|status| {
-                        status.state = BrokerState::Failed;
-                        status.cause = Some(text);
-                        status.backlog = None;
-                        status.restarts += 1;
-                    });
-                }
-            }
-            if start.elapsed() > STABLE_AFTER {
-                backoff.reset();
-            }
-            if !shutdown.sleep(backoff.next_delay()).await {
-                break;
-            }
-        }
+    fn record_failure(&self, error: &MessagingError) {
+        self.starts.record_failure(error);
+        self.status.send_modify(|status| {
+            status.state = BrokerState::Failed;
+            status.cause = Some(error.to_string());
+            status.backlog = None;
+            status.restarts += 1;
+        });
+    }
+
+    /// Stops the server, unless the next manager process will adopt it.
+    async fn shut_down(&self) {
         if let Some(server) = Server::find_running(&self.layout) {
             if self.keep_running.load(Ordering::Relaxed) {
                 tracing::info!(
@@ -388,13 +365,9 @@ impl Supervisor {
     }
 
     /// Writes the node's certificate for the server if it has been renewed.
-    fn renew_certificate(&self) {
-        let written = Account::for_children(&self.options.account)
-            .map_err(MessagingError::from)
-            .and_then(|account| self.layout.write_certificate(&self.options.identity, &account));
-        if let Err(error) = written {
-            tracing::warn!(%error, "failed to give the broker its renewed certificate; retrying");
-        }
+    fn renew_certificate(&self) -> Result<(), MessagingError> {
+        let account = Account::for_children(&self.options.account)?;
+        self.layout.write_certificate(&self.options.identity, &account)
     }
 
     /// Runs periodic health checks until the connection is lost. Returns the reason.
@@ -422,8 +395,7 @@ impl Supervisor {
                 }),
                 Err(error) => break error.to_string(),
             }
-            progress::record_success();
-            self.renew_certificate();
+            self.health_check_passed.notify_one();
             tokio::select! {
                 why = &mut lost => break why,
                 () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {}
