@@ -1,46 +1,67 @@
 //! Synchronizes the agent accounts on this node's broker with the database.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_messaging::{AgentAccount, BrokerState, MessagingError};
-use conclave_runtime::progress;
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 
 use crate::{AgentManager, AgentManagerError};
 
 /// The interval between periodic synchronizations, which make up for lost change notifications.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A new broker needs an account for each of thousands of agents.
+const ROUND_ALLOWANCE: Duration = Duration::from_secs(900);
 /// The maximum number of accounts in one call to the broker.
 const BATCH_SIZE: usize = 100;
 
-impl AgentManager {
-    pub(crate) async fn sync_accounts_loop(&self) {
-        let mut status = self.options.broker.status();
-        let mut last_pid = None;
-        let mut synced = None;
-        while let Ok(pid) = progress::idle(status.wait_for(|status| status.state == BrokerState::Running))
-            .await
-            .map(|status| status.pid)
-        {
-            if std::mem::replace(&mut last_pid, pid) != pid {
-                synced = None;
-            }
-            let pause = match progress::record(self.sync_accounts(&mut synced).await) {
-                Ok(()) => POLL_INTERVAL,
-                // This is not logged, because the node's status already reports database problems.
-                Err(AgentManagerError::Store(_)) => RETRY_INTERVAL,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to create agent accounts in this node's broker; retrying");
-                    RETRY_INTERVAL
-                }
-            };
-            tokio::select! {
-                () = self.changed.notified() => {}
-                () = tokio::time::sleep(pause) => {}
-                () = async { drop(status.wait_for(|status| status.pid != pid).await) } => {}
-            }
+struct AccountSync {
+    manager: Arc<AgentManager>,
+    /// The broker process that has the accounts in `synced`.
+    pid: Option<i32>,
+    synced: Option<HashSet<AgentAccount>>,
+}
+
+impl Work for AccountSync {
+    async fn round(&mut self) -> RoundResult {
+        let pid = self.manager.options.broker.status().borrow().pid;
+        if self.pid != pid {
+            self.pid = pid;
+            self.synced = None;
         }
+        self.manager.sync_accounts(&mut self.synced).await?;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        let mut status = self.manager.options.broker.status();
+        let restarted = async { status.wait_for(|status| status.pid != self.pid).await.is_ok() };
+        tokio::select! {
+            () = self.manager.changed.notified() => {}
+            true = restarted => {}
+        }
+    }
+}
+
+impl AgentManager {
+    pub(crate) fn start_account_sync(self: &Arc<Self>, tasks: &Tasks) {
+        let status = self.options.broker.status();
+        let is_broker_running = Condition::watch(status, |status| status.state == BrokerState::Running);
+        let job = Job::new("agent accounts")
+            .every(POLL_INTERVAL)
+            .retry_after(RETRY_INTERVAL)
+            .long_rounds(ROUND_ALLOWANCE)
+            .only_while(is_broker_running)
+            .quiet();
+        let sync = AccountSync {
+            manager: Arc::clone(self),
+            pid: None,
+            synced: None,
+        };
+        tasks.spawn_job(job, sync);
     }
 
     /// Runs one synchronization. `synced` holds the accounts that the broker has, if they are known.

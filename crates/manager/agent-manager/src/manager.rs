@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use conclave_agent_protocol::ClusterEndpoints;
 use conclave_messaging::{AgentRoute, Broker, BrokerAddress, BrokerCredentials, Publisher};
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
 use conclave_secrets::Secrets;
 use conclave_store::{AgentRow, Store};
 use parking_lot::{Mutex, MutexGuard};
@@ -17,9 +17,6 @@ use uuid::Uuid;
 
 use crate::AgentManagerError;
 use crate::plugins::{MAX_PENDING_JOBS, PluginJob};
-
-/// A new broker needs an account for each of thousands of agents.
-const MAX_SYNC_AGE: std::time::Duration = std::time::Duration::from_secs(900);
 
 /// The settings and dependencies of an [`AgentManager`].
 pub struct AgentManagerOptions {
@@ -69,13 +66,7 @@ impl AgentManager {
             let loops = async { tokio::join!(this.run_plugin_jobs(job_receiver), this.consume_replies(&reply_tasks)) };
             reply_tasks.shutdown().run_until(loops).await;
         });
-        let this = Arc::clone(&manager);
-        let accounts = tasks.until_shutdown(async move {
-            this.sync_accounts_loop().await;
-            // The loop ends at once on a node that runs no broker.
-            progress::idle(std::future::pending::<()>()).await;
-        });
-        tasks.spawn_periodic("agent accounts", MAX_SYNC_AGE, accounts);
+        manager.start_account_sync(tasks);
         manager
     }
 

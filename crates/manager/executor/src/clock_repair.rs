@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use conclave_runtime::progress;
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_schedules::Timetable;
 use conclave_store::{ClockState, StoreError, StoredSchedule};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::handle::Executor;
+use crate::supervisor::MAX_BATCH_AGE;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The schedules are also checked in each round with this number, and in the first one. A manager whose own clock is
@@ -16,18 +18,34 @@ const SCHEDULE_CHECK_ROUNDS: u64 = 120;
 /// A smaller step of the clock repairs itself, and must not repeat an occurrence that has just run.
 const TOLERANCE: SignedDuration = SignedDuration::from_secs(60);
 
+struct ClockRepair {
+    executor: Executor,
+    /// Only successful rounds count, so a failed check stays due.
+    rounds: u64,
+    handled: ClockState,
+}
+
+impl Work for ClockRepair {
+    async fn round(&mut self) -> RoundResult {
+        let is_check_due = self.rounds.is_multiple_of(SCHEDULE_CHECK_ROUNDS);
+        self.handled = self.executor.repair_times(self.handled, is_check_due).await?;
+        self.rounds += 1;
+        Ok(Round::Done)
+    }
+}
+
 impl Executor {
-    pub(crate) async fn repair_after_clock_changes(self) {
-        let mut rounds = 0_u64;
-        let mut handled = ClockState::Steady;
-        loop {
-            let is_check_due = rounds.is_multiple_of(SCHEDULE_CHECK_ROUNDS);
-            match progress::record(self.repair_times(handled, is_check_due).await) {
-                Ok(state) => (rounds, handled) = (rounds + 1, state),
-                Err(error) => tracing::debug!(%error, "failed to check the stored times; retrying"),
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
+    pub(crate) fn start_clock_repair_job(&self, tasks: &Tasks) {
+        let job = Job::new("clock repair")
+            .every(CHECK_INTERVAL)
+            .max_age(MAX_BATCH_AGE)
+            .quiet();
+        let repair = ClockRepair {
+            executor: self.clone(),
+            rounds: 0,
+            handled: ClockState::Steady,
+        };
+        tasks.spawn_job(job, repair);
     }
 
     /// Returns the state of the clock. `handled` is the state that the previous call returned.

@@ -3,7 +3,8 @@
 
 use conclave_auth::Permission;
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, DeploymentId, ExecutionArguments, Strictness, parse};
-use conclave_runtime::{Shutdown, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job};
 use conclave_schedules::{DueAction, DueSchedule, Timetable, decide};
 use conclave_store::WritableResource;
 use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, Transient};
@@ -13,7 +14,7 @@ use crate::create::StartExecutionRequest;
 use crate::error::StartError;
 use crate::handle::Executor;
 use crate::permissions::authorize_on_behalf;
-use crate::supervisor::POLL_INTERVAL;
+use crate::supervisor::{MAX_BATCH_AGE, POLL_INTERVAL};
 
 /// Builds the request for one occurrence. The execution is queued if another execution of the deployment is active.
 fn request(deployment: WritableResource<DeploymentId>, creator: i32, terms: &ScheduleSpec) -> StartExecutionRequest {
@@ -47,31 +48,32 @@ impl Executor {
         self.prepare(request(deployment, creator, terms)).await.map(drop)
     }
 
-    /// Polls the schedules until the manager stops.
-    pub(crate) async fn run_schedules(self, shutdown: Shutdown) {
-        loop {
-            if let Some(Err(error)) = shutdown.run_until(self.schedules_advance()).await.map(progress::record) {
-                tracing::debug!(%error, "failed to poll schedules");
-            }
-            if !shutdown.sleep(POLL_INTERVAL).await {
-                return;
-            }
-        }
+    pub(crate) fn start_schedule_job(&self, tasks: &Tasks) {
+        let job = Job::new("schedules")
+            .every(POLL_INTERVAL)
+            .max_age(MAX_BATCH_AGE)
+            .quiet();
+        tasks.spawn_job(job, job::from_fn(self.clone(), Self::schedules_advance));
     }
 
-    async fn schedules_advance(&self) -> Result<(), StoreError> {
+    async fn schedules_advance(self) -> Result<(), StoreError> {
+        let mut result = Ok(());
         for (schedule, now) in self.store().schedules_due().await? {
             match self.start_occurrence(&schedule, now).await {
                 Err(error) if error.is_transient() => return Err(error),
                 // A failing schedule does not block the others.
                 Err(error) => {
                     let deployment = &schedule.deployment;
-                    tracing::warn!(schedule = schedule.id, %deployment, %error, "failed to evaluate a schedule")
+                    tracing::warn!(schedule = schedule.id, %deployment, %error, "failed to evaluate a schedule");
+                    // A tenant can cause the other errors, for example by deleting the deployment.
+                    if matches!(error, StoreError::Internal(_)) {
+                        result = Err(error);
+                    }
                 }
                 Ok(()) => {}
             }
         }
-        Ok(())
+        result
     }
 
     async fn start_occurrence(&self, schedule: &StoredSchedule, now: Timestamp) -> Result<(), StoreError> {

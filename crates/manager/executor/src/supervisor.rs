@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_auth::{new_secret, secret_hash};
-use conclave_runtime::{Backoff, Shutdown, Tasks, progress};
+use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
+use conclave_runtime::{Backoff, Shutdown, Tasks};
 use conclave_store::{StoreError, StoreNotification};
 use conclave_worker::WorkerTask;
 use futures::StreamExt;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tracing::Instrument;
 
 use crate::admission::Admission;
@@ -21,7 +22,45 @@ use crate::run::Run;
 /// Interval for polling the database, in case a notification is lost.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit for the tasks whose round handles a batch of deployments.
-const MAX_BATCH_AGE: Duration = Duration::from_secs(600);
+pub(crate) const MAX_BATCH_AGE: Duration = Duration::from_secs(600);
+
+struct Supervisor {
+    executor: Executor,
+    live: watch::Receiver<Vec<String>>,
+    drained: watch::Receiver<Vec<String>>,
+    owners: Owners,
+}
+
+impl Work for Supervisor {
+    async fn round(&mut self) -> RoundResult {
+        let is_closed = self.live.has_changed().is_err() || self.drained.has_changed().is_err();
+        if is_closed {
+            return Ok(Round::Stopped);
+        }
+        let executor = &self.executor;
+        let names = self.live.borrow_and_update().clone();
+        self.drained.mark_unchanged();
+        let available = executor.available(&names);
+        let owners = self.owners.update(&names, Instant::now());
+        executor
+            .claim_executions(&available, &owners, &executor.inner.tasks)
+            .await?;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        tokio::select! {
+            () = self.executor.inner.wake.notified() => {}
+            () = job::changed(&mut self.live) => {}
+            () = job::changed(&mut self.drained) => {}
+        }
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        let until_expiry = self.owners.next_expiry()?.saturating_duration_since(Instant::now());
+        Some(until_expiry.min(POLL_INTERVAL))
+    }
+}
 
 impl Executor {
     /// Continues the `inherited` operations of the node's management workers, and starts polling for work.
@@ -46,27 +85,12 @@ impl Executor {
         let executor = Self { inner };
         inherited.into_iter().for_each(|task| executor.inherit(task));
         tasks.spawn_event_loop("execution announcements", executor.clone().listen(tasks.shutdown()));
-        let plugin_updates = executor.clone().update_plugins(tasks.shutdown());
-        tasks.spawn_periodic("updates of plugins", MAX_BATCH_AGE, plugin_updates);
-        let offers = executor.clone().work_for_peers(tasks.clone());
-        tasks.spawn_periodic("operations of other managers", MAX_BATCH_AGE, offers);
-        tasks.spawn_periodic(
-            "schedules",
-            MAX_BATCH_AGE,
-            executor.clone().run_schedules(tasks.shutdown()),
-        );
-        let repair = tasks.until_shutdown(executor.clone().repair_after_clock_changes());
-        tasks.spawn_periodic("clock repair", MAX_BATCH_AGE, repair);
-        tasks.spawn_periodic(
-            "execution supervisor",
-            progress::MAX_AGE,
-            executor.clone().supervise(tasks.clone()),
-        );
-        let watcher = executor.clone();
-        let shutdown = tasks.shutdown();
-        tasks.spawn_event_loop("transactions of hung managers", async move {
-            shutdown.run_until(watcher.end_hung_transactions()).await;
-        });
+        executor.start_plugin_update_job(tasks);
+        executor.start_offer_job(tasks);
+        executor.start_schedule_job(tasks);
+        executor.start_clock_repair_job(tasks);
+        executor.start_supervisor_job(tasks);
+        executor.start_hung_manager_job(tasks);
         executor
     }
 
@@ -101,35 +125,17 @@ impl Executor {
         }
     }
 
-    async fn supervise(self, tasks: Tasks) {
-        let shutdown = tasks.shutdown();
-        let mut live = self.inner.options.live.clone();
-        let mut drained = self.inner.options.drained.clone();
-        let mut owners = Owners::default();
-        while !shutdown.is_requested() {
-            let names = live.borrow_and_update().clone();
-            drained.mark_unchanged();
-            let available = self.available(&names);
-            let owned = owners.update(&names, Instant::now());
-            match shutdown
-                .run_until(self.claim_executions(&available, &owned, &tasks))
-                .await
-                .map(progress::record)
-            {
-                None => return,
-                Some(Ok(())) => {}
-                Some(Err(error)) => tracing::debug!(%error, "failed to poll for executions"),
-            }
-            let until = |end: Instant| end.saturating_duration_since(Instant::now());
-            let delay = owners.next_expiry().map_or(POLL_INTERVAL, until).min(POLL_INTERVAL);
-            tokio::select! {
-                () = shutdown.requested() => return,
-                () = self.inner.wake.notified() => {}
-                changed = live.changed() => if changed.is_err() { return },
-                changed = drained.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(delay) => {}
-            }
-        }
+    fn start_supervisor_job(&self, tasks: &Tasks) {
+        let supervisor = Supervisor {
+            executor: self.clone(),
+            live: self.inner.options.live.clone(),
+            drained: self.inner.options.drained.clone(),
+            owners: Owners::default(),
+        };
+        tasks.spawn_job(
+            Job::new("execution supervisor").every(POLL_INTERVAL).quiet(),
+            supervisor,
+        );
     }
 
     async fn claim_executions(&self, live: &[String], owners: &[String], tasks: &Tasks) -> Result<(), StoreError> {

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_net::{WebhookFailure, WebhookReceiver};
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_services::Services;
 use conclave_store::{AttemptResult, ClaimedDelivery, StoreError, retry_on_unavailable};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,33 +20,47 @@ const LEASE: Duration = ATTEMPT_TIMEOUT.saturating_add(Duration::from_secs(2));
 const ATTEMPT_TIMEOUT: Duration = WebhookReceiver::TIMEOUT.saturating_add(Duration::from_secs(5));
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
-pub(crate) async fn run(services: Arc<Services>, tasks: Tasks) {
-    let mut next_expiry = Instant::now() + EXPIRY_INTERVAL;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if !services.cluster.is_leader() {
-            progress::record_success();
-        } else if let Err(error) = progress::record(poll(&services, &tasks, &mut next_expiry).await) {
-            tracing::debug!(%error, "failed to poll for webhook deliveries; retrying");
-        }
-    }
+pub(crate) fn start(services: &Arc<Services>, schema: &watch::Receiver<bool>, tasks: &Tasks) {
+    let job = Job::new("webhook deliveries")
+        .every(POLL_INTERVAL)
+        .first_delay(POLL_INTERVAL)
+        .needs(schema)
+        .only_while(crate::is_leader(services))
+        .quiet();
+    let dispatcher = Dispatcher {
+        services: Arc::clone(services),
+        tasks: tasks.clone(),
+        next_expiry: Instant::now() + EXPIRY_INTERVAL,
+    };
+    tasks.spawn_job(job, dispatcher);
 }
 
-async fn poll(services: &Arc<Services>, tasks: &Tasks, next_expiry: &mut Instant) -> Result<(), StoreError> {
-    for delivery in services.store.deliveries_claim(None, LEASE).await? {
-        let services = Arc::clone(services);
-        let delivering = async move {
-            if let Err(error) = deliver_from(&services, delivery).await {
-                tracing::warn!(%error, "failed to continue the deliveries of a webhook; retrying later");
-            }
-        };
-        tasks.spawn("webhook delivery", tasks.until_shutdown(delivering));
+struct Dispatcher {
+    services: Arc<Services>,
+    tasks: Tasks,
+    next_expiry: Instant,
+}
+
+impl Work for Dispatcher {
+    async fn round(&mut self) -> RoundResult {
+        let store = &self.services.store;
+        for delivery in store.deliveries_claim(None, LEASE).await? {
+            let services = Arc::clone(&self.services);
+            // One tenant's webhook must not fail the job. Its backlog shows in `conclave_webhook_queue_age_seconds`.
+            let delivering = async move {
+                if let Err(error) = deliver_from(&services, delivery).await {
+                    tracing::warn!(%error, "failed to continue the deliveries of a webhook; retrying later");
+                }
+            };
+            self.tasks
+                .spawn("webhook delivery", self.tasks.until_shutdown(delivering));
+        }
+        if Instant::now() >= self.next_expiry {
+            store.deliveries_expire().await?;
+            self.next_expiry = Instant::now() + EXPIRY_INTERVAL;
+        }
+        Ok(Round::Done)
     }
-    if Instant::now() >= *next_expiry {
-        services.store.deliveries_expire().await?;
-        *next_expiry = Instant::now() + EXPIRY_INTERVAL;
-    }
-    Ok(())
 }
 
 /// Attempts a delivery, and then the next ones of its webhook for as long as they are due.

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_model::{DeploymentHealth, DeploymentId, HealthStatus, TenantName};
-use conclave_runtime::progress;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, progress};
 use conclave_services::{Result, Services};
 use conclave_store::{HealthChange, HealthRecord};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -15,22 +17,42 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a round is this multiple of its duration, because the duration grows with the deployments.
 const DELAY_FACTOR: u32 = 20;
 
-pub(crate) async fn run(services: Arc<Services>) {
-    let mut assessed_revision = None;
-    let mut delay = MIN_INTERVAL;
-    loop {
-        tokio::time::sleep(delay).await;
-        if !services.cluster.is_leader() {
-            progress::record_success();
-            continue;
-        }
+pub(crate) fn start(services: &Arc<Services>, schema: &watch::Receiver<bool>, tasks: &Tasks) {
+    let job = Job::new("deployment health")
+        .first_delay(MIN_INTERVAL)
+        .retry_after(MIN_INTERVAL)
+        .long_rounds(progress::MAX_AGE)
+        .needs(schema)
+        .only_while(crate::is_leader(services))
+        .quiet();
+    let assessment = HealthAssessment {
+        services: Arc::clone(services),
+        revision: None,
+        delay: None,
+    };
+    tasks.spawn_job(job, assessment);
+}
+
+struct HealthAssessment {
+    services: Arc<Services>,
+    /// The revision of the database that the last round assessed, if it succeeded.
+    revision: Option<i64>,
+    delay: Option<Duration>,
+}
+
+impl Work for HealthAssessment {
+    async fn round(&mut self) -> RoundResult {
         let started = Instant::now();
-        let round = progress::allow(progress::MAX_AGE, assess(&services, assessed_revision)).await;
-        assessed_revision = progress::record(round).ok();
-        delay = match assessed_revision {
-            Some(_) => (started.elapsed() * DELAY_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL),
-            None => MIN_INTERVAL,
-        };
+        self.delay = None;
+        let previous = self.revision.take();
+        let assessed = assess(&self.services, previous).await;
+        self.revision = Some(assessed.map_err(|error| error.log_message())?);
+        self.delay = Some((started.elapsed() * DELAY_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL));
+        Ok(Round::Done)
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        self.delay
     }
 }
 

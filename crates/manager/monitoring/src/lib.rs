@@ -6,11 +6,15 @@ mod health_changes;
 mod work_metrics;
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::Condition;
 use conclave_services::Services;
 use prometheus::Registry;
 use tokio::sync::watch;
+
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the tasks. They wait until `schema` is set.
 ///
@@ -23,38 +27,13 @@ pub fn start(
     tasks: &Tasks,
 ) -> prometheus::Result<()> {
     let statistics = work_metrics::register(registry)?;
-    spawn(
-        "work metrics",
-        schema,
-        tasks,
-        work_metrics::refresh(services.store.clone(), statistics),
-    );
-    spawn(
-        "deployment health",
-        schema,
-        tasks,
-        health_changes::run(Arc::clone(services)),
-    );
-    spawn(
-        "webhook deliveries",
-        schema,
-        tasks,
-        deliveries::run(Arc::clone(services), tasks.clone()),
-    );
+    work_metrics::start(services.store.clone(), statistics, schema, tasks);
+    health_changes::start(services, schema, tasks);
+    deliveries::start(services, schema, tasks);
     Ok(())
 }
 
-fn spawn(
-    name: &'static str,
-    schema: &watch::Receiver<bool>,
-    tasks: &Tasks,
-    work: impl Future<Output = ()> + Send + 'static,
-) {
-    let mut schema = schema.clone();
-    let when_ready = async move {
-        if progress::idle(schema.wait_for(|is_ready| *is_ready)).await.is_ok() {
-            work.await;
-        }
-    };
-    tasks.spawn_periodic(name, progress::MAX_AGE, tasks.until_shutdown(when_ready));
+fn is_leader(services: &Arc<Services>) -> Condition {
+    let services = Arc::clone(services);
+    Condition::poll(LEADER_POLL_INTERVAL, move || services.cluster.is_leader())
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use conclave_model::{ExecutionStatus, HealthStatus};
-use conclave_runtime::progress;
-use conclave_store::{ExecutionResults, Store, WorkStatistics};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job};
+use conclave_store::{ExecutionResults, Store, StoreError, WorkStatistics};
 use conclave_telemetry::metrics::{Samples, register_sampler};
 use prometheus::Registry;
 use tokio::sync::watch;
@@ -34,13 +35,15 @@ pub(crate) fn register(registry: &Registry) -> prometheus::Result<Latest> {
     Ok(latest)
 }
 
-pub(crate) async fn refresh(store: Store, latest: Latest) {
-    loop {
-        if let Ok(statistics) = progress::record(store.work_statistics().await) {
-            latest.send_replace(Some((Instant::now(), statistics)));
-        }
-        tokio::time::sleep(REFRESH_INTERVAL).await;
-    }
+pub(crate) fn start(store: Store, latest: Latest, schema: &watch::Receiver<bool>, tasks: &Tasks) {
+    let job = Job::new("work metrics").every(REFRESH_INTERVAL).needs(schema).quiet();
+    tasks.spawn_job(job, job::from_fn(store, move |store| refresh(store, latest.clone())));
+}
+
+async fn refresh(store: Store, latest: Latest) -> Result<(), StoreError> {
+    let statistics = store.work_statistics().await?;
+    latest.send_replace(Some((Instant::now(), statistics)));
+    Ok(())
 }
 
 fn sample_results(samples: &mut Samples, results: &[ExecutionResults]) {

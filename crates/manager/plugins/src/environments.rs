@@ -12,8 +12,9 @@ use conclave_blueprint::compare_versions;
 use conclave_operations::{
     Environment, Environments, OperationError, OperationServices, PluginSpec, Sandboxes, TenantAccounts,
 };
+use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::job::{self, Job, RoundError};
 use conclave_types::Wagon;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -125,11 +126,13 @@ impl PluginEnvironments {
             bases: tokio::sync::Mutex::default(),
             selected_uploads: Mutex::default(),
         });
-        tasks.spawn_periodic(
-            "old plugin environments",
-            CLEANUP_INTERVAL * 30,
-            Arc::clone(&inner).cleanup_loop(),
-        );
+        let job = Job::new("old plugin environments")
+            .every(CLEANUP_INTERVAL)
+            .retry_after(CLEANUP_INTERVAL)
+            .max_age(CLEANUP_INTERVAL * 30)
+            .handles_shutdown();
+        let cleanup = job::from_fn(Arc::clone(&inner), |inner| async move { inner.remove_unused().await });
+        tasks.spawn_job(job, cleanup);
         Ok(Self { inner })
     }
 
@@ -634,29 +637,21 @@ impl Inner {
         Ok(version)
     }
 
-    /// Periodically removes the environments of deleted plugins and deployments.
-    async fn cleanup_loop(self: Arc<Self>) {
-        let shutdown = self.tasks.shutdown();
-        loop {
-            self.remove_unused().await;
-            if !shutdown.sleep(CLEANUP_INTERVAL).await {
-                return;
-            }
-        }
-    }
-
-    async fn remove_unused(&self) {
+    /// Removes the environments of deleted plugins and deployments.
+    async fn remove_unused(&self) -> Result<(), RoundError> {
         let origins = self.store.origins();
         let rows = origins.iter().filter_map(|(_, origin)| match origin {
             Origin::Source(row) => Some(*row),
             _ => None,
         });
         let rows: Vec<i64> = rows.collect();
+        // An agent never knows the deployments. On a manager, an unavailable database has its own cause in the status.
         let known = if rows.is_empty() {
             Some(Vec::new())
         } else {
             self.package_source.existing_deployments(&rows).await
         };
+        let mut result = Ok(());
         for (link, origin) in origins {
             let is_needed = match origin {
                 Origin::Base => true,
@@ -664,15 +659,13 @@ impl Inner {
                 Origin::Source(row) => known.as_ref().is_none_or(|known| known.contains(&row)),
             };
             if !is_needed && let Err(error) = std::fs::remove_file(&link) {
-                tracing::warn!(link = %link.display(), %error, "failed to remove an old plugin environment");
+                result = Err(format!("failed to remove {}: {error}", link.display()).into());
             }
         }
         self.lock(&self.validations).retain(|dir, _| dir.exists());
         let store = self.store.clone();
-        let removed = tokio::task::spawn_blocking(move || store.remove_unlinked()).await;
-        if let Err(error) = progress::record(removed) {
-            tracing::warn!(%error, "failed to remove old plugin environments");
-        }
+        tokio::task::spawn_blocking(move || store.remove_unlinked()).await??;
+        result
     }
 }
 

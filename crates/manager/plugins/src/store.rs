@@ -278,7 +278,7 @@ impl EnvironmentStore {
 
     /// Removes the directories that no symlink points to, except those that this process is building. This function
     /// blocks.
-    pub(crate) fn remove_unlinked(&self) {
+    pub(crate) fn remove_unlinked(&self) -> std::io::Result<()> {
         // A build publishes its link before it closes its draft. Reading the links last therefore finds every
         // environment that finished in between.
         let mut closed = [ENVIRONMENTS_DIR, SCRATCH_DIR]
@@ -301,11 +301,12 @@ impl EnvironmentStore {
                 )
             })
             .collect();
+        let mut result = Ok(());
         for path in closed.iter().filter(|path| !used.contains(*path)) {
-            if let Err(error) = remove_tree(path) {
-                tracing::info!(path = %path.display(), %error, "failed to remove an old environment");
-            }
+            // One failure does not prevent the other removals.
+            result = result.and(remove_tree(path));
         }
+        result
     }
 
     fn lock_in_progress(&self) -> parking_lot::MutexGuard<'_, HashSet<String>> {
@@ -356,13 +357,13 @@ mod tests {
         let draft = store.begin(&key).unwrap();
         std::fs::write(draft.dir.join("x"), "").unwrap();
         assert_eq!(store.find(&key), None);
-        store.remove_unlinked();
+        store.remove_unlinked().unwrap();
         assert!(draft.dir.join("x").exists(), "a build in progress is not removed");
         let manifest = Manifest::create(&draft.dir, (3, 11), None).unwrap();
         store.publish(&draft, &key, &manifest).unwrap();
         let built = draft.dir.clone();
         drop(draft);
-        store.remove_unlinked();
+        store.remove_unlinked().unwrap();
         assert_eq!(store.find(&key), Some(built));
         assert!(
             root.path().join("plugins/t/p/1.0/x").exists(),
@@ -382,7 +383,7 @@ mod tests {
         let incomplete = draft.dir.clone();
         // This simulates a kill, after which another process finds the directory.
         std::mem::forget(draft);
-        EnvironmentStore::new(root.path()).unwrap().remove_unlinked();
+        EnvironmentStore::new(root.path()).unwrap().remove_unlinked().unwrap();
         assert!(!incomplete.exists());
         for name in ["..", "../x", "a/b", "", "/etc", "."] {
             assert!(

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_filesync::Expected;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_snapshots::Snapshots;
 use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{FileCleanup, FileUsage, MarkerExpiry, ResourceWithFiles};
@@ -16,7 +17,7 @@ use crate::{Result, Services, Session};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// One round can remove the files of thousands of deleted deployments.
-const MAX_ROUND_AGE: Duration = Duration::from_secs(1800);
+const ROUND_ALLOWANCE: Duration = Duration::from_secs(1800);
 /// An upload that has not committed this long after its files started to replicate counts as abandoned.
 const ABANDONED_UPLOAD_DELAY: Duration = Duration::from_secs(2 * 3600);
 const BLUEPRINT_AREAS: [&str; 2] = ["blueprints", "uploaded-blueprints"];
@@ -68,35 +69,45 @@ impl Session {
     }
 }
 
+struct RequestCleanup {
+    services: Arc<Services>,
+    markers: MarkerExpiry,
+}
+
+impl Work for RequestCleanup {
+    async fn round(&mut self) -> RoundResult {
+        let store = &self.services.store;
+        store.commit_markers_expire(&mut self.markers).await?;
+        store.idempotency_keys_expire().await?;
+        let mut result = Ok(Round::Done);
+        for cleanup in store.file_cleanups_due().await? {
+            // A failed cleanup stays due, and does not block the others.
+            match self.services.clean_up_files(&cleanup).await {
+                Err(error) if error.status >= 500 => {
+                    let reason = error.log_message();
+                    result = Err(format!("failed to clean up the files of {:?}: {reason}", cleanup.resource).into());
+                }
+                // A user causes the other errors, such as an invalid path or a conflict with a new upload.
+                other => log_failure(&cleanup, other),
+            }
+        }
+        result
+    }
+}
+
 impl Services {
     /// Starts the task that finishes the cleanups of interrupted requests and deletes expired keys and markers.
     pub fn start_cleanup(self: &Arc<Self>, tasks: &Tasks) {
-        let services = Arc::clone(self);
-        let shutdown = tasks.shutdown();
-        tasks.spawn_periodic("request cleanup", MAX_ROUND_AGE, async move {
-            shutdown.run_until(services.clean_up_periodically()).await;
-        });
-    }
-
-    async fn clean_up_periodically(&self) {
-        let mut markers = MarkerExpiry::default();
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            match progress::record(self.run_due_cleanups(&mut markers).await) {
-                Ok(()) => {}
-                Err(error) if error.is_transient() => tracing::debug!(%error, "failed to poll for cleanups; retrying"),
-                Err(error) => tracing::warn!(%error, cause = error.cause, "failed to poll for cleanups; retrying"),
-            }
-        }
-    }
-
-    async fn run_due_cleanups(&self, markers: &mut MarkerExpiry) -> Result<()> {
-        self.store.commit_markers_expire(markers).await?;
-        self.store.idempotency_keys_expire().await?;
-        for cleanup in self.store.file_cleanups_due().await? {
-            log_failure(&cleanup, self.clean_up_files(&cleanup).await);
-        }
-        Ok(())
+        let job = Job::new("request cleanup")
+            .every(POLL_INTERVAL)
+            .first_delay(POLL_INTERVAL)
+            .long_rounds(ROUND_ALLOWANCE)
+            .quiet();
+        let cleanup = RequestCleanup {
+            services: Arc::clone(self),
+            markers: MarkerExpiry::default(),
+        };
+        tasks.spawn_job(job, cleanup);
     }
 
     async fn clean_up_upload(&self, cleanup: &FileCleanup) -> Result<()> {

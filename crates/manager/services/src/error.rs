@@ -114,6 +114,14 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         self.status == 503
     }
+
+    /// Returns the message together with its cause, which a response must not contain.
+    pub fn log_message(&self) -> String {
+        match &self.cause {
+            Some(cause) => format!("{}: {cause}", self.message),
+            None => self.message.clone(),
+        }
+    }
 }
 
 impl From<InvalidInput> for Error {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_filesync::{FileReader, FileSync, FileSyncError};
 use conclave_model::SnapshotId;
-use conclave_runtime::{Tasks, compute, progress};
+use conclave_runtime::{Tasks, compute};
 use conclave_secrets::Secrets;
 use conclave_store::{NewSnapshot, NewSnapshotJob, Store, WritableCluster, request_transaction};
 use conclave_types::ExecutionId;
@@ -95,11 +95,7 @@ impl Snapshots {
                 job_created: Notify::new(),
             }),
         };
-        tasks.spawn_periodic(
-            "snapshots",
-            progress::MAX_AGE,
-            Arc::clone(&snapshots.inner).run_worker(tasks.shutdown()),
-        );
+        snapshots.inner.start_worker(tasks);
         snapshots
     }
 

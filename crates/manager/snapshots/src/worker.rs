@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_runtime::{Backoff, Shutdown, clock, progress, spawn_blocking_future};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Retry, Shutdown, Tasks, clock, progress, spawn_blocking_future};
 use conclave_store::{SnapshotJob, SnapshotTask, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionStatus};
 use uuid::Uuid;
@@ -19,29 +20,61 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of attempts for transient errors.
 const MAX_ATTEMPTS: u32 = 10;
 
-impl Inner {
-    pub(crate) async fn run_worker(self: Arc<Self>, shutdown: Shutdown) {
-        while !shutdown.is_requested() {
-            match shutdown.run_until(self.claim()).await.map(progress::record) {
-                None => return,
-                Some(Ok(Some(job))) => {
-                    let inner = Arc::clone(&self);
-                    let stop = shutdown.clone();
-                    // The job mixes blocking compression work with async I/O, so it runs on the blocking pool.
-                    let running = spawn_blocking_future(async move { stop.run_until(inner.run_job(&job)).await });
-                    if progress::allow(progress::LONG_ROUND, running).await.is_ok() {
-                        continue;
-                    }
-                }
-                Some(Ok(None)) => {}
-                Some(Err(error)) => tracing::debug!(%error, "failed to poll for snapshot executions"),
-            }
-            tokio::select! {
-                () = shutdown.requested() => return,
-                () = self.job_created.notified() => {}
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
+/// Claims a job in one round and runs it in the next, so that a long job does not prolong the report of failed polls.
+struct Worker {
+    inner: Arc<Inner>,
+    shutdown: Shutdown,
+    claimed: Option<SnapshotJob>,
+    /// Whether the last job panicked. Claiming it again then does not count as a success.
+    has_panicked: bool,
+}
+
+impl Worker {
+    /// A snapshot that fails does not fail the round, because its execution reports the error.
+    async fn run(&mut self, job: SnapshotJob) -> RoundResult {
+        let inner = Arc::clone(&self.inner);
+        let stop = self.shutdown.clone();
+        // The job mixes blocking compression work with async I/O, so it runs on the blocking pool.
+        let running = spawn_blocking_future(async move { stop.run_until(inner.run_job(&job)).await });
+        let finished = progress::allow(progress::LONG_ROUND, running).await;
+        self.has_panicked = finished.is_err();
+        finished?;
+        Ok(Round::More)
+    }
+}
+
+impl Work for Worker {
+    async fn round(&mut self) -> RoundResult {
+        if let Some(job) = self.claimed.take() {
+            return self.run(job).await;
         }
+        let Some(claimed) = self.shutdown.run_until(self.inner.claim()).await else {
+            return Ok(Round::Stopped);
+        };
+        self.claimed = claimed?;
+        let is_retry = self.has_panicked && self.claimed.is_some();
+        Ok(if is_retry { Round::More } else { Round::Done })
+    }
+
+    async fn wake(&mut self) {
+        self.inner.job_created.notified().await;
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        self.claimed.is_some().then_some(Duration::ZERO)
+    }
+}
+
+impl Inner {
+    pub(crate) fn start_worker(self: &Arc<Self>, tasks: &Tasks) {
+        let job = Job::new("snapshots").every(POLL_INTERVAL).handles_shutdown().quiet();
+        let worker = Worker {
+            inner: Arc::clone(self),
+            shutdown: tasks.shutdown(),
+            claimed: None,
+            has_panicked: false,
+        };
+        tasks.spawn_job(job, worker);
     }
 
     async fn claim(&self) -> Result<Option<SnapshotJob>, StoreError> {
@@ -68,24 +101,25 @@ impl Inner {
             workflow = job.task.workflow(),
             "snapshot execution started"
         );
-        let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
         let mut attempts = 0;
-        let outcome = loop {
-            let Err(error) = self.attempt(job).await else {
-                break Ok(());
-            };
-            if error.is_fenced() {
-                tracing::info!(execution = %job.execution, "another manager will continue the snapshot execution");
-                return;
-            }
+        let attempt = || {
             attempts += 1;
-            let should_retry = error.is_transient() && attempts < MAX_ATTEMPTS;
-            if !should_retry && !self.must_roll_forward(job).await {
-                break Err(error);
+            async move {
+                match self.attempt(job).await {
+                    Err(error) if self.should_retry(job, &error, attempts).await => Err(error),
+                    outcome => Ok(outcome),
+                }
             }
-            tracing::warn!(execution = %job.execution, %error, "a snapshot step failed; retrying");
-            tokio::time::sleep(backoff.next_delay()).await;
         };
+        let log = |error: &SnapshotError| {
+            tracing::warn!(execution = %job.execution, %error, "a snapshot step failed; retrying");
+        };
+        let retry = Retry::with_backoff(Duration::from_millis(200), Duration::from_secs(10));
+        let outcome = retry.until_ok(attempt, log).await;
+        if outcome.as_ref().is_err_and(SnapshotError::is_fenced) {
+            tracing::info!(execution = %job.execution, "another manager will continue the snapshot execution");
+            return;
+        }
         self.finish_job(job, start_event, outcome).await;
     }
 
@@ -94,6 +128,13 @@ impl Inner {
             SnapshotTask::Create => self.create(job).await,
             SnapshotTask::Restore => self.restore(job, self.store.snapshot_is_loaded(job).await?).await,
         }
+    }
+
+    async fn should_retry(&self, job: &SnapshotJob, error: &SnapshotError, attempts: u32) -> bool {
+        if error.is_fenced() {
+            return false;
+        }
+        (error.is_transient() && attempts < MAX_ATTEMPTS) || self.must_roll_forward(job).await
     }
 
     /// Returns whether a restore must roll forward because the database has been, or may have been, replaced by the
@@ -127,16 +168,17 @@ impl Inner {
             how,
             "snapshot execution finished"
         );
-        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-        loop {
+        let record_end = || async {
             let ended = self.store.snapshot_job_end(job, status, error.as_deref(), &events);
             match ended.await {
                 // If the job is fenced, another manager owns it now and finishes it.
-                Ok(()) | Err(StoreError::Fenced(_)) => return,
-                Err(error) => tracing::debug!(%error, "failed to record the end of an execution; retrying"),
+                Err(StoreError::Fenced(_)) => Ok(()),
+                result => result,
             }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
+        };
+        let log = |error: &StoreError| tracing::debug!(%error, "failed to record the end of an execution; retrying");
+        let retry = Retry::with_backoff(Duration::from_millis(100), Duration::from_secs(5));
+        retry.until_ok(record_end, log).await;
     }
 
     /// Returns a warning if restored secrets cannot be decrypted with any of this cluster's keys.

@@ -5,44 +5,70 @@ use std::time::{Duration, Instant};
 
 use conclave_agent_manager::AgentLifecycleStep;
 use conclave_operations::Outcome;
-use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use conclave_store::{RemoteTask, StoreError, retry_on_unavailable};
+use conclave_types::OperationId;
+use tokio::sync::broadcast;
 
 use super::{POLL_INTERVAL, failed};
 use crate::central::Requester;
 use crate::handle::Executor;
+use crate::supervisor::MAX_BATCH_AGE;
 
 /// Interval for deleting the tasks of finished executions. It is also the poll interval while this manager is idle.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
+struct OfferPoller {
+    executor: Executor,
+    changes: broadcast::Receiver<OperationId>,
+    /// The offers that wait for a slot, by token hash.
+    running: HashMap<String, ShutdownTrigger>,
+    last_cleanup: Instant,
+    is_idle: bool,
+}
+
+impl Work for OfferPoller {
+    async fn round(&mut self) -> RoundResult {
+        let executor = &self.executor;
+        self.is_idle = false;
+        self.changes = self.changes.resubscribe();
+        // The cleanup also runs after a failed poll, because it may delete the task that caused the failure.
+        let polled = executor.poll_offers(&mut self.running, &executor.inner.tasks).await;
+        if self.last_cleanup.elapsed() >= CLEANUP_INTERVAL {
+            executor.store().remote_tasks_clear().await?;
+            executor.store().execution_secrets_expire().await?;
+            self.last_cleanup = Instant::now();
+        }
+        polled?;
+        self.is_idle = self.running.is_empty() && !executor.inner.options.spread_operations;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        // The executor owns the sender, so the channel cannot close.
+        let _changed_or_lagged = self.changes.recv().await;
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        self.is_idle.then_some(CLEANUP_INTERVAL)
+    }
+}
+
 impl Executor {
-    /// Runs the operations that other managers offer to this one, until shutdown.
-    pub(crate) async fn work_for_peers(self, tasks: Tasks) {
-        let store = self.store();
-        let shutdown = tasks.shutdown();
-        let mut changes = self.inner.remote_task_changes.subscribe();
-        let mut last_cleanup = Instant::now();
-        // The offers that wait for a slot, by token hash.
-        let mut running: HashMap<String, ShutdownTrigger> = HashMap::new();
-        let working = async {
-            loop {
-                changes = changes.resubscribe();
-                let polled = progress::record(self.poll_offers(&mut running, &tasks).await);
-                if let Err(error) = &polled {
-                    tracing::debug!(%error, "failed to poll for tasks from other managers");
-                }
-                if last_cleanup.elapsed() >= CLEANUP_INTERVAL
-                    && store.remote_tasks_clear().await.is_ok()
-                    && store.execution_secrets_expire().await.is_ok()
-                {
-                    last_cleanup = Instant::now();
-                }
-                let is_idle = polled.is_ok() && running.is_empty() && !self.inner.options.spread_operations;
-                let _either =
-                    tokio::time::timeout(if is_idle { CLEANUP_INTERVAL } else { POLL_INTERVAL }, changes.recv()).await;
-            }
+    pub(crate) fn start_offer_job(&self, tasks: &Tasks) {
+        let job = Job::new("operations of other managers")
+            .every(POLL_INTERVAL)
+            .max_age(MAX_BATCH_AGE)
+            .quiet();
+        let poller = OfferPoller {
+            executor: self.clone(),
+            changes: self.inner.remote_task_changes.subscribe(),
+            running: HashMap::new(),
+            last_cleanup: Instant::now(),
+            is_idle: false,
         };
-        shutdown.run_until::<()>(working).await;
+        tasks.spawn_job(job, poller);
     }
 
     async fn poll_offers(

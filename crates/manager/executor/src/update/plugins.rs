@@ -6,7 +6,8 @@
 
 use conclave_auth::Permission;
 use conclave_model::StartUpdate;
-use conclave_runtime::{Shutdown, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_store::{
     ActivePluginsUpdate, DeploymentPluginsState, PluginsUpdateTarget, StoreError, TenantUser, Transient,
 };
@@ -17,7 +18,7 @@ use super::{UpdateDeploymentRequest, UpdateError};
 use crate::authorize_on_behalf;
 use crate::error::StartError;
 use crate::handle::Executor;
-use crate::supervisor::POLL_INTERVAL;
+use crate::supervisor::{MAX_BATCH_AGE, POLL_INTERVAL};
 
 /// Maximum number of deployments that are updated concurrently.
 const CONCURRENCY: usize = 5;
@@ -73,23 +74,26 @@ fn next_action(update: &ActivePluginsUpdate) -> PluginsUpdateAction<'_> {
     PluginsUpdateAction::End(status, error)
 }
 
+struct PluginUpdates(Executor);
+
+impl Work for PluginUpdates {
+    async fn round(&mut self) -> RoundResult {
+        self.0.plugins_updates_advance().await?;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        self.0.inner.plugins_update_wake.notified().await;
+    }
+}
+
 impl Executor {
-    /// Advances plugin updates until the manager stops.
-    pub(crate) async fn update_plugins(self, shutdown: Shutdown) {
-        loop {
-            if let Some(Err(error)) = shutdown
-                .run_until(self.plugins_updates_advance())
-                .await
-                .map(progress::record)
-            {
-                tracing::debug!(%error, "failed to poll for plugin updates");
-            }
-            tokio::select! {
-                () = shutdown.requested() => return,
-                () = self.inner.plugins_update_wake.notified() => {}
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
-        }
+    pub(crate) fn start_plugin_update_job(&self, tasks: &Tasks) {
+        let job = Job::new("updates of plugins")
+            .every(POLL_INTERVAL)
+            .max_age(MAX_BATCH_AGE)
+            .quiet();
+        tasks.spawn_job(job, PluginUpdates(self.clone()));
     }
 
     /// Takes the next action for every open plugin update.

@@ -317,7 +317,7 @@ async fn plugins_are_installed_once_and_share_a_library() {
         ..own.clone()
     };
     let deleted_environment = environments.provide(&deleted, &recorder).await.unwrap();
-    environments.inner.remove_unused().await;
+    environments.inner.remove_unused().await.unwrap();
     assert!(
         built.python.exists() && !deleted_environment.python.exists(),
         "the environment is removed with its deployment"

@@ -69,12 +69,7 @@ impl ManagementWorker {
             starts: StartMonitor::default(),
             shutdown: tasks.shutdown(),
         };
-        let watched = worker.clone();
-        let shutdown = tasks.shutdown();
-        tasks.spawn_periodic("management worker", watchdog::MAX_ROUND_AGE, async move {
-            shutdown.run_until(watched.watch()).await;
-            watched.current.lock().await.take();
-        });
+        watchdog::start(worker.clone(), tasks);
         worker
     }
 

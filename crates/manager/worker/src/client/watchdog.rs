@@ -4,7 +4,8 @@
 use std::io;
 use std::time::Duration;
 
-use conclave_runtime::{FailureTimeout, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks};
 
 use super::{ManagementWorker, open};
 use crate::TaskInfo;
@@ -18,26 +19,34 @@ const MAX_IDLE_STEPS: u32 = 10;
 /// A worker that is running or waiting for a CPU gets more time.
 const MAX_STEPS: u32 = 120;
 /// A round can wait for a starting worker, and then for one that hangs.
-pub(super) const MAX_ROUND_AGE: Duration = Duration::from_secs(300);
+const MAX_ROUND_AGE: Duration = Duration::from_secs(300);
 
-impl ManagementWorker {
-    pub(super) async fn watch(&self) {
-        loop {
-            tokio::time::sleep(PROBE_INTERVAL).await;
-            if let Err(error) = progress::record(probe_all(self).await) {
-                tracing::warn!(%error, "failed to check the management workers; retrying");
-            }
-        }
-    }
+pub(super) fn start(worker: ManagementWorker, tasks: &Tasks) {
+    let job = Job::new("management worker")
+        .every(PROBE_INTERVAL)
+        .first_delay(PROBE_INTERVAL)
+        .max_age(MAX_ROUND_AGE);
+    tasks.spawn_job(job, Watchdog { worker });
 }
 
-async fn probe_all(worker: &ManagementWorker) -> io::Result<()> {
-    for directory in WorkerDirectory::list(&worker.options.data_dir)? {
-        // A starting worker has its own, longer timeout.
-        drop(worker.current.lock().await);
-        list_or_kill(&directory).await?;
+struct Watchdog {
+    worker: ManagementWorker,
+}
+
+impl Work for Watchdog {
+    async fn round(&mut self) -> RoundResult {
+        for directory in WorkerDirectory::list(&self.worker.options.data_dir)? {
+            // A starting worker has its own, longer timeout.
+            drop(self.worker.current.lock().await);
+            list_or_kill(&directory).await?;
+        }
+        Ok(Round::Done)
     }
-    Ok(())
+
+    /// Closes the worker's standard input, so that it exits after its operations.
+    async fn stop(&mut self) {
+        self.worker.current.lock().await.take();
+    }
 }
 
 /// Returns the operations that a worker holds. A worker that hangs is killed, so that they can run again.
