@@ -11,17 +11,21 @@ use std::time::Duration;
 use conclave_cluster_state::settings::EXTRA_CERTIFICATE_NAMES;
 use conclave_cluster_state::{ClusterState, Command, NodeId, report_generation};
 use conclave_net::{CaBundle, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
-use conclave_runtime::{Shutdown, clock};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, clock};
 use tokio::time::Instant;
 
 use crate::handle::PROPOSE_TIMEOUT;
 use crate::key_generations::{self, NodeCertificates};
+use crate::state_machine::StateReceiver;
 use crate::{Consensus, ConsensusError, Role};
 
 /// Maximum time between checks, because the wall clock may be changed during a sleep.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Delay before retrying after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The certificates are checked every 20 s, and again 30 s after a failure.
+const MAX_RENEWAL_AGE: Duration = Duration::from_secs(180);
 /// Minimum time between checks. Under load the state changes a thousand times a second.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Check interval while a key rotation waits for a leader, or for replication to a removed node to stop.
@@ -34,38 +38,57 @@ const OLD_KEYS_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const OLD_CA_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 pub(crate) struct CertificateRenewer {
-    pub(crate) identity: NodeIdentity,
+    identity: NodeIdentity,
     /// Directory in which the identity is stored.
-    pub(crate) dir: PathBuf,
-    pub(crate) consensus: Consensus,
+    dir: PathBuf,
+    consensus: Consensus,
     /// When this node first noticed that it trusts a CA that is no longer in use.
-    pub(crate) retired_ca_since: Option<Instant>,
+    retired_ca_since: Option<Instant>,
     /// The additional subject alternative names in the certificate that this process last signed.
-    pub(crate) extra_names: Option<Vec<String>>,
+    extra_names: Option<Vec<String>>,
+    state: StateReceiver,
+    /// The delay until the next check, unless the state changes first.
+    delay: Duration,
+}
+
+impl Work for CertificateRenewer {
+    async fn round(&mut self) -> RoundResult {
+        if self.state.has_changed().is_err() {
+            return Ok(Round::Stopped);
+        }
+        let state = Arc::clone(&self.state.borrow_and_update());
+        self.delay = RETRY_INTERVAL;
+        self.delay = self.step(state).await.map_err(|error| {
+            let expiry = self.identity.credentials.validity().until;
+            format!("failed to renew the certificates, which expire at {expiry}: {error}")
+        })?;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        let _changed_or_stopped = self.state.changed().await;
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        Some(self.delay)
+    }
 }
 
 impl CertificateRenewer {
-    pub(crate) async fn run(mut self, shutdown: Shutdown) {
-        let mut changes = self.consensus.state();
-        while !shutdown.is_requested() {
-            let state = Arc::clone(&changes.borrow_and_update());
-            let Some(step) = shutdown.run_until(self.step(state)).await else {
-                return;
-            };
-            if !shutdown.sleep(MIN_CHECK_INTERVAL).await {
-                return;
-            }
-            let pause = conclave_runtime::progress::record(step).unwrap_or_else(|error| {
-                tracing::error!(%error, expires = %self.identity.credentials.validity().until,
-                    "failed to renew the certificates; retrying");
-                RETRY_INTERVAL
-            });
-            tokio::select! {
-                () = shutdown.requested() => return,
-                changed = changes.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(pause) => {}
-            }
-        }
+    pub(crate) fn start(identity: NodeIdentity, dir: PathBuf, consensus: Consensus, tasks: &Tasks) {
+        let job = Job::new("certificate renewal")
+            .min_delay(MIN_CHECK_INTERVAL)
+            .max_age(MAX_RENEWAL_AGE);
+        let renewer = Self {
+            identity,
+            dir,
+            state: consensus.state(),
+            consensus,
+            retired_ca_since: None,
+            extra_names: None,
+            delay: MAX_CHECK_INTERVAL,
+        };
+        tasks.spawn_job(job, renewer);
     }
 
     /// Performs any renewal or rotation step that is due. Returns the delay until the next check if the state does not
@@ -190,7 +213,7 @@ impl CertificateRenewer {
     /// Proposes the command from `build_command`, but only if this node is the leader and the Raft log is replicated to
     /// current members only. Otherwise a removed node could receive and decrypt the new keys.
     async fn propose_as_leader(
-        &self,
+        &mut self,
         state: Arc<ClusterState>,
         build_command: fn(&ClusterKey, &ClusterState) -> Result<Command, ConsensusError>,
         description: &'static str,
@@ -204,12 +227,12 @@ impl CertificateRenewer {
         }
         let cluster_key = self.identity.cluster_key.clone();
         let command = run_blocking(move || build_command(&cluster_key, &state)).await?;
-        let proposing = self.consensus.propose_in_term(raft.term, command, PROPOSE_TIMEOUT);
-        match proposing.await {
-            Ok(_) => tracing::info!("{description}"),
-            // No retry is needed here, because the next leader runs the same check.
-            Err(error) => tracing::warn!(%error, "not available yet: {description}"),
-        }
+        // A proposal fails during each failover, which must not delay the rotation by the whole retry interval.
+        self.delay = ROTATION_POLL_INTERVAL;
+        self.consensus
+            .propose_in_term(raft.term, command, PROPOSE_TIMEOUT)
+            .await?;
+        tracing::info!("{description}");
         Ok(())
     }
 }

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use conclave_runtime::{Shutdown, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 
@@ -16,6 +17,8 @@ use crate::state_machine::Raft;
 use crate::types::Group;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A round can wait for a disk that is busy writing a snapshot.
+const MAX_COMPACTION_AGE: Duration = Duration::from_secs(600);
 /// Number of entries retained behind a snapshot, so that a member that was briefly down can catch up without a
 /// snapshot.
 pub(crate) const RETAINED_ENTRIES: u64 = 10_000;
@@ -71,19 +74,17 @@ impl From<Fatal<Group>> for CompactionError {
     }
 }
 
-/// Runs compaction periodically until shutdown.
-pub(crate) async fn run(
-    policy: CompactionPolicy,
-    raft: Raft,
-    log: LogStore,
-    snapshots: SnapshotStore,
-    shutdown: Shutdown,
-) {
-    while shutdown.sleep(CHECK_INTERVAL).await {
-        if let Err(error) = progress::record(step(policy, &raft, &log, &snapshots).await) {
-            tracing::warn!(%error, "failed to compact the Raft log");
-        }
-    }
+/// Starts the job. It only requests snapshots and purges. If one of them fails, Raft stops and the manager restarts.
+pub(crate) fn start(policy: CompactionPolicy, raft: Raft, log: LogStore, snapshots: SnapshotStore, tasks: &Tasks) {
+    let job = Job::new("raft compaction")
+        .first_delay(CHECK_INTERVAL)
+        .every(CHECK_INTERVAL)
+        .max_age(MAX_COMPACTION_AGE)
+        .handles_shutdown();
+    let work = job::from_fn((raft, log, snapshots), move |(raft, log, snapshots)| async move {
+        step(policy, &raft, &log, &snapshots).await
+    });
+    tasks.spawn_job(job, work);
 }
 
 async fn step(

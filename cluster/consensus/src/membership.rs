@@ -7,17 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use conclave_cluster_state::{Command, NodeId};
-use conclave_runtime::{FailureTimeout, Shutdown, progress};
+use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers};
 use tokio::time::Instant;
 
-use crate::Consensus;
 use crate::handle::PROPOSE_TIMEOUT;
-use crate::state_machine::Raft;
+use crate::member::MAX_TASK_AGE;
+use crate::state_machine::{Raft, StateReceiver};
 use crate::types::Group;
+use crate::{Consensus, ConsensusError};
 
 /// A node that sends no acknowledgement for this long is declared dead.
 const DEAD_AFTER: FailureTimeout = FailureTimeout::from_millis(700);
@@ -29,7 +31,7 @@ const REMOVAL_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// stops.
 const REMOVAL_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_millis(5000);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time between reconciliation passes.
+/// Minimum time between reconciliation passes. Under load, the state changes a thousand times a second.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for a step that needs a majority. A step that times out is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +39,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Reconciler {
     raft: Raft,
     consensus: Consensus,
+    state: StateReceiver,
     leading_since: Option<Instant>,
     /// When each Raft member was first seen to have been removed from the cluster.
     leaving: BTreeMap<u64, Instant>,
@@ -73,6 +76,8 @@ enum Step {
 enum StepError {
     #[error("the node has left the cluster")]
     NotRegistered,
+    #[error("the change timed out")]
+    Timeout,
     #[error(transparent)]
     Raft(Box<RaftError<Group, ClientWriteError<Group>>>),
 }
@@ -110,50 +115,52 @@ fn plan(observed: &Observed) -> Option<Step> {
     (!removed.is_empty()).then_some(Step::Forget(removed))
 }
 
+impl Work for Reconciler {
+    async fn round(&mut self) -> RoundResult {
+        self.leading_since.get_or_insert_with(Instant::now);
+        let declared = self.update_liveness().await;
+        if let Some(step) = plan(&self.observe()) {
+            let changed = self.change_membership(step).await;
+            changed.map_err(|error| format!("failed to change the membership: {error}"))?;
+        }
+        declared.map_err(|error| format!("failed to commit node liveness change: {error}"))?;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        job::changed(&mut self.state).await;
+    }
+
+    fn suspend(&mut self) {
+        self.leading_since = None;
+    }
+}
+
 impl Reconciler {
-    pub(crate) fn new(raft: Raft, consensus: Consensus) -> Self {
-        Self {
+    pub(crate) fn start(raft: Raft, consensus: Consensus, tasks: &Tasks) {
+        let job = Job::new("membership")
+            .every(RECONCILE_INTERVAL)
+            .min_delay(MIN_RECONCILE_INTERVAL)
+            .max_age(MAX_TASK_AGE)
+            .only_while(consensus.leader_condition())
+            .handles_shutdown();
+        let reconciler = Self {
             raft,
+            state: consensus.state(),
             consensus,
             leading_since: None,
             leaving: BTreeMap::new(),
-        }
-    }
-
-    pub(crate) async fn run(mut self, shutdown: Shutdown) {
-        let mut leadership = self.consensus.leadership();
-        let mut state = self.consensus.state();
-        while !shutdown.is_requested() {
-            let is_leader = leadership.borrow_and_update().is_leader;
-            let pause = if is_leader {
-                self.leading_since.get_or_insert_with(Instant::now);
-                self.update_liveness().await;
-                self.step().await;
-                RECONCILE_INTERVAL
-            } else {
-                self.leading_since = None;
-                // Only the leader reconciles, so other nodes wait for a change.
-                Duration::MAX
-            };
-            // This delay limits the pass rate, because under load the state changes a thousand times a second.
-            tokio::time::sleep(MIN_RECONCILE_INTERVAL).await;
-            progress::record_success();
-            tokio::select! {
-                biased;
-                () = shutdown.requested() => return,
-                changed = leadership.changed() => if changed.is_err() { return },
-                changed = state.changed() => if changed.is_err() { return },
-                () = progress::idle(tokio::time::sleep(pause)) => {}
-            }
-        }
+        };
+        tasks.spawn_job(job, reconciler);
     }
 
     /// Declares nodes dead when they stop acknowledging, and alive when they resume.
-    async fn update_liveness(&self) {
+    async fn update_liveness(&self) -> Result<(), ConsensusError> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let heartbeats = metrics.heartbeat.unwrap_or_default();
         let leading = self.leading_since.map_or(Duration::ZERO, |since| since.elapsed());
         let state = self.consensus.state().borrow().clone();
+        let mut result = Ok(());
         for node in state.nodes().values() {
             let since_last_ack = match heartbeats.get(&node.id.0) {
                 _ if node.id == self.consensus.me() => Some(Duration::ZERO),
@@ -179,26 +186,18 @@ impl Reconciler {
                     .consensus
                     .propose_in_term(metrics.current_term, command, PROPOSE_TIMEOUT);
                 if let Err(error) = declared.await {
-                    tracing::warn!(%error, "failed to commit node liveness change");
+                    result = Err(error);
                 }
             }
         }
-    }
-
-    async fn step(&mut self) {
-        let Some(step) = plan(&self.observe()) else { return };
-        self.change_membership(step).await;
+        result
     }
 
     #[tracing::instrument(name = "membership_change", skip_all, fields(step = ?step))]
-    async fn change_membership(&self, step: Step) {
+    async fn change_membership(&self, step: Step) -> Result<(), StepError> {
         tracing::info!(?step, "membership changes");
         let outcome = tokio::time::timeout(STEP_TIMEOUT, self.apply_step(step)).await;
-        match outcome {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "membership change failed; retrying"),
-            Err(_) => tracing::warn!("membership change timed out; retrying"),
-        }
+        outcome.unwrap_or(Err(StepError::Timeout))
     }
 
     fn observe(&mut self) -> Observed {

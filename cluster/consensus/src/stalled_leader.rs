@@ -7,8 +7,10 @@
 
 use std::time::Duration;
 
-use conclave_runtime::{FailureTimeout, Shutdown, WaitTimer, progress};
+use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer};
 
+use crate::member::MAX_TASK_AGE;
 use crate::{Consensus, Role};
 
 const STALL_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
@@ -35,29 +37,58 @@ impl Lag {
     }
 }
 
-pub(crate) async fn run(consensus: Consensus, shutdown: Shutdown) {
-    let (mut write_lag, mut commit_lag) = <(Lag, Lag)>::default();
-    while shutdown.sleep(CHECK_INTERVAL).await {
-        progress::record_success();
-        let status = consensus.raft_status();
-        if status.role != Role::Leader {
-            (write_lag, commit_lag) = Default::default();
-            continue;
+pub(crate) fn start(consensus: Consensus, tasks: &Tasks) {
+    // `Consensus::leader_condition` would exclude a leader whose disk hangs before it has applied an entry of its term.
+    let observed = consensus.clone();
+    let has_leader_role = Condition::poll(CHECK_INTERVAL, move || observed.raft_status().role == Role::Leader);
+    let job = Job::new("raft log check")
+        .every(CHECK_INTERVAL)
+        .max_age(MAX_TASK_AGE)
+        .only_while(has_leader_role);
+    let check = StallCheck {
+        consensus,
+        write_lag: Lag::default(),
+        commit_lag: Lag::default(),
+        last_written: None,
+    };
+    tasks.spawn_job(job, check);
+}
+
+struct StallCheck {
+    consensus: Consensus,
+    write_lag: Lag,
+    commit_lag: Lag,
+    /// The last index that this node had written in the previous round.
+    last_written: Option<u64>,
+}
+
+impl Work for StallCheck {
+    async fn round(&mut self) -> RoundResult {
+        let status = self.consensus.raft_status();
+        let written = status.members.get(&self.consensus.me()).and_then(|own| own.matched);
+        let is_stuck = written < status.committed && written == self.last_written;
+        self.last_written = written;
+        self.write_lag.update(written, status.committed);
+        self.commit_lag.update(status.committed, status.last_log_index);
+        let timeout = STALL_TIMEOUT
+            .get()
+            .max(self.commit_lag.timer.slowest() * SLOWNESS_FACTOR);
+        if self.write_lag.timer.current() < timeout {
+            // A failed transfer counts as a failure until the disk makes progress.
+            return Ok(if is_stuck { Round::NotDue } else { Round::Done });
         }
-        let written = status.members.get(&consensus.me()).and_then(|own| own.matched);
-        write_lag.update(written, status.committed);
-        commit_lag.update(status.committed, status.last_log_index);
-        let timeout = STALL_TIMEOUT.get().max(commit_lag.timer.slowest() * SLOWNESS_FACTOR);
-        if write_lag.timer.current() < timeout {
-            continue;
-        }
-        let Some(successor) = consensus.best_successor() else {
-            continue;
+        let Some(successor) = self.consensus.best_successor() else {
+            return Err("this node cannot write its Raft log, and no other node can take the leadership".into());
         };
         tracing::warn!(%successor, "this node is transferring the leadership, because it cannot write its Raft log");
-        if let Some(Err(error)) = shutdown.run_until(consensus.transfer_leader(successor)).await {
-            tracing::warn!(%error, "failed to confirm the transfer of the leadership");
-        }
-        write_lag = Lag::default();
+        self.write_lag = Lag::default();
+        let transferred = self.consensus.transfer_leader(successor).await;
+        transferred.map_err(|error| format!("failed to confirm the transfer of the leadership: {error}"))?;
+        Ok(Round::Done)
+    }
+
+    fn suspend(&mut self) {
+        self.write_lag = Lag::default();
+        self.commit_lag = Lag::default();
     }
 }

@@ -24,9 +24,6 @@ use crate::snapshot::SnapshotStore;
 use crate::timings::Timings;
 use crate::{Consensus, ConsensusError, addresses, bootstrap, repair};
 
-/// The certificates are checked every 20 s, and again 30 s after a failure.
-const MAX_RENEWAL_AGE: Duration = Duration::from_secs(180);
-
 /// Preset of Raft timers whose values were measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
@@ -86,21 +83,14 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
     )
     .await?;
     bootstrap_if_pending(&member, &options, tasks).await?;
-    let renewal = CertificateRenewer {
-        identity: options.identity.clone(),
-        dir: bootstrap::identity_dir(&options.data_dir),
-        consensus: member.consensus.clone(),
-        retired_ca_since: None,
-        extra_names: None,
-    };
     let member_list_writer =
         repair::maintain_members_file(member.consensus.clone(), options.data_dir.clone(), tasks.shutdown());
     let dir = bootstrap::identity_dir(&options.data_dir);
-    let moves = addresses::synchronize(options.identity.clone(), dir, member.consensus.clone());
+    let moves = addresses::synchronize(options.identity.clone(), dir.clone(), member.consensus.clone());
     let shutdown = tasks.shutdown();
     tasks.spawn("address book", async move { shutdown.run_until(moves).await });
     tasks.spawn("member list writer", member_list_writer);
-    tasks.spawn_periodic("certificate renewal", MAX_RENEWAL_AGE, renewal.run(tasks.shutdown()));
+    CertificateRenewer::start(options.identity.clone(), dir, member.consensus.clone(), tasks);
     let member_check = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
     let consensus = member.consensus.clone();
     let service = Service {

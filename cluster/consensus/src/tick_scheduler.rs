@@ -10,13 +10,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_runtime::Shutdown;
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, ServerState};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::member::MAX_TASK_AGE;
 use crate::state_machine::Raft;
+use crate::types::ServerMetrics;
 
 /// Number of openraft ticks before the minimum election timeout at which ticking resumes.
 const EARLY_TICKS: u64 = 1;
@@ -77,36 +80,68 @@ impl TickSchedule {
     }
 }
 
-pub(crate) async fn run(schedule: TickSchedule, raft: Raft, leader_contact: LastLeaderContact, shutdown: Shutdown) {
-    let mut server_metrics = raft.server_metrics();
-    while !shutdown.is_requested() {
-        let (is_leader, has_leader) = {
-            let metrics = server_metrics.borrow_and_update();
-            let is_leader = metrics.state == ServerState::Leader;
-            (
-                is_leader,
-                metrics.state == ServerState::Follower && metrics.current_leader.is_some(),
-            )
-        };
-        let action = schedule.action(is_leader, has_leader, leader_contact.elapsed());
-        raft.runtime_config().tick(matches!(action, TickAction::Ticks(_)));
+pub(crate) fn start(schedule: TickSchedule, raft: Raft, leader_contact: LastLeaderContact, tasks: &Tasks) {
+    let scheduler = TickScheduler {
+        server_metrics: raft.server_metrics(),
+        schedule,
+        raft,
+        leader_contact,
+        has_raft_stopped: false,
+        delay: schedule.heartbeat,
+    };
+    tasks.spawn_job(Job::new("raft timers").max_age(MAX_TASK_AGE), scheduler);
+}
+
+struct TickScheduler {
+    schedule: TickSchedule,
+    raft: Raft,
+    leader_contact: LastLeaderContact,
+    server_metrics: ServerMetrics,
+    has_raft_stopped: bool,
+    delay: Duration,
+}
+
+impl TickScheduler {
+    fn next_action(&mut self) -> TickAction {
+        let metrics = self.server_metrics.borrow_and_update();
+        let is_leader = metrics.state == ServerState::Leader;
+        let has_leader = metrics.state == ServerState::Follower && metrics.current_leader.is_some();
+        drop(metrics);
+        self.schedule
+            .action(is_leader, has_leader, self.leader_contact.elapsed())
+    }
+}
+
+impl Work for TickScheduler {
+    async fn round(&mut self) -> RoundResult {
+        if self.has_raft_stopped {
+            return Ok(Round::Stopped);
+        }
+        let action = self.next_action();
+        self.raft.runtime_config().tick(matches!(action, TickAction::Ticks(_)));
         if matches!(action, TickAction::Heartbeat(_))
-            && let Err(error) = raft.trigger().heartbeat().await
+            && let Err(error) = self.raft.trigger().heartbeat().await
         {
             tracing::info!(%error, "raft has stopped");
-            return;
+            return Ok(Round::Stopped);
         }
-        conclave_runtime::progress::record_success();
-        let (TickAction::Ticks(pause) | TickAction::Heartbeat(pause) | TickAction::Idle(pause)) = action;
-        tokio::select! {
-            biased;
-            () = shutdown.requested() => {}
-            changed = server_metrics.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(pause) => {}
-        }
+        let (TickAction::Ticks(delay) | TickAction::Heartbeat(delay) | TickAction::Idle(delay)) = action;
+        self.delay = delay;
+        Ok(Round::Done)
     }
-    // During shutdown, which may include a leadership transfer, Raft runs on its own timers.
-    raft.runtime_config().tick(true);
+
+    async fn wake(&mut self) {
+        self.has_raft_stopped = self.server_metrics.changed().await.is_err();
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        Some(self.delay)
+    }
+
+    async fn stop(&mut self) {
+        // During shutdown, which may include a leadership transfer, Raft runs on its own timers.
+        self.raft.runtime_config().tick(true);
+    }
 }
 
 #[cfg(test)]
