@@ -8,11 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::{Command, NodeId};
-use conclave_consensus::{Consensus, ConsensusError, avoided_nodes, is_failover_paused};
-use conclave_runtime::{FailureTimeout, Shutdown, progress, timeout_scale};
+use conclave_cluster_state::{ClusterState, Command, NodeId};
+use conclave_consensus::{Consensus, ConsensusError, Leadership, avoided_nodes, is_failover_paused};
+use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, timeout_scale};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -49,12 +51,57 @@ pub(crate) struct CoordinatorTask {
     followed: Option<NodeId>,
     /// While this node is leader, the previous leader and the time since which it has been silent.
     predecessor: Option<(NodeId, Duration)>,
+    leadership: watch::Receiver<Leadership>,
+    state: watch::Receiver<Arc<ClusterState>>,
+    local_observation: watch::Receiver<Observation>,
+    /// The delay until the next decision if nothing changes.
+    delay: Duration,
+}
+
+impl Work for CoordinatorTask {
+    async fn round(&mut self) -> RoundResult {
+        // The decision uses all responses that have arrived by now.
+        while let Some(Some(response)) = self.polls.next().now_or_never() {
+            self.handle_poll_result(response);
+        }
+        let leadership = self.leadership.borrow_and_update().clone();
+        let is_bootstrapped = self.state.borrow_and_update().facts().is_some();
+        self.track_leader(leadership.is_leader, leadership.leader);
+        if leadership.is_leader && is_bootstrapped {
+            self.start_polls();
+            return self.decide_and_act().await;
+        }
+        // Observations from an earlier period as leader are no longer valid.
+        self.tracker = NodeTracker::default();
+        self.polls.clear();
+        self.in_flight.clear();
+        self.delay = Duration::MAX;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        tokio::select! {
+            () = job::changed(&mut self.leadership) => {}
+            () = job::changed(&mut self.state) => {}
+            () = job::changed(&mut self.local_observation) => {}
+            Some(response) = self.polls.next() => self.handle_poll_result(response),
+        }
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        Some(self.delay)
+    }
 }
 
 impl CoordinatorTask {
-    pub(crate) fn new(drivers: DriverClients) -> Self {
+    /// Starts the job. It has no leader condition, because a follower must record which leader it follows.
+    pub(crate) fn start(drivers: DriverClients, tasks: &Tasks) {
         let consensus = drivers.consensus.clone();
-        Self {
+        let coordinator = Self {
+            leadership: consensus.leadership(),
+            state: consensus.state(),
+            local_observation: drivers.local.observation_changes(),
+            delay: IDLE_INTERVAL,
             drivers,
             consensus,
             tracker: NodeTracker::default(),
@@ -64,46 +111,11 @@ impl CoordinatorTask {
             is_leader: false,
             followed: None,
             predecessor: None,
-        }
-    }
-
-    pub(crate) async fn run(mut self, shutdown: Shutdown) {
-        let mut leadership = self.consensus.leadership();
-        let mut state = self.consensus.state();
-        let mut local = self.drivers.local.observation_changes();
-        while !shutdown.is_requested() {
-            let (is_leader, leader) = {
-                let leadership = leadership.borrow_and_update();
-                (leadership.is_leader, leadership.leader)
-            };
-            state.mark_unchanged();
-            let bootstrapped = state.borrow().facts().is_some();
-            self.track_leader(is_leader, leader);
-            let pause = if is_leader && bootstrapped {
-                self.start_polls();
-                self.decide_and_act().await
-            } else {
-                // Observations from an earlier period as leader are no longer valid.
-                self.tracker = NodeTracker::default();
-                self.polls.clear();
-                self.in_flight.clear();
-                // Only a change on one of the channels below can create new work.
-                Duration::MAX
-            };
-            progress::record_success();
-            tokio::select! {
-                () = shutdown.requested() => return,
-                changed = leadership.changed() => if changed.is_err() { return },
-                changed = state.changed() => if changed.is_err() { return },
-                changed = local.changed() => if changed.is_err() { return },
-                Some(response) = self.polls.next() => self.handle_poll_result(response),
-                () = progress::idle(tokio::time::sleep(pause)) => {}
-            }
-            // The next decision uses all responses that have arrived by now.
-            while let Some(Some(response)) = self.polls.next().now_or_never() {
-                self.handle_poll_result(response);
-            }
-        }
+        };
+        let job = Job::new("database coordinator")
+            .max_age(crate::MAX_TASK_AGE)
+            .handles_shutdown();
+        tasks.spawn_job(job, coordinator);
     }
 
     /// Records which leader this node follows. A leader that was replaced because it stopped responding has been
@@ -184,12 +196,12 @@ impl CoordinatorTask {
         }
     }
 
-    /// Decides and performs the actions, once every node has responded or failed to respond. Returns the delay until
-    /// the next decision if nothing changes.
-    async fn decide_and_act(&mut self) -> Duration {
+    /// Decides and performs the actions, once every node has responded or failed to respond.
+    async fn decide_and_act(&mut self) -> RoundResult {
         let state = Arc::clone(&self.consensus.state().borrow());
         if !state.nodes().keys().all(|id| self.tracker.has_result(*id)) {
-            return LONG_POLL_WAIT;
+            self.delay = LONG_POLL_WAIT;
+            return Ok(Round::NotDue);
         }
         let now = self.started.elapsed();
         let database = state.database();
@@ -216,33 +228,33 @@ impl CoordinatorTask {
             |change| tracing::info_span!("replication_change", epoch = change.epoch, kind = ?change.kind),
         );
         let performing = join_all(actions.iter().map(|action| perform_action(&drivers, action)));
-        performing.instrument(span).await;
+        let results = performing.instrument(span).await;
         let changing = database.replication_config.is_none() || database.change.is_some() || !actions.is_empty();
-        match (changing, self.tracker.is_healthy()) {
+        self.delay = match (changing, self.tracker.is_healthy()) {
             (true, _) => CHANGE_INTERVAL,
             (false, false) => DEGRADED_INTERVAL,
             (false, true) => IDLE_INTERVAL,
+        };
+        for result in results {
+            result.map_err(|error| format!("a replication change step failed: {error}"))?;
         }
+        Ok(Round::Done)
     }
 }
 
-async fn perform_action(drivers: &DriverClients, action: &Action) {
+async fn perform_action(drivers: &DriverClients, action: &Action) -> Result<(), ConsensusError> {
     match action {
         Action::Propose(command) => {
             tracing::info!(?command, "replication change step");
-            match drivers.consensus.propose(Command::Database(command.clone())).await {
-                Ok(_) => {}
-                // Another proposer committed this step or a different one first. The next decision sees the new state.
-                Err(ConsensusError::Rejected(rejection)) => {
-                    tracing::info!(%rejection, "a replication change step was outdated")
-                }
-                Err(error) => tracing::warn!(%error, "a replication change step failed; retrying"),
-            }
+            // The step is rejected if another proposer was faster. The next decision then sees the new state.
+            drivers.consensus.propose(Command::Database(command.clone())).await?;
         }
         Action::SendCommand(node, order) => {
+            // This is a failure of that node, whose database has its own cause in the status.
             if let Err(error) = drivers.command(*node, order).await {
                 tracing::debug!(%node, ?order, %error, "a node did not accept a database command; retrying");
             }
         }
     }
+    Ok(())
 }

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conclave_net::{ExternalConnector, NetError, NodeIdentity};
-use conclave_runtime::{Shutdown, Tasks, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Retry, Shutdown, Tasks};
 use conclave_status::details::{ExternalPostgres, ExternalRole};
 use conclave_types::Credential;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -98,7 +99,11 @@ impl ExternalDatabase {
             status,
             client: None,
         };
-        tasks.spawn_periodic(crate::PROBE_TASK, crate::MAX_TASK_AGE, watcher.run(tasks.shutdown()));
+        let job = Job::new(crate::PROBE_TASK)
+            .every(HEALTH_CHECK_INTERVAL)
+            .max_age(crate::MAX_TASK_AGE)
+            .quiet();
+        tasks.spawn_job(job, watcher);
         Ok(Self {
             status: status_receiver,
             clients,
@@ -205,43 +210,34 @@ async fn proxy_connection(
         return;
     };
     let _entered = clients.register();
-    let deadline = Instant::now() + SERVER_WAIT_TIMEOUT;
-    loop {
-        if clients.is_stopping() {
-            reject_client(&mut client, SHUTTING_DOWN_MESSAGE).await;
-            return;
+    if clients.is_stopping() {
+        return reject_client(&mut client, SHUTTING_DOWN_MESSAGE).await;
+    }
+    let retry = Retry::with_backoff(RETRY_INTERVAL, RETRY_INTERVAL).give_up_after(SERVER_WAIT_TIMEOUT);
+    let mut server = match retry.run(|| connector.connect(), |_| !clients.is_stopping()).await {
+        Ok(server) => server,
+        Err(_) if clients.is_stopping() => return reject_client(&mut client, SHUTTING_DOWN_MESSAGE).await,
+        Err(reason) => return reject_client(&mut client, &reason.to_string()).await,
+    };
+    let never = std::future::pending();
+    let startup = tokio::time::timeout(
+        SERVER_WAIT_TIMEOUT,
+        start_without_channel_binding(&mut client, &mut server),
+    )
+    .await;
+    let protocol = match startup {
+        Ok(Ok(protocol)) => protocol,
+        // One side has disconnected, as the server does after a cancel request. Returning closes the other side too.
+        Ok(Err(_)) => return,
+        Err(_) => {
+            return reject_client(&mut client, "the database did not respond to the startup message").await;
         }
-        match connector.connect().await {
-            Ok(mut server) => {
-                let never = std::future::pending();
-                let startup = tokio::time::timeout(
-                    SERVER_WAIT_TIMEOUT,
-                    start_without_channel_binding(&mut client, &mut server),
-                )
-                .await;
-                let protocol = match startup {
-                    Ok(Ok(protocol)) => protocol,
-                    // One side has disconnected, as the server does after a cancel request. Returning closes the other
-                    // side too.
-                    Ok(Err(_)) => return,
-                    Err(_) => {
-                        return reject_client(&mut client, "the database did not respond to the startup message").await;
-                    }
-                };
-                let protocol = (&mut client, protocol);
-                let termination = forward_client(protocol, &mut server, clients, None, never, shutdown).await;
-                drop(server);
-                if let Some(reason) = termination {
-                    send_termination_error(&mut client, reason).await;
-                }
-                return;
-            }
-            Err(reason) if Instant::now() >= deadline => {
-                reject_client(&mut client, &reason.to_string()).await;
-                return;
-            }
-            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
-        }
+    };
+    let protocol = (&mut client, protocol);
+    let termination = forward_client(protocol, &mut server, clients, None, never, shutdown).await;
+    drop(server);
+    if let Some(reason) = termination {
+        send_termination_error(&mut client, reason).await;
     }
 }
 
@@ -253,45 +249,38 @@ struct Watcher {
     client: Option<Client>,
 }
 
+impl Work for Watcher {
+    async fn round(&mut self) -> RoundResult {
+        let checked = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, self.check_health()).await;
+        let result = checked.unwrap_or_else(|_| Err(ExternalError::Timeout("it".into())));
+        let (version, number, writable, latency) = result.inspect_err(|error| self.report_error(error))?;
+        let cause = if !writable {
+            Some("it does not accept writes: the address points to a standby, or the database is read-only".into())
+        } else if number < MIN_VERSION {
+            Some(format!(
+                "version {version} is not supported; PostgreSQL 14 or newer is required"
+            ))
+        } else {
+            None
+        };
+        self.status.send_modify(|status| {
+            status.cause = cause;
+            status.version = Some(version);
+            status.writable = writable;
+            status.latency_ms = Some(latency.as_secs_f64() * 1000.0);
+        });
+        Ok(Round::Done)
+    }
+}
+
 impl Watcher {
-    async fn run(mut self, shutdown: Shutdown) {
-        loop {
-            let Some(result) = shutdown
-                .run_until(tokio::time::timeout(HEALTH_CHECK_TIMEOUT, self.check_health()))
-                .await
-            else {
-                return;
-            };
-            let result = progress::record(result.unwrap_or_else(|_| Err(ExternalError::Timeout("it".into()))));
-            if result.is_err() {
-                self.client = None;
-            }
-            self.status.send_modify(|status| match result {
-                Ok((version, number, writable, latency)) => {
-                    status.cause = if !writable {
-                        Some(
-                            "it does not accept writes: the address points to a standby, or the database is read-only"
-                                .into(),
-                        )
-                    } else if number < MIN_VERSION {
-                        Some(format!(
-                            "version {version} is not supported; PostgreSQL 14 or newer is required"
-                        ))
-                    } else {
-                        None
-                    };
-                    (status.version, status.writable) = (Some(version), writable);
-                    status.latency_ms = Some(latency.as_secs_f64() * 1000.0);
-                }
-                Err(reason) => {
-                    (status.writable, status.latency_ms) = (false, None);
-                    status.cause = Some(reason.to_string());
-                }
-            });
-            if !shutdown.sleep(HEALTH_CHECK_INTERVAL).await {
-                return;
-            }
-        }
+    fn report_error(&mut self, error: &ExternalError) {
+        self.client = None;
+        self.status.send_modify(|status| {
+            status.cause = Some(error.to_string());
+            status.writable = false;
+            status.latency_ms = None;
+        });
     }
 
     async fn check_health(&mut self) -> Result<(String, i32, bool, Duration), ExternalError> {

@@ -33,7 +33,8 @@ use std::time::Duration;
 use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, PeerConnector, ServerTls};
 use conclave_runtime::account::Account;
-use conclave_runtime::{Shutdown, Tasks, WaitTimer};
+use conclave_runtime::job::Condition;
+use conclave_runtime::{Retry, Shutdown, Tasks, WaitTimer};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -114,12 +115,14 @@ pub struct DatabaseOptions {
 /// Waits until this node has applied everything that was committed before it started, then lets the driver act on the
 /// replication configuration.
 async fn confirm_replication_config(consensus: Consensus, driver: Driver, shutdown: Shutdown) {
-    while consensus.linearizable().await.is_err() {
-        if !shutdown.sleep(CONFIRM_RETRY_INTERVAL).await {
-            return;
-        }
+    let retry = Retry::with_backoff(CONFIRM_RETRY_INTERVAL, CONFIRM_RETRY_INTERVAL);
+    let reading = retry.until_ok(
+        || consensus.linearizable(),
+        |error| tracing::debug!(%error, "failed to confirm the replication configuration; retrying"),
+    );
+    if shutdown.run_until(reading).await.is_some() {
+        driver.confirm();
     }
-    driver.confirm();
 }
 
 /// Handle to this node's part of the replicated database. Cheap to clone.
@@ -186,11 +189,7 @@ impl Database {
             consensus: consensus.clone(),
             local: driver.clone(),
         };
-        tasks.spawn_periodic(
-            "database coordinator",
-            MAX_TASK_AGE,
-            CoordinatorTask::new(drivers).run(tasks.shutdown()),
-        );
+        CoordinatorTask::start(drivers, tasks);
         tasks.spawn(
             "replication configuration check",
             confirm_replication_config(consensus.clone(), driver.clone(), tasks.shutdown()),
@@ -235,6 +234,11 @@ impl Database {
     /// Returns the epoch in which this node's server is the primary and accepts clients, or `None` if it does not.
     pub fn serving_epoch(&self) -> Option<u64> {
         self.driver.gates().borrow().serving
+    }
+
+    /// Returns a condition that holds while this node's server is the primary and accepts clients.
+    pub fn primary_condition(&self) -> Condition {
+        Condition::watch(self.driver.gates(), |gates| gates.serving.is_some())
     }
 
     /// Returns a channel that is `true` while a switchover is in progress. Writers must pause until it is over, and

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use conclave_cluster_state::settings::DATABASE_REBUILD;
 use conclave_cluster_state::{ClusterState, NodeId};
-use conclave_runtime::{Shutdown, allow_blocking, clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Backoff, Shutdown, Tasks, allow_blocking, clock, progress};
 use conclave_status::details::{ChecksumDetails, Role};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -17,12 +18,14 @@ use tokio::time::Instant;
 
 use super::Shared;
 use super::page_checksums::{DamagedPage, relation_files, verify_file};
-use crate::DatabaseError;
+use crate::{DatabaseError, MAX_TASK_AGE};
 
 /// The maximum delay of the first scan, and of the next one while a page is damaged. A node that restarts every day is
 /// therefore verified too, and a repair by hand is noticed.
 const SHORT_INTERVAL: Duration = Duration::from_secs(600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before a failed scan is retried. It doubles up to [`SHORT_INTERVAL`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The time that the scan of one file of 1 GiB may take.
 const FILE_TIMEOUT: Duration = Duration::from_secs(900);
 
@@ -126,38 +129,85 @@ impl Integrity {
     }
 }
 
-/// Saves the integrity state when it changes, and scans the data directory every `interval`.
-pub(super) async fn maintain(shared: Arc<Shared>, interval: Option<Duration>, shutdown: Shutdown) {
-    let integrity = &shared.integrity;
-    let short_interval = interval.unwrap_or(SHORT_INTERVAL).min(SHORT_INTERVAL);
-    // A restore or a repair by hand may have happened while the manager was stopped.
-    let mut is_recheck_due = integrity.details().damaged;
-    let mut last_scan = Instant::now();
-    let mut scanned_copy = None;
-    while shutdown.sleep(CHECK_INTERVAL).await {
-        let before = integrity.record.borrow().clone();
-        let delay = match interval {
-            _ if before.details.damaged => Some(short_interval),
-            Some(_) if scanned_copy != Some(before.copies) => Some(short_interval),
+/// Starts the job that saves the integrity state when it changes, and scans the data directory every `interval`.
+pub(super) fn start_verification(shared: Arc<Shared>, interval: Option<Duration>, tasks: &Tasks) {
+    let job = Job::new("database verification")
+        .first_delay(CHECK_INTERVAL)
+        .every(CHECK_INTERVAL)
+        .max_age(MAX_TASK_AGE)
+        .handles_shutdown();
+    let verification = Verification {
+        // A restore or a repair by hand may have happened while the manager was stopped.
+        retry_at: shared.integrity.details().damaged.then(Instant::now),
+        shared,
+        interval,
+        shutdown: tasks.shutdown(),
+        last_scan: Instant::now(),
+        scanned_copy: None,
+        backoff: Backoff::new(FIRST_RETRY_DELAY, SHORT_INTERVAL),
+    };
+    tasks.spawn_job(job, verification);
+}
+
+struct Verification {
+    shared: Arc<Shared>,
+    interval: Option<Duration>,
+    shutdown: Shutdown,
+    last_scan: Instant,
+    /// The value of [`Record::copies`] at the last complete scan.
+    scanned_copy: Option<u64>,
+    /// The time at which a scan is repeated, regardless of the schedule.
+    retry_at: Option<Instant>,
+    /// The scan has its own backoff, because the rounds must keep saving the integrity state.
+    backoff: Backoff,
+}
+
+impl Work for Verification {
+    async fn round(&mut self) -> RoundResult {
+        let scanned = self.scan_if_due().await;
+        let integrity = &self.shared.integrity;
+        if !integrity.is_stored() {
+            allow_blocking(async { integrity.store() }).await?;
+        }
+        scanned
+    }
+}
+
+impl Verification {
+    async fn scan_if_due(&mut self) -> RoundResult {
+        // Until the server has recovered, its files may contain pages that a crash has torn. A server that is not
+        // running has its own cause in the status, so an earlier failure of the scan does not count meanwhile.
+        let is_running = matches!(self.shared.observation.borrow().role, Role::Primary | Role::Standby);
+        if !is_running {
+            self.backoff.reset();
+            return Ok(Round::Done);
+        }
+        let before = self.shared.integrity.record.borrow().clone();
+        match self.retry_at {
+            Some(retry_at) if Instant::now() < retry_at => return Ok(Round::NotDue),
+            None if !self.is_scheduled(&before) => return Ok(Round::Done),
+            _ => {}
+        }
+        if let Err(error) = scan(&self.shared, &before, &self.shutdown).await {
+            self.retry_at = Some(Instant::now() + self.backoff.next_delay());
+            return Err(error.into());
+        }
+        self.retry_at = None;
+        self.backoff.reset();
+        self.last_scan = Instant::now();
+        self.scanned_copy = Some(before.copies);
+        Ok(Round::Done)
+    }
+
+    /// Returns whether the schedule requires a scan now.
+    fn is_scheduled(&self, record: &Record) -> bool {
+        let short_interval = self.interval.unwrap_or(SHORT_INTERVAL).min(SHORT_INTERVAL);
+        let delay = match self.interval {
+            _ if record.details.damaged => Some(short_interval),
+            Some(_) if self.scanned_copy != Some(record.copies) => Some(short_interval),
             interval => interval,
         };
-        let is_due = is_recheck_due || delay.is_some_and(|delay| last_scan.elapsed() >= delay);
-        // Until the server has recovered, its files may contain pages that a crash has torn.
-        let is_running = matches!(shared.observation.borrow().role, Role::Primary | Role::Standby);
-        let mut result = Ok(());
-        if is_due && is_running {
-            result = scan(&shared, &before, &shutdown).await;
-            (is_recheck_due, last_scan) = (false, Instant::now());
-            scanned_copy = result.is_ok().then_some(before.copies);
-        }
-        if !integrity.is_stored() {
-            result = result.and(allow_blocking(async { integrity.store() }).await);
-        }
-        match result {
-            Ok(()) => progress::record_success(),
-            Err(error) if shutdown.is_requested() => tracing::debug!(%error, "the verification was interrupted"),
-            Err(error) => tracing::warn!(%error, "the verification of the database's pages failed; retrying"),
-        }
+        delay.is_some_and(|delay| self.last_scan.elapsed() >= delay)
     }
 }
 
@@ -190,7 +240,6 @@ async fn find_damage(data: &Path, shutdown: &Shutdown) -> Result<Option<DamagedP
         if let Some(damage) = result.map_err(DatabaseError::file("verify", &file))? {
             return Ok(Some(damage));
         }
-        progress::record_success();
     }
     Ok(None)
 }

@@ -12,6 +12,7 @@ pub(crate) mod epoch_promise;
 mod health_warnings;
 mod installed;
 mod integrity;
+mod job;
 mod layout;
 mod page_checksums;
 mod probe;
@@ -40,8 +41,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::DatabaseError;
 use crate::coordinator::{DriverCommand, Observation};
-use crate::{DatabaseError, MAX_TASK_AGE, PROBE_TASK};
 use admission::Admission;
 pub(crate) use admission::Admitted;
 use decide::DriverState;
@@ -169,10 +170,9 @@ impl Driver {
             settings_sync: SettingsSync::default(),
             started: Instant::now(),
         };
-        tasks.spawn_periodic("database driver", MAX_TASK_AGE, task.run(tasks.shutdown()));
-        tasks.spawn_periodic(PROBE_TASK, MAX_TASK_AGE, probe.run(tasks.shutdown()));
-        let verification = integrity::maintain(Arc::clone(&shared), options.verify_interval, tasks.shutdown());
-        tasks.spawn_periodic("database verification", MAX_TASK_AGE, verification);
+        job::start(task, tasks);
+        probe.start(tasks);
+        integrity::start_verification(Arc::clone(&shared), options.verify_interval, tasks);
         Ok((Self { shared }, layout))
     }
 

@@ -4,14 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_runtime::{FailureTimeout, Shutdown, Tasks, WaitTimer, allow_blocking, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, allow_blocking};
 use conclave_status::details::Stall;
 use conclave_types::Credential;
 use tokio::time::Instant;
 
 use super::Shared;
 use super::session::{Activity, Session};
-use crate::DatabaseError;
+use crate::{DatabaseError, MAX_TASK_AGE, PROBE_TASK};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The probe reconnects this often, because a server can serve its sessions and yet accept no new ones.
@@ -93,6 +94,30 @@ pub(super) struct Probe {
     last: Option<Activity>,
 }
 
+impl Work for Probe {
+    async fn round(&mut self) -> RoundResult {
+        self.shared.waits.response.set_waiting(true);
+        let sampled = self.sample().await;
+        // Any other error is a response: the server is stopped, starting or stopping.
+        let has_timed_out = matches!(sampled, Err(DatabaseError::Timeout(_)));
+        self.shared.waits.response.set_waiting(has_timed_out);
+        let result = match sampled {
+            Ok(activity) => {
+                self.record_activity(Some(activity));
+                Ok(Round::Done)
+            }
+            Err(error) => {
+                self.record_activity(None);
+                Err(error.into())
+            }
+        };
+        if self.shared.waits.hung().is_some() {
+            allow_blocking(self.kill_hung_server()).await;
+        }
+        result
+    }
+}
+
 impl Probe {
     pub(super) fn new(shared: Arc<Shared>, password: String) -> Self {
         Self {
@@ -103,26 +128,17 @@ impl Probe {
         }
     }
 
-    pub(super) async fn run(mut self, shutdown: Shutdown) {
-        while shutdown.run_until(self.probe()).await.is_some() && shutdown.sleep(INTERVAL).await {}
+    pub(super) fn start(self, tasks: &Tasks) {
+        let job = Job::new(PROBE_TASK).every(INTERVAL).max_age(MAX_TASK_AGE).quiet();
+        tasks.spawn_job(job, self);
     }
 
-    async fn probe(&mut self) {
-        self.shared.waits.response.set_waiting(true);
-        let result = progress::record(self.sample().await);
-        // Any other error is a response: the server is stopped, starting or stopping.
-        let has_timed_out = matches!(result, Err(DatabaseError::Timeout(_)));
-        self.shared.waits.response.set_waiting(has_timed_out);
-        let activity = result.ok();
+    fn record_activity(&mut self, activity: Option<Activity>) {
         self.shared.waits.record(self.last.as_ref(), activity.as_ref());
-        match &activity {
-            Some(activity) => self.shared.integrity.record_failure_count(activity.checksum_failures),
-            None => self.session = None,
+        if let Some(activity) = &activity {
+            self.shared.integrity.record_failure_count(activity.checksum_failures);
         }
         self.last = activity;
-        if self.shared.waits.hung().is_some() {
-            allow_blocking(self.kill_hung_server()).await;
-        }
     }
 
     async fn sample(&mut self) -> Result<Activity, DatabaseError> {

@@ -60,59 +60,43 @@ pub(super) struct DriverTask {
 }
 
 impl DriverTask {
-    pub(super) async fn run(mut self, shutdown: Shutdown) {
-        let mut state = self.shared.state.clone();
-        if let Err(error) = self.programs.abandon_upgrade().await {
-            self.report_error(Some(error));
-        }
-        while !shutdown.is_requested() {
-            let (goal, promised_epoch) = self.shared.goal();
-            self.shared.close_gates(&goal);
-            self.open_upstream(&goal, promised_epoch);
-            let server_state = self.view().await;
-            let database = self.shared.database_state();
-            let view = self.build_view(&goal, server_state.as_ref(), &database);
-            self.publish_observation(&view, promised_epoch);
-            let working = async {
-                if self.sync_settings(&view).await? {
-                    return Ok(false);
-                }
-                self.reconcile(view).await
-            };
-            let idle = match shutdown.run_until(working).await {
-                None => break,
-                Some(Ok(idle)) => {
-                    self.report_error(None);
-                    idle
-                }
-                Some(Err(error)) => {
-                    self.report_error(Some(error));
-                    false
-                }
-            };
-            // A step that fails shows in the server's state. The task itself only has to keep running.
-            progress::record_success();
-            // During a switchover, clients wait until the successor reports that it has received all WAL.
-            let urgent = is_switchover_in_progress(&database)
-                || matches!(
-                    goal,
-                    Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }
-                );
-            let is_primary = server_state.is_some_and(|server| !server.in_recovery);
-            let is_draining = is_primary && self.draining.is_some() && self.driver_state.drained.is_none();
-            let pause = match (urgent, idle) {
-                _ if is_draining => DRAIN_TICK,
-                (true, _) => FAST_TICK,
-                (false, false) => TICK,
-                (false, true) => IDLE_TICK,
-            };
-            tokio::select! {
-                () = shutdown.requested() => break,
-                () = self.shared.wake.notified() => {}
-                changed = state.changed() => if changed.is_err() { break },
-                () = tokio::time::sleep(pause) => {}
+    /// Observes the server and takes one step. Returns the delay until the next step, or `None` at shutdown.
+    pub(super) async fn advance(&mut self, shutdown: &Shutdown) -> Option<Duration> {
+        let (goal, promised_epoch) = self.shared.goal();
+        self.shared.close_gates(&goal);
+        self.open_upstream(&goal, promised_epoch);
+        let server_state = self.view().await;
+        let database = self.shared.database_state();
+        let view = self.build_view(&goal, server_state.as_ref(), &database);
+        self.publish_observation(&view, promised_epoch);
+        let working = async {
+            if self.sync_settings(&view).await? {
+                return Ok(false);
             }
-        }
+            self.reconcile(view).await
+        };
+        let result = shutdown.run_until(working).await?;
+        let idle = matches!(result, Ok(true));
+        self.report_error(result.err());
+        // During a switchover, clients wait until the successor reports that it has received all WAL.
+        let urgent = is_switchover_in_progress(&database)
+            || matches!(
+                goal,
+                Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }
+            );
+        let is_primary = server_state.is_some_and(|server| !server.in_recovery);
+        let is_draining = is_primary && self.draining.is_some() && self.driver_state.drained.is_none();
+        let pause = match (urgent, idle) {
+            _ if is_draining => DRAIN_TICK,
+            (true, _) => FAST_TICK,
+            (false, false) => TICK,
+            (false, true) => IDLE_TICK,
+        };
+        Some(pause)
+    }
+
+    /// Closes the gates and stops the server.
+    pub(super) async fn shut_down(&mut self) {
         self.shared.gates.send_replace(Gates::default());
         self.session = None;
         let abandoned = self.programs.abandon_upgrade().await;
@@ -155,7 +139,7 @@ impl DriverTask {
         }
     }
 
-    fn report_error(&self, error: Option<DatabaseError>) {
+    pub(super) fn report_error(&self, error: Option<DatabaseError>) {
         let text = error.map(|error| error.to_string());
         self.shared.last_error.send_if_modified(|old| {
             let changed = *old != text;
