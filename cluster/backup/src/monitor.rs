@@ -5,7 +5,8 @@ use std::time::Duration;
 use conclave_cluster_state::backup::BackupProgress;
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::settings::BACKUP_PROGRESS;
-use conclave_runtime::{Tasks, clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, clock};
 use conclave_status::details::{BackupDetails, WalArchiveDetails};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -56,43 +57,56 @@ struct Term {
     listed: Option<(Instant, Lsn)>,
 }
 
+struct MonitorJob {
+    monitor: Monitor,
+    term: Term,
+}
+
+impl Work for MonitorJob {
+    async fn round(&mut self) -> RoundResult {
+        let options = &self.monitor.options;
+        let system_id = options.consensus.state().borrow().database().system_id.clone();
+        let Some((system_id, epoch)) = system_id.zip(options.database.serving_epoch()) else {
+            return Ok(Round::NotDue);
+        };
+        if self.term.epoch != epoch {
+            self.term = Term {
+                epoch,
+                ..Term::default()
+            };
+        }
+        // A marker or a listing that fails stays due, so the next round repeats it.
+        self.monitor.update(&system_id, &mut self.term).await?;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        self.monitor.target.changed().await;
+    }
+
+    fn suspend(&mut self) {
+        self.term = Term::default();
+        self.monitor.status.send_replace(BackupStatus::default());
+    }
+}
+
 impl Monitor {
     pub(crate) fn start(self, tasks: &Tasks) {
-        tasks.spawn_periodic(
-            "backup monitor",
-            crate::MAX_UPLOAD_AGE,
-            tasks.until_shutdown(self.run()),
-        );
+        let job = Job::new("backup monitor")
+            .every(POLL_INTERVAL)
+            .min_delay(POLL_INTERVAL)
+            .retry_after(MAX_MARKER_INTERVAL)
+            .max_age(crate::MAX_UPLOAD_AGE)
+            .only_while(self.options.database.primary_condition())
+            .quiet();
+        let work = MonitorJob {
+            monitor: self,
+            term: Term::default(),
+        };
+        tasks.spawn_job(job, work);
     }
 
-    async fn run(self) {
-        let mut term = Term::default();
-        loop {
-            let system_id = self.options.consensus.state().borrow().database().system_id.clone();
-            match system_id.zip(self.options.database.serving_epoch()) {
-                Some((system_id, epoch)) => {
-                    if term.epoch != epoch {
-                        term = Term {
-                            epoch,
-                            ..Term::default()
-                        };
-                    }
-                    if let Err(error) = progress::record(self.round(&system_id, &mut term).await) {
-                        tracing::debug!(%error, "failed to determine the recovery point; retrying");
-                        self.target.changed_or(MAX_MARKER_INTERVAL).await;
-                    }
-                }
-                None => {
-                    term = Term::default();
-                    self.status.send_replace(BackupStatus::default());
-                    progress::record_success();
-                }
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn round(&self, system_id: &str, term: &mut Term) -> Result<(), BackupError> {
+    async fn update(&self, system_id: &str, term: &mut Term) -> Result<(), BackupError> {
         let interval = self.options.interval;
         if term
             .marked_at

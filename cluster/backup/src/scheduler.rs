@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::backup::BackupVerification;
 use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_VERIFICATION};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, progress};
 use jiff::SignedDuration;
 use tokio::sync::watch;
@@ -13,14 +14,21 @@ use crate::target_check::CheckedTarget;
 use crate::{ArchiveOptions, BackupError, BackupRepository, create, prune};
 
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which a node checks whether it has become the primary.
-const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A failed trial restore is repeated after this time, because the target may only have been unreachable.
 const VERIFY_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(1);
 
 /// Starts the task. The returned value is the error of the last scheduled backup.
 pub(crate) fn start(options: &ArchiveOptions, target: CheckedTarget, tasks: &Tasks) -> watch::Receiver<Option<String>> {
     let (backup_error, receiver) = watch::channel(None);
+    let interval = options.interval.min(MAX_POLL_INTERVAL);
+    // The target check reports a target that cannot be used.
+    let job = Job::new("backup schedule")
+        .every(interval)
+        .retry_after(interval)
+        .max_age(crate::MAX_UPLOAD_AGE)
+        .only_while(options.database.primary_condition())
+        .only_while(target.usable_condition())
+        .quiet();
     let scheduler = Scheduler {
         options: options.clone(),
         target,
@@ -28,11 +36,7 @@ pub(crate) fn start(options: &ArchiveOptions, target: CheckedTarget, tasks: &Tas
         backup_failed_at: None,
         prune_failed_at: None,
     };
-    tasks.spawn_periodic(
-        "backup schedule",
-        crate::MAX_UPLOAD_AGE,
-        tasks.until_shutdown(scheduler.run()),
-    );
+    tasks.spawn_job(job, scheduler);
     receiver
 }
 
@@ -44,28 +48,27 @@ struct Scheduler {
     prune_failed_at: Option<Instant>,
 }
 
-impl Scheduler {
-    async fn run(mut self) {
-        loop {
-            let system_id = self.options.consensus.state().borrow().database().system_id.clone();
-            let system_id = system_id.filter(|_| self.options.database.serving_epoch().is_some());
-            // The target check reports a target that cannot be used.
-            let repository = self.target.current().ok().flatten();
-            let Some((system_id, repository)) = system_id.zip(repository) else {
-                self.set_backup_error(None);
-                progress::record_success();
-                tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
-                continue;
-            };
-            if let Err(error) = progress::record(self.round(&repository, &system_id).await) {
-                tracing::debug!(%error, "failed to check whether a backup is due; retrying");
-            }
-            self.target
-                .changed_or(self.options.interval.min(MAX_POLL_INTERVAL))
-                .await;
-        }
+impl Work for Scheduler {
+    async fn round(&mut self) -> RoundResult {
+        let system_id = self.options.consensus.state().borrow().database().system_id.clone();
+        let Some((system_id, repository)) = system_id.zip(self.target.current()?) else {
+            return Ok(Round::NotDue);
+        };
+        // A failed backup, pruning or trial restore has its own cause in the status, so it does not fail the round.
+        self.run_schedules(&repository, &system_id).await?;
+        Ok(Round::Done)
     }
 
+    async fn wake(&mut self) {
+        self.target.changed().await;
+    }
+
+    fn suspend(&mut self) {
+        self.set_backup_error(None);
+    }
+}
+
+impl Scheduler {
     fn set_backup_error(&mut self, error: Option<String>) {
         self.backup_failed_at = error.as_ref().map(|_| Instant::now());
         self.backup_error.send_replace(error);
@@ -75,7 +78,7 @@ impl Scheduler {
         failed_at.is_none_or(|at| at.elapsed() >= self.options.retry_delay())
     }
 
-    async fn round(&mut self, repository: &BackupRepository, system_id: &str) -> Result<(), BackupError> {
+    async fn run_schedules(&mut self, repository: &BackupRepository, system_id: &str) -> Result<(), BackupError> {
         match repository.check_owner(system_id, &(self.options.owner)()).await {
             // The WAL archiver reports this.
             Err(BackupError::Claimed { .. }) => return Ok(()),
@@ -84,7 +87,9 @@ impl Scheduler {
         let is_created = self.back_up_if_due(repository, system_id).await?;
         let state = self.options.consensus.state().borrow().clone();
         let prune_error = state.setting(&BACKUP_PRUNE_ERROR).map_err(BackupError::other)?;
-        if is_created || prune_error.is_some() && self.may_retry(self.prune_failed_at) {
+        // The state lacks the error if the proposal that records it has failed too.
+        let has_prune_failed = prune_error.is_some() || self.prune_failed_at.is_some();
+        if is_created || has_prune_failed && self.may_retry(self.prune_failed_at) {
             self.prune(repository, system_id, prune_error).await?;
         }
         self.verify_if_due(repository).await

@@ -7,7 +7,8 @@ use conclave_cluster_state::settings::BACKUP_TARGET;
 use conclave_consensus::Consensus;
 use conclave_postgres::Database;
 use conclave_postgres::coordinator::Role;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 use tokio_postgres::Client;
 
 use crate::BackupError;
@@ -19,43 +20,49 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Starts the task that makes a standby retain unarchived WAL, and drops the slot when backups are disabled.
 /// `has_archiver` tells whether this node runs an [`Archive`](crate::Archive), which maintains the slot of a primary.
 pub fn start_slot_maintenance(database: Database, consensus: Consensus, has_archiver: bool, tasks: &Tasks) {
+    let observed = database.clone();
+    let is_responsible = Condition::poll(INTERVAL, move || {
+        let is_standby = observed.status().observation.role == Role::Standby;
+        let is_idle_primary = observed.serving_epoch().is_some() && !has_archiver;
+        is_standby || is_idle_primary
+    });
+    let job = Job::new("archive slot")
+        .every(INTERVAL)
+        .only_while(is_responsible)
+        .quiet();
     let task = SlotMaintenance {
         database,
         consensus,
-        has_archiver,
         client: None,
         is_removed: false,
     };
-    tasks.spawn_periodic("archive slot", progress::MAX_AGE, tasks.until_shutdown(task.run()));
+    tasks.spawn_job(job, task);
 }
 
 struct SlotMaintenance {
     database: Database,
     consensus: Consensus,
-    has_archiver: bool,
     client: Option<Client>,
     /// Whether the server is known to have no slot. A cluster without backups then needs no further queries.
     is_removed: bool,
 }
 
-impl SlotMaintenance {
-    async fn run(mut self) {
-        loop {
-            if let Err(error) = progress::record(self.round().await) {
-                tracing::debug!(%error, "failed to maintain the archive's slot; retrying");
-            }
-            tokio::time::sleep(INTERVAL).await;
-        }
+impl Work for SlotMaintenance {
+    async fn round(&mut self) -> RoundResult {
+        self.maintain().await?;
+        Ok(Round::Done)
     }
 
-    async fn round(&mut self) -> Result<(), BackupError> {
+    fn suspend(&mut self) {
+        self.client = None;
+        self.is_removed = false;
+    }
+}
+
+impl SlotMaintenance {
+    async fn maintain(&mut self) -> Result<(), BackupError> {
         let client = self.client.take().filter(|client| !client.is_closed());
-        let is_standby = self.database.status().observation.role == Role::Standby;
-        let is_idle_primary = self.database.serving_epoch().is_some() && !self.has_archiver;
         let was_removed = std::mem::take(&mut self.is_removed);
-        if !is_standby && !is_idle_primary {
-            return Ok(());
-        }
         let position = self.archived_until()?;
         if position.is_none() && was_removed {
             self.is_removed = true;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::backup::KnownTarget;
-use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD};
-use conclave_runtime::{Tasks, progress};
+use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD, SettingError};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use tokio::sync::watch;
 
 use crate::archive_slot::ArchiveSlot;
@@ -41,9 +42,12 @@ impl CheckedTarget {
     /// Starts the task that checks the target.
     pub(crate) fn start(options: &ArchiveOptions, tasks: &Tasks) -> Self {
         let (state, receiver) = watch::channel(TargetState::default());
-        let options = options.clone();
-        let checking = tasks.until_shutdown(async move { run(&options, &state).await });
-        tasks.spawn_periodic("backup target", progress::MAX_AGE, checking);
+        let check = TargetCheck {
+            options: options.clone(),
+            published: state,
+            checked_inputs: CheckInputs::read(options),
+        };
+        tasks.spawn_job(Job::new("backup target").every(CHECK_INTERVAL).quiet(), check);
         Self(receiver)
     }
 
@@ -75,47 +79,65 @@ impl CheckedTarget {
         }
     }
 
-    /// Waits for `timeout`, or until a check has another result.
-    pub(crate) async fn changed_or(&self, timeout: Duration) {
-        let mut state = self.0.clone();
-        state.mark_unchanged();
-        tokio::select! {
-            Ok(()) = state.changed() => {}
-            () = tokio::time::sleep(timeout) => {}
-        }
+    /// Waits until a check has another result.
+    pub(crate) async fn changed(&mut self) {
+        job::changed(&mut self.0).await;
+    }
+
+    /// Returns a condition that holds while the target has passed its latest check.
+    pub(crate) fn usable_condition(&self) -> Condition {
+        Condition::watch(self.0.clone(), |state| matches!(state, TargetState::Usable(_)))
     }
 }
 
-async fn run(options: &ArchiveOptions, published: &watch::Sender<TargetState>) {
-    let inputs = || {
+/// The values whose change makes a check due early.
+#[derive(PartialEq)]
+struct CheckInputs {
+    known: Result<Option<KnownTarget>, SettingError>,
+    serving_epoch: Option<u64>,
+}
+
+impl CheckInputs {
+    fn read(options: &ArchiveOptions) -> Self {
         let known = options.consensus.state().borrow().setting(&BACKUP_TARGET);
-        (known, options.database.serving_epoch())
-    };
-    loop {
-        let before = inputs();
-        let checked = tokio::time::timeout(CHECK_TIMEOUT, check(options)).await;
+        let serving_epoch = options.database.serving_epoch();
+        Self { known, serving_epoch }
+    }
+}
+
+struct TargetCheck {
+    options: ArchiveOptions,
+    published: watch::Sender<TargetState>,
+    checked_inputs: CheckInputs,
+}
+
+impl Work for TargetCheck {
+    async fn round(&mut self) -> RoundResult {
+        self.checked_inputs = CheckInputs::read(&self.options);
+        let checked = tokio::time::timeout(CHECK_TIMEOUT, check(&self.options)).await;
         let state = match checked.unwrap_or(Err(BackupError::Timeout("checking backup.target"))) {
             Ok(Some(repository)) => TargetState::Usable(repository),
             Ok(None) => TargetState::Unknown,
-            // The status reports the loss of the quorum, which says nothing about the target.
-            Err(BackupError::Consensus(_)) => published.borrow().clone(),
+            // The loss of the quorum says nothing about the target, so the previous result stays.
+            Err(error @ BackupError::Consensus(_)) => return Err(error.into()),
             Err(BackupError::Claimed { place, owner }) => TargetState::Claimed { place, owner },
             Err(error) => TargetState::Unusable(error.to_string()),
         };
-        let is_changed = *published.borrow() != state;
+        let is_changed = *self.published.borrow() != state;
         if is_changed {
             if let TargetState::Unusable(error) = &state {
                 tracing::warn!(error, "this node cannot use the backup target; retrying");
             }
-            published.send_replace(state);
+            self.published.send_replace(state);
         }
-        progress::record_success();
-        let changed = async {
-            while inputs() == before {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _changed_or_due = tokio::time::timeout(CHECK_INTERVAL, changed).await;
+        // An unusable target has its own cause in the status, so it does not fail the round as well.
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        while CheckInputs::read(&self.options) == self.checked_inputs {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 }
 

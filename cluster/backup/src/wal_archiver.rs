@@ -15,7 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_cluster_state::database::Lsn;
 use conclave_postgres::{Database, LocalServer};
-use conclave_runtime::{Shutdown, Tasks, clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, clock};
 use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
 use tokio_postgres::Client;
@@ -42,6 +43,9 @@ pub(crate) fn start(
     tasks: &Tasks,
 ) {
     let database = options.database.clone();
+    let job = Job::new("WAL archiver")
+        .max_age(crate::MAX_UPLOAD_AGE)
+        .only_while(database.primary_condition());
     let task = WalArchiver {
         target,
         owner: Arc::clone(&options.owner),
@@ -51,8 +55,10 @@ pub(crate) fn start(
         files,
         client: None,
         progress: None,
+        pending_slot_position: None,
+        delay: POLL_INTERVAL,
     };
-    tasks.spawn_periodic("WAL archiver", crate::MAX_UPLOAD_AGE, task.run(tasks.shutdown()));
+    tasks.spawn_job(job, task);
 }
 
 struct WalArchiver {
@@ -65,6 +71,9 @@ struct WalArchiver {
     client: Option<Client>,
     /// State of the archive for the current epoch's timeline.
     progress: Option<TimelineProgress>,
+    /// The end of an archived segment to which the slot has not advanced yet.
+    pending_slot_position: Option<Lsn>,
+    delay: Duration,
 }
 
 struct TimelineProgress {
@@ -75,40 +84,44 @@ struct TimelineProgress {
     archived: Option<Segment>,
 }
 
-impl WalArchiver {
-    async fn run(mut self, shutdown: Shutdown) {
-        loop {
-            let outcome = match self.database.serving_epoch() {
-                Some(epoch) => shutdown.run_until(self.archive(epoch)).await,
-                None => {
-                    self.progress = None;
-                    self.client = None;
-                    self.update_status(|status| status.active = false);
-                    Some(Ok(()))
+impl Work for WalArchiver {
+    async fn round(&mut self) -> RoundResult {
+        self.delay = POLL_INTERVAL;
+        let Some(epoch) = self.database.serving_epoch() else {
+            return Ok(Round::NotDue);
+        };
+        let result = self.archive_next(epoch).await;
+        match &result {
+            Ok(Round::Done) => self.update_status(|status| status.trouble = None),
+            Ok(_) => {}
+            Err(error) => {
+                if matches!(error, BackupError::Claimed { .. }) {
+                    self.delay = CLAIM_RETRY_INTERVAL;
                 }
-            };
-            let mut pause = POLL_INTERVAL;
-            match outcome.map(progress::record) {
-                None => return,
-                Some(Ok(())) => self.update_status(|status| status.trouble = None),
-                Some(Err(error)) => {
-                    if matches!(error, BackupError::Claimed { .. }) {
-                        pause = CLAIM_RETRY_INTERVAL;
-                    }
-                    (self.client, self.progress) = (None, None);
-                    let text = error.to_string();
-                    if self.status.borrow().trouble.as_ref() != Some(&text) {
-                        tracing::warn!(error = text, "failed to archive WAL; retrying");
-                    }
-                    self.update_status(|status| status.trouble = Some(text));
-                }
-            }
-            if !shutdown.sleep(pause).await {
-                return;
+                self.client = None;
+                self.progress = None;
+                self.update_status(|status| status.trouble = Some(error.to_string()));
             }
         }
+        Ok(result?)
     }
 
+    fn next_delay(&self) -> Option<Duration> {
+        Some(self.delay)
+    }
+
+    fn suspend(&mut self) {
+        self.client = None;
+        self.progress = None;
+        self.pending_slot_position = None;
+        self.update_status(|status| {
+            status.active = false;
+            status.trouble = None;
+        });
+    }
+}
+
+impl WalArchiver {
     fn update_status(&self, change: impl FnOnce(&mut WalArchiveDetails)) {
         let mut next = self.status.borrow().clone();
         change(&mut next);
@@ -135,47 +148,57 @@ impl WalArchiver {
             .ok_or(BackupError::Timeout("connecting to the server"))
     }
 
+    /// Archives the next segment, if there is a complete one.
     #[tracing::instrument(name = "archive_wal", skip_all, fields(epoch = epoch))]
-    async fn archive(&mut self, epoch: u64) -> Result<(), BackupError> {
+    async fn archive_next(&mut self, epoch: u64) -> Result<Round, BackupError> {
         self.connect().await?;
         if self.progress.as_ref().is_none_or(|progress| progress.epoch != epoch) {
             self.progress = Some(self.init_epoch(epoch).await?);
         }
-        loop {
-            let (Some(client), Some(progress)) = (&self.client, &self.progress) else {
-                return Ok(());
-            };
-            if self.target.repository().await? != progress.repository {
-                self.progress = None;
-                return Ok(());
-            }
-            let sql = "SELECT pg_current_wal_flush_lsn()::text";
-            let row = query("read the current WAL position", client.query_one(sql, &[])).await?;
-            let flushed = parse_lsn(row.get(0))?;
-            let dir = self.server.data.join("pg_wal");
-            let present = list_segments(&dir)?;
-            let Some(next) = next_segment(&progress.history, progress.archived, &present, flushed) else {
-                return Ok(());
-            };
-            if self.database.serving_epoch() != Some(epoch) {
-                return Ok(());
-            }
-            let Some(content) = read_segment(&dir, next.segment).await? else {
-                continue;
-            };
-            progress.repository.claim(&progress.system_id, &(self.owner)()).await?;
-            self.files.flush(next.segment.end()).await;
-            progress
-                .repository
-                .put_segment(&progress.system_id, next.segment, content)
-                .await?;
-            let advanced = self.slot(client).retain_from(next.segment.end()).await;
-            self.archived(next.segment, next.lost);
-            advanced?;
-            // A round lasts until the backlog is archived, and the recovery point must advance meanwhile.
-            self.update_status(|status| status.trouble = None);
-            progress::record_success();
+        let (Some(client), Some(progress)) = (&self.client, &self.progress) else {
+            return Ok(Round::NotDue);
+        };
+        if self.target.repository().await? != progress.repository {
+            self.progress = None;
+            return Ok(Round::NotDue);
         }
+        let sql = "SELECT pg_current_wal_flush_lsn()::text";
+        let row = query("read the current WAL position", client.query_one(sql, &[])).await?;
+        let flushed = parse_lsn(row.get(0))?;
+        let dir = self.server.data.join("pg_wal");
+        let present = list_segments(&dir)?;
+        let Some(next) = next_segment(&progress.history, progress.archived, &present, flushed) else {
+            self.advance_slot().await?;
+            return Ok(Round::Done);
+        };
+        if self.database.serving_epoch() != Some(epoch) {
+            return Ok(Round::NotDue);
+        }
+        let Some(content) = read_segment(&dir, next.segment).await? else {
+            self.delay = Duration::ZERO;
+            return Ok(Round::More);
+        };
+        progress.repository.claim(&progress.system_id, &(self.owner)()).await?;
+        self.files.flush(next.segment.end()).await;
+        progress
+            .repository
+            .put_segment(&progress.system_id, next.segment, content)
+            .await?;
+        self.pending_slot_position = Some(next.segment.end());
+        let advanced = self.advance_slot().await;
+        self.archived(next.segment, next.lost);
+        advanced?;
+        // Each segment clears an earlier failure, because the recovery point must advance during a long backlog.
+        self.delay = Duration::ZERO;
+        Ok(Round::Done)
+    }
+
+    async fn advance_slot(&mut self) -> Result<(), BackupError> {
+        if let (Some(client), Some(position)) = (&self.client, self.pending_slot_position) {
+            self.slot(client).retain_from(position).await?;
+            self.pending_slot_position = None;
+        }
+        Ok(())
     }
 
     fn archived(&mut self, segment: Segment, lost: Option<(u64, u64)>) {

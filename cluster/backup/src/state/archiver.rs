@@ -1,27 +1,25 @@
 //! The task that archives the cluster state while this node has the primary.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
-use conclave_runtime::{Backoff, Tasks, clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, progress};
 use conclave_status::details::StateArchiveDetails;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio_postgres::Client;
 
-use super::sampler::{self, Queue, Sample};
-use super::writer::Writer;
+use super::backlog::{ArchiverContext, Backlog};
+use super::sampler;
 use crate::monitor::BackupStatus;
-use crate::session::{commit_marker, connect};
+use crate::session::connect;
 use crate::target_check::CheckedTarget;
 use crate::{ArchiveOptions, BackupError};
 
-const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum delay before changes are written to the archive. If the primary's node crashes, unwritten changes lose their
-/// exact WAL position.
-const MAX_WRITE_INTERVAL: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Maximum time for which the WAL archiver waits for a large upload.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -56,16 +54,27 @@ impl StateArchiver {
             status: status.subscribe(),
             stalled_at: parking_lot::Mutex::default(),
         };
-        let task = StateArchiverTask {
+        let context = ArchiverContext {
             options: options.clone(),
             target,
             backups,
             flush_target,
             status,
         };
-        let archiving = tasks.until_shutdown(async move { task.run().await });
         // The first round uploads all files.
-        tasks.spawn_periodic("state archiver", progress::LONG_ROUND, archiving);
+        let job = Job::new("state archiver")
+            .every(MAX_RETRY_DELAY)
+            .backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
+            .max_age(crate::MAX_UPLOAD_AGE)
+            .long_rounds(progress::LONG_ROUND)
+            .only_while(options.database.primary_condition())
+            .interruptible();
+        let work = StateArchiverJob {
+            context,
+            session: None,
+            sampler_error: None,
+        };
+        tasks.spawn_job(job, work);
         archiver
     }
 
@@ -94,220 +103,88 @@ impl StateArchiver {
     }
 }
 
-struct StateArchiverTask {
-    options: ArchiveOptions,
-    target: CheckedTarget,
-    backups: watch::Receiver<BackupStatus>,
-    flush_target: watch::Sender<Lsn>,
-    status: watch::Sender<StateStatus>,
+struct StateArchiverJob {
+    context: ArchiverContext,
+    session: Option<Session>,
+    /// The error with which the sampler has ended between two rounds.
+    sampler_error: Option<BackupError>,
 }
 
-/// Pending work, which is preserved when the writer is reopened after an error.
-struct Backlog {
-    queue: watch::Sender<Queue>,
-    /// The ID of the newest backup after which a full record was written.
-    newest_backup: Option<String>,
-    /// The ID of the oldest backup at the last successful pruning.
-    pruned_for: Option<String>,
-    prune_failed_at: Option<Instant>,
+/// The work of one replication epoch, on one connection to the primary.
+struct Session {
+    epoch: u64,
+    /// The sampler runs both during the rounds and between them. Its failure ends the session.
+    sampler: BoxFuture<'static, Result<Infallible, BackupError>>,
+    backlog: Backlog,
 }
 
-impl StateArchiverTask {
-    async fn run(&self) {
-        loop {
-            if let Some(epoch) = self.options.database.serving_epoch() {
-                let deposed = async {
-                    while self.options.database.serving_epoch() == Some(epoch) {
-                        tokio::time::sleep(ROLE_POLL_INTERVAL).await;
-                    }
-                };
-                tokio::select! {
-                    biased;
-                    () = deposed => {}
-                    Err(error) = self.archive() => self.report_error(&error),
-                }
-            } else {
-                self.status.send_replace(StateStatus::default());
-                self.flush_target.send_replace(Lsn(0));
-                progress::record_success();
-            }
-            tokio::time::sleep(ROLE_POLL_INTERVAL).await;
-        }
-    }
-
-    fn report_error(&self, error: &BackupError) {
-        let text = format!("failed to archive files: {error}");
-        if self.status.borrow().details.error.as_ref() != Some(&text) {
-            tracing::warn!(%error, "failed to archive files; retrying");
-        }
-        self.status.send_modify(|status| status.details.error = Some(text));
-    }
-
-    fn clear_error(&self) {
-        self.status
-            .send_if_modified(|status| status.details.error.take().is_some());
-    }
-
-    async fn archive(&self) -> Result<Infallible, BackupError> {
-        let database = connect(self.options.database.local()).await?;
-        let sql =
-            "SELECT system_identifier::text, ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int
-            FROM pg_control_system()";
-        let row = database
-            .query_one(sql, &[])
-            .await
-            .map_err(BackupError::query("inspect the WAL"))?;
-        let system_id: String = row.get(0);
-        let timeline: i32 = row.get(1);
+impl Session {
+    async fn open(context: &ArchiverContext, epoch: u64) -> Result<Self, BackupError> {
+        let database = Arc::new(connect(context.options.database.local()).await?);
         let queue = watch::Sender::default();
-        let mut backlog = Backlog {
-            queue: queue.clone(),
-            newest_backup: None,
-            pruned_for: None,
-            prune_failed_at: None,
-        };
-        let writing = async {
-            let mut backoff = Backoff::new(ROLE_POLL_INTERVAL, RETRY_INTERVAL);
-            loop {
-                let written = self.write(&database, &system_id, timeline.unsigned_abs(), &mut backlog);
-                if let Err(error) = written.await {
-                    self.report_error(&error);
-                    self.target.changed_or(backoff.next_delay()).await;
-                }
-            }
-        };
-        tokio::select! {
-            failed = sampler::run(&database, &self.options.consensus, &queue, self.flush_target.subscribe()) => failed,
-            never = writing => never,
-        }
+        let backlog = Backlog::open(context.clone(), Arc::clone(&database), queue.clone()).await?;
+        let consensus = context.options.consensus.clone();
+        let flush_target = context.flush_target.subscribe();
+        let sampler = Box::pin(async move { sampler::run(&database, &consensus, &queue, flush_target).await });
+        Ok(Self {
+            epoch,
+            sampler,
+            backlog,
+        })
     }
+}
 
-    /// Writes until an error occurs, or the target or its passphrase changes.
-    async fn write(
-        &self,
-        database: &Client,
-        system_id: &str,
-        timeline: u32,
-        backlog: &mut Backlog,
-    ) -> Result<(), BackupError> {
-        let repository = self.target.repository().await?;
-        // A backlog can take hours to upload, and the error that caused it no longer applies.
-        let on_upload = || self.clear_error();
-        let mut writer = Writer::open(&self.options, repository, system_id, timeline, &on_upload).await?;
-        let mut samples = Vec::new();
-        let result = self.write_samples(&mut writer, database, backlog, &mut samples).await;
-        // The next writer begins with a full record, for which it needs at least one sample.
-        if samples.is_empty() {
-            samples.extend(writer.last().cloned());
+impl StateArchiverJob {
+    async fn archive(&mut self) -> Result<Round, BackupError> {
+        if let Some(error) = self.sampler_error.take() {
+            return Err(error);
         }
-        backlog
-            .queue
-            .send_modify(|queue| drop(queue.samples.splice(..0, samples)));
+        let Some(epoch) = self.context.options.database.serving_epoch() else {
+            return Ok(Round::NotDue);
+        };
+        let current = self.session.take().filter(|session| session.epoch == epoch);
+        let mut session = match current {
+            Some(session) => session,
+            None => Session::open(&self.context, epoch).await?,
+        };
+        let result = tokio::select! {
+            Err(error) = &mut session.sampler => return Err(error),
+            result = session.backlog.archive() => result,
+        };
+        self.session = Some(session);
         result
     }
+}
 
-    /// Archives samples as they arrive. After an error, `samples` holds the samples that were being written.
-    async fn write_samples(
-        &self,
-        writer: &mut Writer<'_>,
-        database: &Client,
-        backlog: &mut Backlog,
-        samples: &mut Vec<Sample>,
-    ) -> Result<(), BackupError> {
-        let interval = self.options.interval.min(MAX_WRITE_INTERVAL);
-        let mut written_at = None::<Instant>;
-        let mut retried_at = Instant::now();
-        let mut checked_at = Instant::now();
-        let mut queue = backlog.queue.subscribe();
-        while self.target.repository().await? == writer.repository {
-            let (has_samples, sampled) = {
-                let queue = queue.borrow_and_update();
-                (!queue.samples.is_empty(), queue.complete_until)
-            };
-            let flush_target = *self.flush_target.borrow();
-            let archived = self.status.borrow().details.archived_until;
-            let is_flush_requested =
-                flush_target > archived && sampled.is_some_and(|sampled| sampled.lsn >= flush_target);
-            let is_due = has_samples && written_at.is_none_or(|at| at.elapsed() >= interval);
-            if let Some(mut complete_until) = sampled.filter(|_| is_flush_requested || is_due) {
-                backlog.queue.send_if_modified(|queue| {
-                    *samples = std::mem::take(&mut queue.samples);
-                    complete_until = queue.complete_until.unwrap_or(complete_until);
-                    false
-                });
-                writer.write(samples, complete_until).await?;
-                if !std::mem::take(samples).is_empty() {
-                    // The WAL archive then advances past a change of files even if the database is idle.
-                    commit_marker(database).await?;
-                }
-                written_at = Some(Instant::now());
-                self.status.send_modify(|status| {
-                    status.details.archived_until = complete_until.lsn;
-                    status.details.archived_at = Some(clock::now());
-                    status.details.error = None;
-                    status.details.has_keys = writer.has_keys();
-                });
-                self.report_missing(writer);
-            }
-            if retried_at.elapsed() >= RETRY_INTERVAL && written_at.is_some() {
-                writer.retry().await?;
-                retried_at = Instant::now();
-                self.report_missing(writer);
-            }
-            if writer.last().is_some() && checked_at.elapsed() >= self.options.retry_delay() {
-                writer.check_archived().await?;
-                checked_at = Instant::now();
-            }
-            if writer.last().is_some() {
-                self.handle_backup_changes(writer, backlog).await?;
-            }
-            progress::record_success();
-            // The sampler changes the queue at least twice a second, and `backlog` holds a sender.
-            let _open = queue.changed().await;
+impl Work for StateArchiverJob {
+    async fn round(&mut self) -> RoundResult {
+        let result = self.archive().await;
+        if let Err(error) = &result {
+            let text = format!("failed to archive files: {error}");
+            self.context
+                .status
+                .send_modify(|status| status.details.error = Some(text));
         }
-        Ok(())
+        Ok(result?)
     }
 
-    fn report_missing(&self, writer: &Writer<'_>) {
-        let count = writer.missing.len();
-        // The status is public, so only the log names the file.
-        let warning = writer.missing.first().map(|first| {
-            if self.status.borrow().details.warning.is_none() {
-                tracing::warn!(count, %first, "failed to archive files that no reachable node has; retrying");
-            }
-            format!("failed to archive {count} files, because no reachable node has their contents")
-        });
-        self.status.send_modify(|status| {
-            if warning.is_none() {
-                status.complete_until = status.details.archived_until;
-            }
-            status.details.warning = warning;
-        });
-    }
-
-    /// Writes a full record after each new base backup, and prunes after the oldest one has been removed.
-    async fn handle_backup_changes(&self, writer: &mut Writer<'_>, backlog: &mut Backlog) -> Result<(), BackupError> {
-        let BackupStatus { details, oldest, .. } = self.backups.borrow().clone();
-        if details.id.is_some() && details.id != backlog.newest_backup {
-            writer.write_full().await?;
-            backlog.newest_backup = details.id;
-        }
-        // A repository that forbids deletion must not block archiving.
-        let may_retry = backlog
-            .prune_failed_at
-            .is_none_or(|at| at.elapsed() >= self.options.retry_delay());
-        let Some(oldest) = oldest.filter(|oldest| may_retry && backlog.pruned_for.as_ref() != Some(&oldest.id)) else {
-            return Ok(());
+    async fn wake(&mut self) {
+        let Some(session) = &mut self.session else {
+            return std::future::pending().await;
         };
-        let error = writer.prune(&oldest).await.err().map(|error| error.to_string());
-        match &error {
-            Some(error) => {
-                tracing::warn!(error, "failed to remove archived files that no backup needs; retrying");
-                backlog.prune_failed_at = Some(Instant::now());
+        tokio::select! {
+            Err(error) = &mut session.sampler => {
+                self.session = None;
+                self.sampler_error = Some(error);
             }
-            None => backlog.pruned_for = Some(oldest.id),
+            () = session.backlog.changed() => {}
         }
-        self.status.send_modify(|status| status.details.prune_error = error);
-        Ok(())
+    }
+
+    fn suspend(&mut self) {
+        self.session = None;
+        self.sampler_error = None;
+        self.context.status.send_replace(StateStatus::default());
+        self.context.flush_target.send_replace(Lsn(0));
     }
 }

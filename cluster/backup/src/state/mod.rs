@@ -4,6 +4,7 @@
 //! restore recovers the database first, and then replays these changes up to the position that the database reached.
 
 mod archiver;
+mod backlog;
 mod chunks;
 mod keys;
 mod record;

@@ -22,10 +22,10 @@ use crate::{ArchiveOptions, BackupError, BackupRepository, Manifest};
 const RECORDS_PER_FULL: usize = 2000;
 
 /// The only writer of a timeline's records. After an error, a new one must be opened.
-pub(super) struct Writer<'a> {
-    options: &'a ArchiveOptions,
+pub(super) struct Writer {
+    options: ArchiveOptions,
     pub(super) repository: BackupRepository,
-    system_id: &'a str,
+    system_id: String,
     timeline: u32,
     next_number: u64,
     /// The chunks in the repository.
@@ -41,27 +41,27 @@ pub(super) struct Writer<'a> {
     /// The files whose contents no reachable node had.
     pub(super) missing: Vec<FilePath>,
     /// Called after each chunk that is uploaded.
-    on_upload: &'a (dyn Fn() + Sync),
+    on_upload: Box<dyn Fn() + Send + Sync>,
 }
 
 fn lock(chunks: &Mutex<HashSet<ChunkName>>) -> MutexGuard<'_, HashSet<ChunkName>> {
     chunks.lock()
 }
 
-impl<'a> Writer<'a> {
+impl Writer {
     pub(super) async fn open(
-        options: &'a ArchiveOptions,
+        options: ArchiveOptions,
         repository: BackupRepository,
-        system_id: &'a str,
+        system_id: &str,
         timeline: u32,
-        on_upload: &'a (dyn Fn() + Sync),
+        on_upload: Box<dyn Fn() + Send + Sync>,
     ) -> Result<Self, BackupError> {
         repository.claim(system_id, &(options.owner)()).await?;
         let records = repository.records(system_id).await?;
         let last = records.iter().rfind(|name| name.timeline == timeline);
         Ok(Self {
             options,
-            system_id,
+            system_id: system_id.to_owned(),
             timeline,
             next_number: last.map_or(0, |name| name.number + 1),
             chunks: Mutex::new(repository.chunks(system_id).await?),
@@ -86,7 +86,7 @@ impl<'a> Writer<'a> {
     /// Archives samples, and records that nothing before `complete_until` is missing. File contents are uploaded before
     /// the record that refers to them.
     pub(super) async fn write(&mut self, samples: &[Sample], complete_until: Position) -> Result<(), BackupError> {
-        self.repository.claim(self.system_id, &(self.options.owner)()).await?;
+        self.repository.claim(&self.system_id, &(self.options.owner)()).await?;
         if let Some(newest) = samples.last() {
             self.write_keys(&newest.state).await?;
         }
@@ -125,11 +125,11 @@ impl<'a> Writer<'a> {
     /// Fails if keys or records that a restore of the latest state needs have disappeared. The next writer then
     /// archives them again.
     pub(super) async fn check_archived(&self) -> Result<(), BackupError> {
-        let mut records = self.repository.records(self.system_id).await?;
+        let mut records = self.repository.records(&self.system_id).await?;
         let needed = self.since_full + 1;
         let first = self.next_number.saturating_sub(needed as u64);
         records.retain(|name| name.timeline == self.timeline && name.number >= first);
-        let lacks_keys = self.has_keys() && !keys::has_keys(&self.repository, self.system_id).await?;
+        let lacks_keys = self.has_keys() && !keys::has_keys(&self.repository, &self.system_id).await?;
         if records.len() < needed || lacks_keys {
             let reason = "archived keys or records of files have been deleted from the backup target";
             return Err(BackupError::Other(reason.into()));
@@ -164,21 +164,21 @@ impl<'a> Writer<'a> {
             is_full,
             position,
         };
-        self.repository.put_record(self.system_id, &name, changes).await?;
+        self.repository.put_record(&self.system_id, &name, changes).await?;
         self.next_number += 1;
         self.since_full = if is_full { 0 } else { self.since_full + 1 };
         Ok(())
     }
 
     async fn write_keys(&mut self, state: &Arc<ClusterState>) -> Result<(), BackupError> {
-        let options = self.options;
+        let options = &self.options;
         let is_changed = self.keys.as_ref().is_none_or(|archived| keys_differ(archived, state));
         let Some(passphrase) = self.repository.passphrase().filter(|_| is_changed) else {
             return Ok(());
         };
         let backup = Backup::without_files(&options.identity, &options.consensus, state);
         let order = (self.timeline, self.next_number);
-        keys::write(&self.repository, self.system_id, order, backup, passphrase).await?;
+        keys::write(&self.repository, &self.system_id, order, backup, passphrase).await?;
         self.keys = Some(Arc::clone(state));
         Ok(())
     }
@@ -188,7 +188,7 @@ impl<'a> Writer<'a> {
     /// Only the writer may do this, because it relies on its cached list of the chunks in the repository.
     pub(super) async fn prune(&mut self, oldest: &Manifest) -> Result<(), BackupError> {
         let repository = &self.repository;
-        let system_id = self.system_id;
+        let system_id = &self.system_id;
         repository.claim(system_id, &(self.options.owner)()).await?;
         let records = repository.records(system_id).await?;
         let end = RestorePoint {
@@ -237,7 +237,7 @@ impl<'a> Writer<'a> {
 }
 
 /// Uploads the chunks that the repository does not have.
-impl Visitor for Writer<'_> {
+impl Visitor for Writer {
     fn visit(&self, hash: ContentHash, is_list: bool) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
         Box::pin(async move {
             let name = self.repository.chunk_name(hash);
@@ -247,7 +247,7 @@ impl Visitor for Writer<'_> {
             }
             let content = self.options.files.read_chunk(hash).await?;
             if let Some(content) = content.clone().filter(|_| !is_archived) {
-                self.repository.put_chunk(self.system_id, hash, content).await?;
+                self.repository.put_chunk(&self.system_id, hash, content).await?;
                 lock(&self.chunks).insert(name);
                 (self.on_upload)();
             }
