@@ -191,11 +191,7 @@ impl FileSync {
         };
         tasks.spawn_event_loop("file tree", reconciler.run());
         tasks.spawn("chunk cache", cache.evict_idle(tasks.shutdown()));
-        tasks.spawn_periodic(
-            "file maintenance",
-            crate::maintenance::MAX_ROUND_AGE,
-            maintenance.run(tasks.shutdown()),
-        );
+        maintenance.start_job(tasks);
         Ok(files)
     }
 

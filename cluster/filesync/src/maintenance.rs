@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use conclave_cluster_state::files::{ContentHash, Entry, FileEntry, FilePath, Layout, Manifest};
 use conclave_consensus::SharedStateLog;
-use conclave_runtime::{Shutdown, clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, clock, progress};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use crate::FileSyncError;
 use crate::error::run_blocking;
 use crate::reconciler::ReconcilerCommand;
 use crate::scrub_schedule::ScrubSchedule;
 use crate::status::{FilesDetails, ScrubReport};
-use crate::store::{ChunkStore, FileChunks};
+use crate::store::{ChunkStore, FileChunks, Swept};
 use crate::transfer::BackgroundFetcher;
 use crate::tree::{Disk, has_content};
 
@@ -22,12 +24,12 @@ use crate::tree::{Disk, has_content};
 pub const PACKS_DIR: &str = "directory-packs";
 /// Interval between comparisons of the store with the manifest.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3600);
-/// The maintenance counts as stalled when two rounds in a row have failed.
-pub(crate) const MAX_ROUND_AGE: Duration = ROUND_INTERVAL.saturating_mul(3);
+/// The maintenance counts as stalled when its rounds have failed for this long.
+const MAX_FAILURE_AGE: Duration = Duration::from_secs(600);
 /// Delay before the first round. It is short, so that chunks lost while the node was down are noticed early.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
-/// Number of rounds after which a failed scrub is repeated. Each attempt reads the whole store.
-const SCRUB_RETRY_ROUNDS: u64 = 24;
+/// Delay after a failed round. It doubles up to [`ROUND_INTERVAL`], because each scrub reads the whole store.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Time for which an unreferenced chunk is kept, because an upload may be about to reference it.
 const GC_GRACE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 /// Number of chunks or files that a scrub reads before it pauses for other work.
@@ -100,37 +102,42 @@ fn referenced(store: &ChunkStore, manifest: &Manifest) -> ReferencedChunks {
     referenced
 }
 
-impl Maintenance {
-    /// Runs maintenance rounds until the node stops.
-    pub(crate) async fn run(self, shutdown: Shutdown) {
-        let mut pause = FIRST_ROUND_DELAY;
-        // The first round does not scrub, because the node may still be catching up.
-        let mut next_scrub_check = 2;
-        for round in 1u64.. {
-            if !shutdown.sleep(pause).await {
-                return;
-            }
-            pause = ROUND_INTERVAL;
-            let done = async {
-                self.fetch_missing_and_sweep().await?;
-                if round >= next_scrub_check {
-                    let scrubbed = self.scrub_if_due().await;
-                    scrubbed.inspect_err(|_| next_scrub_check = round + SCRUB_RETRY_ROUNDS)?;
-                }
-                Ok::<_, FileSyncError>(())
-            };
-            match shutdown
-                .run_until(progress::allow(progress::LONG_ROUND, done))
-                .await
-                .map(progress::record)
-            {
-                None => return,
-                Some(Err(error)) => tracing::warn!(%error, "chunk store maintenance failed"),
-                Some(Ok(())) => {}
-            }
+struct MaintenanceJob {
+    maintenance: Maintenance,
+    started: Instant,
+}
+
+impl Work for MaintenanceJob {
+    async fn round(&mut self) -> RoundResult {
+        // A node that has just started does not scrub, because it may still be catching up.
+        let may_scrub = self.started.elapsed() >= ROUND_INTERVAL;
+        let (_, swept) = self.maintenance.fetch_missing_and_sweep().await?;
+        if may_scrub {
+            self.maintenance.scrub_if_due().await?;
+        }
+        match swept.error {
+            Some(error) => Err(error.into()),
+            None => Ok(Round::Done),
         }
     }
+}
 
+impl Maintenance {
+    pub(crate) fn start_job(self, tasks: &Tasks) {
+        let job = Job::new("file maintenance")
+            .first_delay(FIRST_ROUND_DELAY)
+            .every(ROUND_INTERVAL)
+            .backoff(FIRST_RETRY_DELAY, ROUND_INTERVAL)
+            .max_age(MAX_FAILURE_AGE)
+            .long_rounds(progress::LONG_ROUND);
+        let work = MaintenanceJob {
+            maintenance: self,
+            started: Instant::now(),
+        };
+        tasks.spawn_job(job, work);
+    }
+
+    /// Runs the automatic scrub. Only a complete scrub is recorded, so a failed one stays due.
     async fn scrub_if_due(&self) -> Result<(), FileSyncError> {
         let schedule = self.scrub_schedule.clone();
         if !run_blocking(move || schedule.is_due(clock::now())).await? {
@@ -142,8 +149,10 @@ impl Maintenance {
     }
 
     /// Fetches missing chunks, and repeats this while newly fetched lists reference more. Garbage-collects the store
-    /// once all references are known. Returns the numbers of missing and of removed chunks.
-    async fn fetch_missing_and_sweep(&self) -> Result<(usize, usize), FileSyncError> {
+    /// once all references are known. Returns the number of missing chunks and the result of the garbage collection.
+    ///
+    /// Missing contents and a lack of disk space have their own causes in the status, so they are not errors here.
+    async fn fetch_missing_and_sweep(&self) -> Result<(usize, Swept), FileSyncError> {
         let mut missing_count = 0;
         let mut arrived = self.fetcher.arrived();
         loop {
@@ -156,16 +165,25 @@ impl Maintenance {
                 let swept = if referenced.missing_lists == 0 {
                     store.sweep(&referenced.live, GC_GRACE_PERIOD)
                 } else {
-                    (0, 0)
+                    let count = referenced.missing_lists;
+                    let reason = format!("failed to collect garbage, because {count} chunk lists are missing");
+                    Swept {
+                        error: Some(FileSyncError::Remote(reason)),
+                        ..Swept::default()
+                    }
                 };
                 Ok((referenced, swept))
             })
             .await?;
-            if swept.0 > 0 {
-                tracing::info!(chunks = swept.0, bytes = swept.1, "removed unreferenced chunks");
+            if swept.chunks > 0 {
+                tracing::info!(
+                    chunks = swept.chunks,
+                    bytes = swept.bytes,
+                    "removed unreferenced chunks"
+                );
             }
             if referenced.missing.is_empty() {
-                return Ok((missing_count, swept.0));
+                return Ok((missing_count, swept));
             }
             missing_count = referenced.missing.len().max(missing_count);
             let missing_lists = referenced.missing_lists;
@@ -174,15 +192,15 @@ impl Maintenance {
             if let Err(error) = run_blocking(move || store.check_store_space(bytes)).await {
                 // The remaining disk space is left for updating the tree, which has priority.
                 tracing::warn!(%error, chunks = missing_count, "failed to fetch missing chunks");
-                return Ok((missing_count, swept.0));
+                return Ok((missing_count, swept));
             }
             self.fetcher.enqueue(referenced.missing).await;
             if missing_lists == 0 {
-                return Ok((missing_count, swept.0));
+                return Ok((missing_count, swept));
             }
             let more = tokio::time::timeout(REPAIR_TIMEOUT, arrived.changed()).await;
             if !matches!(more, Ok(Ok(()))) {
-                return Ok((missing_count, swept.0));
+                return Ok((missing_count, swept));
             }
         }
     }
@@ -212,7 +230,11 @@ impl Maintenance {
         let found = self.store.damaged_count() - damaged_before;
         let (missing_count, swept) = self.fetch_missing_and_sweep().await?;
         report.damaged_chunks = missing_count.max(usize::try_from(found).unwrap_or(usize::MAX));
-        report.swept_chunks = swept;
+        report.swept_chunks = swept.chunks;
+        if let Some(error) = swept.error {
+            // This must not prevent the repair. The job's own garbage collection fails with the same error.
+            tracing::warn!(%error, "failed to remove unreferenced chunks");
+        }
         self.scrub_files(&mut report, pause).await?;
         report.healed = self.wait_until_repaired().await;
         Ok(report)

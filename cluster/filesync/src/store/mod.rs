@@ -61,6 +61,15 @@ pub(crate) struct Lease {
     hashes: Vec<ContentHash>,
 }
 
+/// The result of a garbage collection.
+#[derive(Debug, Default)]
+pub(crate) struct Swept {
+    pub(crate) chunks: usize,
+    pub(crate) bytes: u64,
+    /// The reason why unreferenced chunks may remain.
+    pub(crate) error: Option<FileSyncError>,
+}
+
 impl ChunkStore {
     /// Opens the store in `dir` and recovers from any crash.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Self, FileSyncError> {
@@ -355,8 +364,8 @@ impl ChunkStore {
     }
 
     /// Garbage-collects the chunks that are unreferenced, have no lease, and were not requested within the grace
-    /// period. Returns their number and total size.
-    pub(crate) fn sweep(&self, live: &std::collections::HashSet<ContentHash>, grace: Duration) -> (usize, u64) {
+    /// period. A chunk that cannot be removed does not stop the removal of the others.
+    pub(crate) fn sweep(&self, live: &std::collections::HashSet<ContentHash>, grace: Duration) -> Swept {
         let now = Instant::now();
         let usage = |indexed: &IndexEntry| ChunkUsage {
             idle: now.saturating_duration_since(indexed.touched),
@@ -366,8 +375,7 @@ impl ChunkStore {
             let index = self.lock();
             sweepable(index.iter().map(|(hash, indexed)| (*hash, usage(indexed))), live, grace)
         };
-        let mut count = 0;
-        let mut bytes = 0;
+        let mut swept = Swept::default();
         for hash in candidates {
             // The lock is taken once per chunk, so that other callers wait for at most one removal.
             let mut index = self.lock();
@@ -378,15 +386,15 @@ impl ChunkStore {
             let path = self.path(hash);
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "failed to remove an unreferenced chunk");
+                    swept.error = Some(FileSyncError::system("remove", path)(error));
                 }
                 _ => {
-                    count += 1;
-                    bytes += index.remove(&hash).map_or(0, |indexed| u64::from(indexed.bytes));
+                    swept.chunks += 1;
+                    swept.bytes += index.remove(&hash).map_or(0, |indexed| u64::from(indexed.bytes));
                 }
             }
         }
-        (count, bytes)
+        swept
     }
 }
 
@@ -488,10 +496,11 @@ mod tests {
         lease.add([leased.hash]);
         let grace = Duration::from_secs(3600);
         let live = HashSet::from([referenced.hash]);
-        assert_eq!(store.sweep(&live, grace), (0, 0), "the grace period has not expired");
+        assert_eq!(store.sweep(&live, grace).chunks, 0, "the grace period has not expired");
         tokio::time::advance(grace * 2).await;
         assert_eq!(store.missing([requested.hash]), []);
-        assert_eq!(store.sweep(&live, grace), (1, 4));
+        let swept = store.sweep(&live, grace);
+        assert_eq!((swept.chunks, swept.bytes), (1, 4));
         assert!(
             store.has(referenced.hash)
                 && store.has(leased.hash)
@@ -500,7 +509,21 @@ mod tests {
         );
         drop(lease);
         tokio::time::advance(grace * 2).await;
-        assert_eq!(store.sweep(&live, grace).0, 2);
+        assert_eq!(store.sweep(&live, grace).chunks, 2);
         assert_eq!(store.all(), [referenced.hash]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sweep_reports_a_failed_removal_and_removes_the_other_chunks() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ChunkStore::open(dir.path(), 0).unwrap();
+        let blocked = chunk("blocked");
+        store.put(&[blocked.clone(), chunk("unused")]).unwrap();
+        std::fs::remove_file(store.path(blocked.hash)).unwrap();
+        std::fs::create_dir(store.path(blocked.hash)).unwrap();
+        let grace = Duration::from_secs(3600);
+        tokio::time::advance(grace * 2).await;
+        assert!(store.sweep(&HashSet::new(), grace).error.is_some());
+        assert_eq!(store.all(), [blocked.hash]);
     }
 }

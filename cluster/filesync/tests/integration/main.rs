@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod full_disk;
+mod maintenance;
 mod many_files;
 mod nodes;
 mod receive;

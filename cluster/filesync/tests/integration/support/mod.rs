@@ -331,7 +331,7 @@ pub fn assert_same(one: &BTreeMap<Vec<u8>, String>, other: &BTreeMap<Vec<u8>, St
     }
 }
 
-fn ports(peer: u16, files: u16) -> NodePorts {
+pub fn ports(peer: u16, files: u16) -> NodePorts {
     NodePorts {
         peer,
         files,
