@@ -18,9 +18,6 @@ use crate::prober::Prober;
 use crate::read_barrier::ReadBarrier;
 use crate::watch::WatchHub;
 
-/// An expiry is retried within seconds, so one that takes this long is stuck.
-const MAX_EXPIRY_AGE: Duration = Duration::from_secs(60);
-
 /// Options for [`ConsulApi::start`].
 pub struct ConsulApiOptions {
     /// The node's identity. The API token is derived from its keys.
@@ -72,11 +69,7 @@ impl ConsulApi {
         let leader_timeout = LeaderTimeout::start(consensus, tasks);
         let barrier = ReadBarrier::start(consensus.clone(), leader_timeout.clone(), tasks);
         let expiry_manager = ExpiryManager::new(consensus.clone());
-        tasks.spawn_periodic(
-            "consul expiry",
-            MAX_EXPIRY_AGE,
-            expiry_manager.clone().run(shutdown.clone()),
-        );
+        expiry_manager.start_job(tasks);
         let prober = Prober::new(consensus.clone(), &options.identity, tasks)?;
         tasks.spawn_event_loop("prober", prober.run(shutdown.clone()));
         let peers = expiry::router(expiry_manager.clone());

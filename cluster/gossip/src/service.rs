@@ -8,6 +8,7 @@ use std::time::Duration;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Consensus;
 use conclave_net::{AcceptedStream, NetError, NodeIdentity, PeerConnector, PeerIdentity, ServerTls, accept_peers};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{FailureTimeout, Shutdown, Tasks, progress};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -23,6 +24,7 @@ use crate::wire::{Codec, MESSAGE_BYTES_MAX};
 pub const PORT_DEFAULT: u16 = 8301;
 /// Timeout for a TCP probe, including connecting and the response.
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(900);
+const NAME_RESOLUTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Options for [`Gossip::start`].
 pub struct GossipOptions {
@@ -85,21 +87,13 @@ impl Gossip {
             let shared = Arc::clone(&probe_handler);
             async move { shared.reply(stream, &peer).await }
         });
-        tasks.spawn_periodic(
-            "gossip heartbeats",
-            progress::MAX_AGE,
-            send_heartbeats(Arc::clone(&shared), options.facts, tasks.shutdown()),
-        );
+        HeartbeatSender::start(Arc::clone(&shared), options.facts, tasks);
         tasks.spawn_event_loop(
             "gossip datagrams",
             receive_datagrams(Arc::clone(&shared), tasks.shutdown()),
         );
-        let resolving = resolve_names(Arc::clone(&shared));
-        let shutdown = tasks.shutdown();
-        tasks.spawn_event_loop(
-            "gossip name resolution",
-            async move { shutdown.run_until(resolving).await },
-        );
+        let resolution = Job::new("gossip name resolution").every(NAME_RESOLUTION_INTERVAL);
+        tasks.spawn_job(resolution, NameResolver(Arc::clone(&shared)));
         Ok(Self { shared })
     }
 
@@ -201,28 +195,34 @@ impl Shared {
     }
 }
 
-async fn send_heartbeats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> HealthSummary + Send + Sync>, shutdown: Shutdown) {
-    let mut state = shared.state.clone();
-    let mut tick = tokio::time::interval(Timing::default().heartbeat_interval);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut is_first = true;
-    loop {
-        tokio::select! {
-            () = shutdown.requested() => break,
-            _ = tick.tick() => {}
-        }
-        if is_first || state.has_changed().unwrap_or(false) {
-            is_first = false;
-            let peers: BTreeSet<NodeId> = state.borrow_and_update().nodes().keys().copied().collect();
+struct HeartbeatSender {
+    shared: Arc<Shared>,
+    facts: Arc<dyn Fn() -> HealthSummary + Send + Sync>,
+    state: watch::Receiver<Arc<ClusterState>>,
+}
+
+impl HeartbeatSender {
+    fn start(shared: Arc<Shared>, facts: Arc<dyn Fn() -> HealthSummary + Send + Sync>, tasks: &Tasks) {
+        let mut state = shared.state.clone();
+        state.mark_changed();
+        let job = Job::new("gossip heartbeats").every(Timing::default().heartbeat_interval);
+        tasks.spawn_job(job, Self { shared, facts, state });
+    }
+}
+
+impl Work for HeartbeatSender {
+    async fn round(&mut self) -> RoundResult {
+        let shared = &self.shared;
+        if self.state.has_changed().unwrap_or(false) {
+            let peers: BTreeSet<NodeId> = self.state.borrow_and_update().nodes().keys().copied().collect();
             shared.step(Input::Peers(peers));
         }
-        progress::record_success();
-        shared.step(Input::Health(facts()));
+        shared.step(Input::Health((self.facts)()));
         for output in shared.step(Input::Tick) {
             match output {
                 Output::Send(heartbeat) => shared.send(&heartbeat).await,
                 Output::Probe(heartbeat) => {
-                    let prober = Arc::clone(&shared);
+                    let prober = Arc::clone(shared);
                     shared.tasks.spawn("gossip TCP probe", async move {
                         let peer = heartbeat.to;
                         let result = prober.probe(&heartbeat).await;
@@ -231,30 +231,37 @@ async fn send_heartbeats(shared: Arc<Shared>, facts: Arc<dyn Fn() -> HealthSumma
                 }
             }
         }
+        Ok(Round::Done)
     }
-    shared.tasks.stop(Duration::ZERO).await;
+
+    async fn stop(&mut self) {
+        self.shared.tasks.stop(Duration::ZERO).await;
+    }
 }
 
 /// Resolves the nodes' names in the background, so that a slow DNS server does not delay heartbeats. The last result
 /// stays in use while the server is down.
-async fn resolve_names(shared: Arc<Shared>) {
-    const INTERVAL: Duration = Duration::from_secs(2);
-    let is_ipv6 = shared.socket.local_addr().is_ok_and(|own| own.is_ipv6());
-    loop {
+struct NameResolver(Arc<Shared>);
+
+impl Work for NameResolver {
+    async fn round(&mut self) -> RoundResult {
+        let shared = &self.0;
+        let is_ipv6 = shared.socket.local_addr().is_ok_and(|own| own.is_ipv6());
         let state = shared.state.borrow().clone();
         let names = state.nodes().values().map(|node| &node.address);
         for name in names.filter(|address| address.parse::<IpAddr>().is_err()) {
-            match conclave_net::resolve(name).await {
+            match progress::allow(progress::MAX_AGE, conclave_net::resolve(name)).await {
                 Ok(addresses) => {
                     let usable = addresses.into_iter().find(|ip| is_ipv6 || ip.is_ipv4());
                     shared
                         .resolved
                         .send_modify(|resolved| resolved.extend(usable.map(|ip| (name.clone(), ip))));
                 }
+                // The name of a stopped node may not resolve. The status reports a node that gets no heartbeats.
                 Err(error) => tracing::debug!(name, %error, "failed to resolve a node's name; retrying"),
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        Ok(Round::Done)
     }
 }
 

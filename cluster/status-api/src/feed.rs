@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use conclave_cluster_state::NodeId;
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, Leadership};
-use conclave_runtime::{Shutdown, clock, progress};
+use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
+use conclave_runtime::{Shutdown, Tasks, clock};
 use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, watch};
 use tokio_stream::wrappers::BroadcastStream;
 use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
 
@@ -68,39 +69,19 @@ impl ClusterEventFeed {
         let _no_receiver = self.sender.send(event);
     }
 
-    /// Watches the cluster and publishes events until shutdown.
-    pub(crate) async fn run(self, consensus: Consensus) {
-        let mut state = consensus.state();
-        let mut leadership = consensus.leadership();
-        let mut previous_state = Arc::clone(&state.borrow_and_update());
-        // The first events describe the current leader and voters.
-        let mut previous_leadership = Leadership::default();
-        leadership.mark_changed();
-        let mut voters: Vec<NodeId> = Vec::new();
-        loop {
-            let woken = async {
-                tokio::select! {
-                    changed = state.changed() => changed.is_ok(),
-                    changed = leadership.changed() => changed.is_ok(),
-                    () = tokio::time::sleep(VOTERS_POLL_INTERVAL) => true,
-                }
-            };
-            if self.shutdown.run_until(woken).await != Some(true) {
-                return;
-            }
-            let current_state = Arc::clone(&state.borrow_and_update());
-            let current_leadership = leadership.borrow_and_update().clone();
-            let mut events = leadership_events(&current_state, &previous_leadership, &current_leadership);
-            events.extend(state_events(&previous_state, &current_state));
-            if let Some(current_voters) = consensus.voters() {
-                let current_voters: Vec<NodeId> = current_voters.into_iter().collect();
-                events.extend(voters_event(&current_state, &voters, &current_voters));
-                voters = current_voters;
-            }
-            events.into_iter().for_each(|event| self.publish(event));
-            progress::record_success();
-            (previous_state, previous_leadership) = (current_state, current_leadership);
-        }
+    /// Starts the job that watches the cluster and publishes its events.
+    pub(crate) fn start_job(&self, consensus: &Consensus, tasks: &Tasks) {
+        let publisher = EventPublisher {
+            feed: self.clone(),
+            consensus: consensus.clone(),
+            state: consensus.state(),
+            leadership: consensus.leadership(),
+            previous_state: Arc::clone(&consensus.state().borrow()),
+            // The first events describe the current leader and voters.
+            previous_leadership: Leadership::default(),
+            previous_voters: Vec::new(),
+        };
+        tasks.spawn_job(Job::new("cluster events").every(VOTERS_POLL_INTERVAL), publisher);
     }
 
     /// Returns the event number in `last_id` if this process issued that ID.
@@ -144,6 +125,41 @@ impl ClusterEventFeed {
             Sse::new(until(lines, ended)).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)),
         )
             .into_response()
+    }
+}
+
+struct EventPublisher {
+    feed: ClusterEventFeed,
+    consensus: Consensus,
+    state: watch::Receiver<Arc<ClusterState>>,
+    leadership: watch::Receiver<Leadership>,
+    previous_state: Arc<ClusterState>,
+    previous_leadership: Leadership,
+    previous_voters: Vec<NodeId>,
+}
+
+impl Work for EventPublisher {
+    async fn round(&mut self) -> RoundResult {
+        let state = Arc::clone(&self.state.borrow_and_update());
+        let leadership = self.leadership.borrow_and_update().clone();
+        let mut events = leadership_events(&state, &self.previous_leadership, &leadership);
+        events.extend(state_events(&self.previous_state, &state));
+        if let Some(voters) = self.consensus.voters() {
+            let voters: Vec<NodeId> = voters.into_iter().collect();
+            events.extend(voters_event(&state, &self.previous_voters, &voters));
+            self.previous_voters = voters;
+        }
+        events.into_iter().for_each(|event| self.feed.publish(event));
+        self.previous_state = state;
+        self.previous_leadership = leadership;
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        tokio::select! {
+            () = job::changed(&mut self.state) => {}
+            () = job::changed(&mut self.leadership) => {}
+        }
     }
 }
 

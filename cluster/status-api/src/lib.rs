@@ -20,14 +20,14 @@ mod router;
 
 use axum::Router;
 use conclave_consensus::Consensus;
-use conclave_runtime::{Shutdown, Tasks, progress};
+use conclave_runtime::{Shutdown, Tasks};
 use prometheus::Registry;
 
 pub use collect::StatusCollector;
 pub use events::ClusterEvent;
 pub use feed::ClusterEventFeed;
 pub use history::{Webhook, WebhookError, WebhookStatus};
-pub use restart::{RestartDriver, drive_restarts, start_restart, stored_restart};
+pub use restart::{RestartDriver, start_restart, start_restart_driver, stored_restart};
 
 /// The running status API of this node. Cheap to clone.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ impl StatusApi {
     pub fn start(consensus: &Consensus, registry: Registry, tasks: &Tasks) -> prometheus::Result<Self> {
         metrics::register(&registry, consensus)?;
         let feed = ClusterEventFeed::new(tasks.shutdown());
-        tasks.spawn_periodic("cluster events", progress::MAX_AGE, feed.clone().run(consensus.clone()));
+        feed.start_job(consensus, tasks);
         Ok(Self {
             consensus: consensus.clone(),
             collector: StatusCollector::start(consensus, tasks),
@@ -60,8 +60,7 @@ impl StatusApi {
 
     /// Starts the tasks that record the history and send it to the webhooks while this node is the leader.
     pub fn start_history(&self, webhooks: Vec<Webhook>, tasks: &Tasks) -> WebhookStatus {
-        let recording = history::record_while_leader(self.consensus.clone(), self.collector.clone());
-        tasks.spawn_periodic("history", progress::MAX_AGE, tasks.until_shutdown(recording));
+        history::start_recorder(&self.consensus, self.collector.clone(), tasks);
         let status = WebhookStatus::default();
         for (index, webhook) in webhooks.into_iter().enumerate() {
             let delivery = webhook.deliver_while_leader(index, self.consensus.clone(), status.clone());

@@ -8,7 +8,8 @@ use conclave_cluster_state::settings::{
     ROLLING_RESTART_CANCELLED, Setting, SettingError, restart_request, rolling_restart,
 };
 use conclave_consensus::{AdminClient, Consensus, ConsensusError};
-use conclave_runtime::{clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, clock};
 use conclave_status::ClusterStatus;
 use conclave_status::rolling_restart::{Action, RestartOptions, RollingRestart, View, driver};
 use tokio::time::Instant;
@@ -134,54 +135,68 @@ async fn store(
     Ok(next)
 }
 
-/// Drives each rolling restart while that is this node's turn. It never returns.
-pub async fn drive_restarts(consensus: Consensus, collector: StatusCollector, admin: Arc<AdminClient>) {
-    let mut timers = RestartDriver::default();
-    loop {
-        let stored = stored_restart(&consensus.state().borrow());
-        let pause = match stored {
-            Ok(Some(restart)) if restart.needs_driver() => {
-                let turn = take_turn(&consensus, &collector, &admin, &mut timers).await;
-                if let Err(error) = progress::record(turn) {
-                    tracing::info!(%error, "a step of the rolling restart failed; retrying");
-                }
-                RestartDriver::INTERVAL
-            }
-            Ok(_) => {
-                progress::record_success();
-                IDLE_INTERVAL
-            }
-            Err(error) => {
-                progress::record_failure(&error);
-                IDLE_INTERVAL
-            }
-        };
-        tokio::time::sleep(pause).await;
+/// Starts the job that drives each rolling restart while this node is responsible for it.
+pub fn start_restart_driver(
+    name: &'static str,
+    consensus: Consensus,
+    collector: StatusCollector,
+    admin: Arc<AdminClient>,
+    tasks: &Tasks,
+) {
+    let work = RestartJob {
+        consensus,
+        collector,
+        admin,
+        timers: RestartDriver::default(),
+        delay: IDLE_INTERVAL,
+    };
+    tasks.spawn_job(Job::new(name), work);
+}
+
+struct RestartJob {
+    consensus: Consensus,
+    collector: StatusCollector,
+    admin: Arc<AdminClient>,
+    timers: RestartDriver,
+    delay: Duration,
+}
+
+impl Work for RestartJob {
+    async fn round(&mut self) -> RoundResult {
+        self.delay = IDLE_INTERVAL;
+        let stored = stored_restart(&self.consensus.state().borrow())?;
+        if !stored.is_some_and(|restart| restart.needs_driver()) {
+            return Ok(Round::Done);
+        }
+        let status = self.collector.status().await;
+        if driver(&status) == Some(self.consensus.me()) {
+            self.delay = RestartDriver::INTERVAL;
+            self.advance(&status).await?;
+        } else {
+            self.delay = RestartDriver::INTERVAL * 2;
+            self.timers = RestartDriver::default();
+        }
+        Ok(Round::Done)
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        Some(self.delay)
     }
 }
 
-async fn take_turn(
-    consensus: &Consensus,
-    collector: &StatusCollector,
-    admin: &AdminClient,
-    timers: &mut RestartDriver,
-) -> Result<(), ConsensusError> {
-    let status = collector.status().await;
-    if driver(&status) != Some(consensus.me()) {
-        *timers = RestartDriver::default();
-        tokio::time::sleep(RestartDriver::INTERVAL).await;
-        return Ok(());
+impl RestartJob {
+    async fn advance(&mut self, status: &ClusterStatus) -> Result<(), ConsensusError> {
+        // A manager that has just started replays old states of the restart.
+        let state = self.consensus.linearizable().await?;
+        let Some(restart) = stored_restart(&state)?.filter(RollingRestart::needs_driver) else {
+            return Ok(());
+        };
+        let is_cancelled = Some(state.setting_or_default(&ROLLING_RESTART_CANCELLED)) == restart.id;
+        if let Some(next) = self.timers.advance(&self.admin, &restart, status, is_cancelled).await?
+            && next.message != restart.message
+        {
+            tracing::info!(step = next.message, "rolling restart");
+        }
+        Ok(())
     }
-    // A manager that has just started replays old states of the restart.
-    let state = consensus.linearizable().await?;
-    let Some(restart) = stored_restart(&state)?.filter(RollingRestart::needs_driver) else {
-        return Ok(());
-    };
-    let is_cancelled = Some(state.setting_or_default(&ROLLING_RESTART_CANCELLED)) == restart.id;
-    if let Some(next) = timers.advance(admin, &restart, &status, is_cancelled).await?
-        && next.message != restart.message
-    {
-        tracing::info!(step = next.message, "rolling restart");
-    }
-    Ok(())
 }

@@ -14,18 +14,22 @@ use std::time::Duration;
 
 use conclave_cluster_state::consul::{CheckStatus, ConsulCommand, ConsulState};
 use conclave_cluster_state::{ClusterState, Command};
-use conclave_consensus::{Consensus, ConsensusError};
-use conclave_runtime::{Shutdown, progress};
+use conclave_consensus::{Consensus, ConsensusError, Leadership};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub(crate) use renew::{Renewer, router};
-use timers::{MonotonicTime, Timers};
+use timers::{MonotonicTime, RETRY_INTERVAL, Timers};
 pub(crate) use timers::{Renewal, Timer};
 
 /// Timeout for committing an expiry, after which it is retried.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// An expiry is retried within seconds, so one that takes this long is stuck.
+const MAX_EXPIRY_AGE: Duration = Duration::from_secs(60);
 /// Maximum number of sessions that one Raft log entry invalidates.
 const MAX_SESSIONS_PER_ENTRY: usize = 256;
 
@@ -113,39 +117,23 @@ impl ExpiryManager {
         Some(work(leader_timers.term, &mut leader_timers.timers))
     }
 
-    pub(crate) async fn run(self, shutdown: Shutdown) {
-        let mut state = self.consensus.state();
-        let mut leadership = self.consensus.leadership();
-        while !shutdown.is_requested() {
-            state.mark_unchanged();
-            leadership.mark_unchanged();
-            let now = self.now();
-            let snapshot = self.with_timers(|term, timers| (term, timers.expired(now), timers.next_deadline()));
-            let (term, expired, next) = snapshot.unwrap_or_default();
-            if !expired.is_empty() {
-                let state = Arc::clone(&state.borrow());
-                self.propose_expiry(term, state.consul(), expired).await;
-                continue;
-            }
-            progress::record_success();
-            let sleep = async {
-                match next {
-                    Some(next) => tokio::time::sleep_until(self.start + next).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = shutdown.requested() => return,
-                changed = state.changed() => if changed.is_err() { return },
-                changed = leadership.changed() => if changed.is_err() { return },
-                () = progress::idle(sleep) => {}
-            }
-        }
+    pub(crate) fn start_job(&self, tasks: &Tasks) {
+        let job = Job::new("consul expiry")
+            .max_age(MAX_EXPIRY_AGE)
+            .only_while(self.consensus.leader_condition())
+            .handles_shutdown();
+        let work = ExpiryJob {
+            manager: self.clone(),
+            state: self.consensus.state(),
+            leadership: self.consensus.leadership(),
+            retry_at: None,
+        };
+        tasks.spawn_job(job, work);
     }
 
     /// Proposes the commands for expired timers. They are valid only in `term`, because a later leader may have
     /// received renewals since.
-    async fn propose_expiry(&self, term: u64, state: &ConsulState, expired: Vec<Timer>) {
+    async fn propose_expiry(&self, term: u64, state: &ConsulState, expired: Vec<Timer>) -> Result<(), ConsensusError> {
         let proposals = commands(state, &expired)
             .into_iter()
             .map(|(timers, command)| async move {
@@ -154,16 +142,75 @@ impl ExpiryManager {
                     .consensus
                     .propose_in_term(term, Command::Consul(command), PROPOSE_TIMEOUT)
                     .await;
-                // A rejection is not retried: the object is already gone, or another leader is responsible for it.
-                if let Err(error @ ConsensusError::Unavailable(_)) = outcome {
-                    tracing::warn!(%error, "failed to commit TTL expiry; retrying");
-                    return timers;
-                }
-                Vec::new()
+                (timers, outcome)
             });
-        let failed: Vec<Timer> = join_all(proposals).await.into_iter().flatten().collect();
+        let mut result = Ok(());
+        let mut failed = Vec::new();
+        for (timers, outcome) in join_all(proposals).await {
+            match outcome {
+                // A rejection is not retried: the object is already gone, or another leader is responsible for it.
+                Ok(_) | Err(ConsensusError::Rejected(_)) => {}
+                Err(error) => {
+                    failed.extend(timers);
+                    result = Err(error);
+                }
+            }
+        }
         let now = self.now();
         self.with_timers(|_, timers| failed.iter().for_each(|timer| timers.retry(now, timer)));
+        result
+    }
+}
+
+struct ExpiryJob {
+    manager: ExpiryManager,
+    state: watch::Receiver<Arc<ClusterState>>,
+    leadership: watch::Receiver<Leadership>,
+    /// The time by which the timers of a failed round are due again. An earlier round does not clear the failure.
+    retry_at: Option<MonotonicTime>,
+}
+
+impl Work for ExpiryJob {
+    async fn round(&mut self) -> RoundResult {
+        self.state.mark_unchanged();
+        self.leadership.mark_unchanged();
+        let now = self.manager.now();
+        self.retry_at.take_if(|retry_at| *retry_at <= now);
+        let due = self.manager.with_timers(|term, timers| (term, timers.expired(now)));
+        let (term, expired) = due.unwrap_or_default();
+        if !expired.is_empty() {
+            let state = Arc::clone(&self.state.borrow());
+            if let Err(error) = self.manager.propose_expiry(term, state.consul(), expired).await {
+                self.retry_at = Some(self.manager.now() + RETRY_INTERVAL);
+                return Err(format!("failed to commit TTL expiry: {error}").into());
+            }
+        }
+        if self.retry_at.is_some() {
+            return Ok(Round::NotDue);
+        }
+        Ok(Round::Done)
+    }
+
+    async fn wake(&mut self) {
+        tokio::select! {
+            () = job::changed(&mut self.state) => {}
+            () = job::changed(&mut self.leadership) => {}
+        }
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        let deadline = self
+            .manager
+            .lock()
+            .as_ref()
+            .and_then(|leader| leader.timers.next_deadline());
+        let earliest = deadline.into_iter().chain(self.retry_at).min()?;
+        Some(earliest.saturating_sub(self.manager.now()))
+    }
+
+    fn suspend(&mut self) {
+        *self.manager.lock() = None;
+        self.retry_at = None;
     }
 }
 

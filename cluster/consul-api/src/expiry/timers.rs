@@ -20,7 +20,7 @@ const SESSION_TTL_MULTIPLIER: u64 = 2;
 /// than a manager restart.
 const DEAD_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Delay before retrying an expiry that could not be committed.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A reading of the monotonic clock.
 pub(crate) type MonotonicTime = Duration;

@@ -14,7 +14,7 @@ use conclave_status::{CauseCode, Severity};
 use serde::{Deserialize, Serialize};
 
 use changes::Summary;
-pub(crate) use recorder::record_while_leader;
+pub(crate) use recorder::start_recorder;
 pub use webhooks::{Webhook, WebhookError, WebhookStatus};
 
 const HEAD: Setting<Head> = history_head();

@@ -1,12 +1,16 @@
 //! The task that writes the history. It runs on every node, and is active on the leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, ConsensusError};
-use conclave_runtime::{clock, progress};
+use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, clock};
 use conclave_status::{Cause, DrillReport};
 use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::changes::Summary;
@@ -19,118 +23,140 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
 const MIN_PASS_INTERVAL: Duration = Duration::from_millis(100);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Records events whenever this node is the leader. Returns when Raft has stopped.
-pub(crate) async fn record_while_leader(consensus: Consensus, collector: StatusCollector) {
+/// The monotonic time and the wall-clock time at which this node lost its quorum.
+type QuorumLoss = Arc<Mutex<Option<(Instant, Timestamp)>>>;
+
+/// Starts the job that records events while this node is the leader.
+pub(crate) fn start_recorder(consensus: &Consensus, collector: StatusCollector, tasks: &Tasks) {
+    let quorum_loss = QuorumLoss::default();
+    let tracking = track_quorum_loss(consensus.clone(), Arc::clone(&quorum_loss));
+    tasks.spawn_event_loop("outage watch", tasks.until_shutdown(tracking));
+    // The first leader of a new cluster is elected before the state lists any node.
+    let is_bootstrapped = Condition::watch(consensus.state(), |state| state.facts().is_some());
+    let job = Job::new("history")
+        .min_delay(MIN_PASS_INTERVAL)
+        .only_while(consensus.leader_condition())
+        .only_while(is_bootstrapped)
+        .interruptible();
+    let recorder = Recorder {
+        consensus: consensus.clone(),
+        collector,
+        state: consensus.state(),
+        quorum_loss,
+        is_recording: false,
+        term: 0,
+        outage: None,
+        previous_causes: None,
+        next_sample: Instant::now(),
+    };
+    tasks.spawn_job(job, recorder);
+}
+
+/// Records the loss of the quorum, and discards it when another node is elected. Returns when Raft has stopped.
+async fn track_quorum_loss(consensus: Consensus, quorum_loss: QuorumLoss) {
     let mut leadership = consensus.leadership();
-    let mut quorum_lost: Option<(Instant, Timestamp)> = None;
     let mut had_quorum = false;
     loop {
         let view = leadership.borrow_and_update().clone();
-        if view.is_leader {
-            let outage = quorum_lost
-                .take()
-                .filter(|(since, _)| since.elapsed() >= MIN_OUTAGE.get());
-            let recorder = Recorder {
-                consensus: &consensus,
-                collector: &collector,
-                term: view.term,
-            };
-            let deposed = async {
-                leadership
-                    .wait_for(|now| !now.is_leader || now.term != view.term)
-                    .await
-                    .map(drop)
-            };
-            tokio::select! {
-                () = recorder.run(outage.map(|(_, at)| at)) => return,
-                changed = deposed => if changed.is_err() { return },
-            }
-            had_quorum = true;
-            continue;
-        }
         if !view.has_quorum && had_quorum {
-            quorum_lost.get_or_insert_with(|| (Instant::now(), clock::now()));
+            quorum_loss.lock().get_or_insert_with(|| (Instant::now(), clock::now()));
         } else if view.has_quorum && view.leader != Some(consensus.me()) {
-            quorum_lost = None;
+            *quorum_loss.lock() = None;
         }
         had_quorum |= view.has_quorum;
-        progress::record_success();
-        if progress::idle(leadership.changed()).await.is_err() {
+        if leadership.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Records events during one term as leader.
-struct Recorder<'a> {
-    consensus: &'a Consensus,
-    collector: &'a StatusCollector,
+struct Recorder {
+    consensus: Consensus,
+    collector: StatusCollector,
+    state: watch::Receiver<Arc<ClusterState>>,
+    quorum_loss: QuorumLoss,
+    /// Whether the following fields belong to the current period as leader.
+    is_recording: bool,
     term: u64,
+    /// The start of an outage whose end has not been recorded yet.
+    outage: Option<Timestamp>,
+    previous_causes: Option<Vec<Cause>>,
+    next_sample: Instant,
 }
 
-impl Recorder<'_> {
-    /// `outage` is the time at which this node lost its quorum, if it was elected after an outage.
-    async fn run(&self, mut outage: Option<Timestamp>) {
-        let mut states = self.consensus.state();
-        // The first leader of a new cluster is elected before the state lists any node.
-        if states
-            .wait_for(|state| state.facts().is_some())
-            .await
-            .map(drop)
-            .is_err()
+impl Work for Recorder {
+    async fn round(&mut self) -> RoundResult {
+        let view = self.consensus.leadership().borrow().clone();
+        // The term fences the writes, so it must not be that of a successor that was elected a moment ago.
+        if !view.is_leader {
+            return Ok(Round::NotDue);
+        }
+        if !self.is_recording || view.term != self.term {
+            self.begin_term(view.term);
+        }
+        let quorum_loss = self.quorum_loss.lock().take();
+        if let Some((since, lost_at)) = quorum_loss
+            && since.elapsed() >= MIN_OUTAGE.get()
         {
-            return;
+            self.outage = Some(lost_at);
         }
-        let mut previous: Option<Vec<Cause>> = None;
-        let mut next_sample = Instant::now();
-        loop {
-            let mut sample = None;
-            if Instant::now() >= next_sample {
-                sample = Some(self.collector.status().await.causes);
-                next_sample = Instant::now() + SAMPLE_INTERVAL;
-            }
-            let state = states.borrow_and_update().clone();
-            // Starting again from an empty head would overwrite the history.
-            let head = match Head::read(&state) {
-                Ok(head) => head,
-                Err(error) => {
-                    progress::record_failure(&error);
-                    tokio::time::sleep_until(next_sample).await;
-                    continue;
-                }
-            };
-            let now = clock::now();
-            let mut summary = self.summarize(&state, &head);
-            if let Some(current) = sample {
-                if let Some(previous) = &previous {
-                    summary.update_causes(previous, &current, now);
-                }
-                previous = Some(current);
-            }
-            let restored = outage.map(|since| {
-                let text = format!(
-                    "the cluster has a quorum again; {} had none since {since:.0}",
-                    summary.leader
-                );
-                HistoryEvent::new(EventKind::QuorumRestored, now, "cluster", text)
-            });
-            let events: Vec<_> = restored
-                .into_iter()
-                .chain(head.recorded.events_until(&summary, now))
-                .collect();
-            if events.is_empty() {
-                progress::record_success();
-            } else {
-                match progress::record(self.append(head.last_id, events, summary).await) {
-                    Ok(()) => outage = None,
-                    Err(error) => tracing::warn!(%error, "failed to record cluster events; retrying"),
-                }
-            }
-            tokio::time::sleep(MIN_PASS_INTERVAL).await;
-            if let Ok(Err(_raft_stopped)) = tokio::time::timeout_at(next_sample, states.changed()).await {
-                return;
-            }
+        let mut sample = None;
+        if Instant::now() >= self.next_sample {
+            sample = Some(self.collector.status().await.causes);
+            self.next_sample = Instant::now() + SAMPLE_INTERVAL;
         }
+        // Only a round with a sample repeats the events of causes that a failed round has not recorded.
+        let outcome = if sample.is_some() { Round::Done } else { Round::NotDue };
+        self.record_events(sample).await?;
+        Ok(outcome)
+    }
+
+    async fn wake(&mut self) {
+        job::changed(&mut self.state).await;
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        Some(self.next_sample.saturating_duration_since(Instant::now()))
+    }
+
+    fn suspend(&mut self) {
+        self.is_recording = false;
+    }
+}
+
+impl Recorder {
+    fn begin_term(&mut self, term: u64) {
+        self.is_recording = true;
+        self.term = term;
+        self.outage = None;
+        self.previous_causes = None;
+        self.next_sample = Instant::now();
+    }
+
+    async fn record_events(&mut self, sample: Option<Vec<Cause>>) -> Result<(), ConsensusError> {
+        let state = self.state.borrow_and_update().clone();
+        // Starting again from an empty head would overwrite the history.
+        let head = Head::read(&state)?;
+        let now = clock::now();
+        let mut summary = self.summarize(&state, &head);
+        if let Some(current) = sample {
+            if let Some(previous) = &self.previous_causes {
+                summary.update_causes(previous, &current, now);
+            }
+            self.previous_causes = Some(current);
+        }
+        let mut events = Vec::new();
+        if let Some(since) = self.outage {
+            let leader = &summary.leader;
+            let text = format!("the cluster has a quorum again; {leader} had none since {since:.0}");
+            events.push(HistoryEvent::new(EventKind::QuorumRestored, now, "cluster", text));
+        }
+        events.extend(head.recorded.events_until(&summary, now));
+        if !events.is_empty() {
+            self.append(head.last_id, events, summary).await?;
+            self.outage = None;
+        }
+        Ok(())
     }
 
     fn summarize(&self, state: &ClusterState, head: &Head) -> Summary {
