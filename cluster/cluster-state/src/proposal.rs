@@ -184,4 +184,10 @@ pub enum Rejection {
     #[error("{0}")]
     #[serde(rename = "Directory")]
     Consul(ConsulRejection),
+    /// The proposing node kept the command out of the Raft log, because the previous release could not apply it.
+    #[error(
+        "this change needs cluster version {needed}, but the cluster has version {current}; upgrade all nodes and run \
+         `conclave cluster upgrade finalize`"
+    )]
+    NeedsClusterVersion { needed: u32, current: u32 },
 }

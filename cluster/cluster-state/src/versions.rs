@@ -121,6 +121,14 @@ mod tests {
     }
 
     #[test]
+    fn an_upgrade_can_skip_a_version() {
+        let mut cluster = Cluster::new(None);
+        cluster.report(1, 5);
+        cluster.report(2, 5);
+        assert_eq!(cluster.finalize(5), 5);
+    }
+
+    #[test]
     fn no_node_can_go_back_to_a_release_without_versions() {
         let mut cluster = Cluster::new(None);
         cluster.report(1, 4);

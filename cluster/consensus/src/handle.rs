@@ -89,8 +89,8 @@ impl Consensus {
     /// visible within one round trip.
     ///
     /// # Errors
-    /// [`ConsensusError::Rejected`] if the state machine rejected the command, and [`ConsensusError::Unavailable`] if
-    /// there is no leader.
+    /// [`ConsensusError::Rejected`] if the command needs a newer cluster version or the state machine rejected it, and
+    /// [`ConsensusError::Unavailable`] if there is no leader.
     pub async fn propose(&self, command: Command) -> Result<Response, ConsensusError> {
         self.propose_within(command, PROPOSE_TIMEOUT).await
     }
@@ -130,7 +130,7 @@ impl Consensus {
             only_in_term,
             ..Proposal::new(request, at, command)
         };
-        self.propose_with_retry(&encode_proposal(&proposal)?, timeout).await
+        self.propose_with_retry(&proposal, timeout).await
     }
 
     /// Returns the time since this node last received a message from a leader, or `None` if it never has.
@@ -164,18 +164,13 @@ impl Consensus {
     }
 
     pub(crate) async fn propose_request(&self, proposal: &Proposal) -> Result<Response, ConsensusError> {
-        self.propose_encoded(&encode_proposal(proposal)?).await
-    }
-
-    pub(crate) async fn propose_encoded(&self, proposal: &EncodedProposal) -> Result<Response, ConsensusError> {
         self.propose_with_retry(proposal, PROPOSE_TIMEOUT).await
     }
 
-    async fn propose_with_retry(
-        &self,
-        proposal: &EncodedProposal,
-        timeout: Duration,
-    ) -> Result<Response, ConsensusError> {
+    /// Every proposal passes through this method on the node where it starts.
+    async fn propose_with_retry(&self, proposal: &Proposal, timeout: Duration) -> Result<Response, ConsensusError> {
+        self.state.borrow().check_command_version(&proposal.command)?;
+        let proposal = &encode_proposal(proposal)?;
         let deadline = Instant::now() + timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
         // The jitter is a hash of the proposal, so that concurrent proposers do not retry in lockstep.

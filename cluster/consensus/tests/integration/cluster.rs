@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::{Command, NodeId, NodePorts, request_client_facing_ca};
+use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION, UPGRADE_HELD};
+use conclave_cluster_state::{Command, NodeId, NodePorts, Rejection, request_client_facing_ca};
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, ConsensusError, JoinOptions, Profile, StartOptions, bootstrap_cluster,
     identity_dir, join, start,
@@ -210,6 +211,42 @@ fn cluster_survives_leader_failure_and_old_leader_rejoins() {
 }
 
 /// Returns the voter IDs, or an empty list during a membership change.
+#[test]
+fn a_command_is_refused_until_the_cluster_has_its_version() {
+    conclave_net::install_crypto_provider();
+    let root = tempfile::tempdir().unwrap();
+    let node = bootstrap_node(root.path());
+    let consensus = &node.consensus;
+    let identity = NodeIdentity::load(&identity_dir(&node.dir)).unwrap();
+    node.block_on(async {
+        let admin = AdminClient::new(identity, &node.address, node.port).unwrap();
+        let hold = || UPGRADE_HELD.put(&true);
+        let term = consensus.leadership().borrow().term;
+        let results = [
+            consensus.propose(hold()).await,
+            consensus.propose_within(hold(), TIMEOUT).await,
+            consensus.propose_in_term(term, hold(), TIMEOUT).await,
+            admin.propose(hold()).await,
+            admin.propose_in_term(term, hold()).await,
+        ];
+        for result in results {
+            let Err(ConsensusError::Rejected(rejection)) = result else {
+                panic!("the command was not rejected: {result:?}");
+            };
+            assert_eq!(rejection, Rejection::NeedsClusterVersion { needed: 4, current: 3 });
+        }
+        assert!(!node.has(UPGRADE_HELD.key()));
+
+        consensus
+            .propose(NODE_VERSION.of(consensus.me()).put(&4))
+            .await
+            .unwrap();
+        consensus.propose(CLUSTER_VERSION.put(&4)).await.unwrap();
+        admin.propose(hold()).await.unwrap();
+        assert!(node.has(UPGRADE_HELD.key()));
+    });
+}
+
 fn voters(node: &Node) -> Vec<u64> {
     let voters = node.consensus.voters().unwrap_or_default();
     voters.into_iter().map(|id| id.0).collect()

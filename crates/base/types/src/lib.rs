@@ -24,5 +24,6 @@ pub use plugin::{Package, Wagon};
 pub use webhook_format::WebhookFormat;
 
 /// The newest cluster version that this build supports (docs/operations/upgrades.md). Each release that stores anything
-/// new increases it.
-pub const CLUSTER_VERSION: u32 = 4;
+/// new increases it. A feature compares the cluster's version with a fixed number, never with this constant, which
+/// would disable the feature again during the next upgrade.
+pub const CLUSTER_VERSION: u32 = 5;
