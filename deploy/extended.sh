@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix ledger patroni load agents image install machines upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix ledger patroni load agents image install machines rollback upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -14,7 +14,10 @@ check_suite_names() {
 # Runs the named suites, or all of them. A failure does not stop the remaining suites.
 run_suites() {
     local name started status results=() failed=0
-    [ $# -gt 0 ] || set -- "${suites[@]}"
+    if [ $# -eq 0 ]; then
+        # The suite `upgrades` includes `rollback`.
+        for name in "${suites[@]}"; do [ "$name" = rollback ] || set -- "$@" "$name"; done
+    fi
     for name in "$@"; do
         say "extended suite: $name"
         started=$SECONDS
@@ -168,7 +171,13 @@ suite_machines() {
     chaos-tests/systems/system-upgrade "$deb"
 }
 
+suite_rollback() {
+    need_release 4 6fc64337
+    long_tests '^install::previous_release::'
+}
+
 suite_upgrades() {
+    suite_rollback
     need_release 1 3c1813c
     need_release 2 45018a3
     need_release 3 776fbdeb

@@ -63,7 +63,14 @@ impl Receiver {
     /// If no port is free.
     #[must_use]
     pub fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("failed to listen");
+        Self::start_at("127.0.0.1:0")
+    }
+
+    /// # Panics
+    /// If the address is in use.
+    #[must_use]
+    pub fn start_at(address: &str) -> Self {
+        let listener = TcpListener::bind(address).expect("failed to listen");
         let receiver = Self {
             address: listener.local_addr().expect("a listener has an address"),
             status: Arc::new(AtomicU16::new(204)),

@@ -6,6 +6,8 @@ use serde_json::Value;
 
 /// The response of `/v1/cluster/status` from a node of release 3 that archives to a directory.
 const RELEASE_3: &str = include_str!("releases/3.json");
+/// The same response from version 0.4.
+const RELEASE_4: &str = include_str!("releases/4.json");
 
 /// Returns the paths of the values that `released` has and `current` lacks or changes.
 fn lost_fields(path: &str, released: &Value, current: &Value) -> Vec<String> {
@@ -25,9 +27,11 @@ fn lost_fields(path: &str, released: &Value, current: &Value) -> Vec<String> {
 
 #[test]
 fn every_released_field_survives_decoding() {
-    let status: ClusterStatus = serde_json::from_str(RELEASE_3).unwrap();
-    let released: Value = serde_json::from_str(RELEASE_3).unwrap();
-    assert_eq!(lost_fields("", &released, &serde_json::json!(status)), [""; 0]);
+    for response in [RELEASE_3, RELEASE_4] {
+        let status: ClusterStatus = serde_json::from_str(response).unwrap();
+        let released: Value = serde_json::from_str(response).unwrap();
+        assert_eq!(lost_fields("", &released, &serde_json::json!(status)), [""; 0]);
+    }
 }
 
 #[test]

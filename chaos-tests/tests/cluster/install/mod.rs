@@ -5,6 +5,7 @@ mod administration;
 mod local_cluster;
 mod machines;
 mod packaging;
+mod previous_release;
 mod proxy;
 mod released;
 mod retention;

@@ -275,6 +275,7 @@ fn start_balancer(test: &TestCluster) -> TestServer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `monitoring_reports_node_failure_and_recovery` covers the health checks"]
 async fn a_load_balancer_hides_the_loss_of_a_node() {
     let test = TestCluster::minimal(3).await;
     let _balancer = start_balancer(&test);

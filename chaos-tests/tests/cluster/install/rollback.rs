@@ -47,6 +47,18 @@ pub(super) async fn wait_for_upgrade(test: &TestCluster, field: &str, expected: 
     .await
 }
 
+/// Starts a stopped node, whose installed release must exit because the cluster is newer.
+pub(super) async fn assert_start_is_refused(test: &TestCluster, node: u8) {
+    let log_length = test.log(node).len();
+    test.cluster.start(node).await.unwrap();
+    wait_for("the exit of the old release", TIMEOUT, || async {
+        test.cluster.manager(node).is_none().then_some(())
+    })
+    .await;
+    let refusal = test.log(node).split_off(log_length);
+    assert!(refusal.contains("newer"), "{refusal}");
+}
+
 async fn has_obsolete_table(test: &TestCluster) -> bool {
     let exists = test.database(1).run("SELECT to_regclass('obsolete') IS NOT NULL").await;
     exists.unwrap() == ["t"]
@@ -117,14 +129,7 @@ async fn an_upgrade_is_finalized_automatically_and_the_old_release_then_refuses_
     assert!(refusal.contains("which this release does not support"), "{refusal}");
 
     install(&test, 1, Release::Current).await;
-    let log_length = test.log(1).len();
-    test.cluster.start(1).await.unwrap();
-    wait_for("the exit of the old release", TIMEOUT, || async {
-        test.cluster.manager(1).is_none().then_some(())
-    })
-    .await;
-    let refusal = test.log(1).split_off(log_length);
-    assert!(refusal.contains("newer"), "{refusal}");
+    assert_start_is_refused(&test, 1).await;
     restart_as(&test, 1, Release::Next).await;
 }
 

@@ -3,11 +3,12 @@
 use std::cell::Cell;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conclave_chaos_tests::{Quiet, Scripted, TestCluster, cached, call, package_dir, program, wait_for};
 use conclave_localcluster::run_demo;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::faults::backup::set_section;
 
@@ -126,7 +127,7 @@ async fn release_2_makes_backups_that_restore() {
     restore_backup_of(2).await;
 }
 
-/// The regular tests restore a recorded backup of release 3.
+/// The regular tests restore recorded backups of the later releases.
 async fn restore_backup_of(release: u8) {
     let (test, dir) = start_with_script(&release_script(release)).await;
     let run = |arguments: &[&str]| test.conclave(1, arguments).unwrap_or_else(|error| test.fail(&error));
@@ -183,12 +184,18 @@ exec '{program}' "$@" ${{CONCLAVE_JOIN_TOKEN:+--token "$CONCLAVE_JOIN_TOKEN"}}
     )
 }
 
+/// Writes a script as the program `conclave` in a directory, and returns its path.
+pub(super) fn install_script(dir: &Path, script: &str) -> PathBuf {
+    let installed = dir.join("conclave");
+    std::fs::write(&installed, script).unwrap();
+    std::fs::set_permissions(&installed, Permissions::from_mode(0o755)).unwrap();
+    installed
+}
+
 async fn start_with_script(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let installed = dir.path().join("conclave");
-    std::fs::write(&installed, wrapper_script).unwrap();
-    std::fs::set_permissions(&installed, Permissions::from_mode(0o755)).unwrap();
-    (TestCluster::three_with_program(&installed).await, dir)
+    let installed = install_script(dir.path(), wrapper_script);
+    (TestCluster::three_with_program(&installed, Map::new()).await, dir)
 }
 
 fn install_this_build(dir: &tempfile::TempDir) {
@@ -238,6 +245,8 @@ async fn upgrade_node_by_node(wrapper_script: &str) {
 
 /// Runs `work` while a client writes through all nodes in turn, and asserts that no acknowledged write is lost.
 pub(super) async fn assert_no_writes_lost_during(test: &TestCluster, work: impl Future<Output = ()>) {
+    // A test may call this function several times.
+    let started = conclave_runtime::clock::now().as_millisecond();
     let is_done = Cell::new(false);
     let work = async {
         work.await;
@@ -246,7 +255,7 @@ pub(super) async fn assert_no_writes_lost_during(test: &TestCluster, work: impl 
     let write = async {
         let mut acknowledged = Vec::new();
         for (count, number) in (1..=3).cycle().enumerate().take_while(|_| !is_done.get()) {
-            let name = format!("tenant-{count}");
+            let name = format!("tenant-{started}-{count}");
             if tenant_request(test, number, "POST", &name).await.is_ok() {
                 acknowledged.push(name);
             }

@@ -1,4 +1,4 @@
-//! The checks that releases 2 and 3 share. `facts.json` holds the API's lists as the release returned them.
+//! The checks that releases 2 to 4 share. `facts.json` holds the API's lists as the release returned them.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ struct Facts {
 }
 
 /// Returns whether `new` has every field of `old` with the same value. Later builds may add fields.
-fn contains(new: &Value, old: &Value) -> bool {
+pub(crate) fn contains(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(new), Value::Object(old)) => old
             .iter()

@@ -4,6 +4,7 @@ mod facts;
 mod release_1;
 mod release_2;
 mod release_3;
+mod release_4;
 
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use conclave_net::HttpsClient;
 use conclave_testkit::{Capability, require};
 use http_body_util::Full;
 use serde_json::Value;
+
+pub(super) use self::facts::contains;
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -36,7 +39,7 @@ async fn assert_succeeds(client: &RestClient, execution: &str) {
     assert_eq!(wait_for("the workflow to end", TIMEOUT, ended).await, "terminated");
 }
 
-async fn assert_token_is_valid(test: &TestCluster, token: &str) {
+pub(super) async fn assert_token_is_valid(test: &TestCluster, token: &str) {
     let request = http::Request::get(format!("{}/api/v3.1/tenants", test.cluster.node(1).rest))
         .header("authentication-token", token)
         .body(Full::<Bytes>::default())

@@ -1,17 +1,31 @@
 //! Data stored by release 3 (commit 776fbdeb), which added working directories, components, drills and backups.
 
-use conclave_chaos_tests::{Quiet, TestCluster, package_dir, wait_for};
-use serde_json::json;
+use conclave_chaos_tests::{Quiet, TestCluster, database_only, package_dir, wait_for};
+use serde_json::{Map, Value, json};
 
 use super::facts::{open_and_check, run_workflow};
 use crate::faults::backup::set_section;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_data_is_complete_and_usable() {
+    check(database_only()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test of release 4 starts complete nodes"]
+async fn complete_nodes_start_on_the_stored_data() {
+    check(Map::new()).await;
+}
+
+async fn check(config: Map<String, Value>) {
     if !super::can_open_releases() {
         return;
     }
-    let test = open_and_check(3, serde_json::Map::new()).await;
+    check_additions(&open_and_check(3, config).await).await;
+}
+
+/// Checks the kinds of data that release 3 added.
+pub(super) async fn check_additions(test: &TestCluster) {
     let client = test.client(3);
     // The scripts of these deployments fail unless their working directories are complete.
     for deployment in ["stateful", "parent"] {
@@ -30,17 +44,23 @@ async fn stored_data_is_complete_and_usable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn its_backup_is_restored_on_a_new_machine() {
+    restore_recorded_backup(3).await;
+}
+
+pub(super) async fn restore_recorded_backup(release: u8) {
     if !super::can_open_releases() {
         return;
     }
     let test = TestCluster::minimal(1).await;
-    let archive = package_dir().join("released/3/cluster.tar.xz");
+    let archive = package_dir().join(format!("released/{release}/cluster.tar.xz"));
     let mut tar = std::process::Command::new("tar");
     tar.arg("-xf")
         .arg(archive)
         .args(["released/backups", "released/passphrase"]);
     assert!(tar.current_dir(test.dir()).status().unwrap().success());
     let released = test.dir().join("released");
+    let read_target_file = || std::fs::read(released.join("backups/target.json")).ok();
+    let target_file = read_target_file();
     set_section(
         &test,
         1,
@@ -55,7 +75,7 @@ async fn its_backup_is_restored_on_a_new_machine() {
         test.conclave(1, &["backup", "hold", "list"]).ok()
     });
     assert_eq!(work.await["held"], true);
-    assert!(!released.join("backups/target.json").exists());
+    assert_eq!(read_target_file(), target_file, "the target changed before the claim");
     run(&["backup", "claim"]);
     assert_eq!(run(&["backup", "create"])["has_keys"], true);
     assert_eq!(run(&["backup", "verify"])["keys_verified"], true);

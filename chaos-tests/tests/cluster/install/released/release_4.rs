@@ -1,0 +1,41 @@
+//! Data stored by version 0.4 (commit 6fc64337), which added webhooks, deletion protection and encrypted backups.
+
+use conclave_chaos_tests::Api;
+use conclave_chaos_tests::webhook_receiver::Receiver;
+use conclave_types::CLUSTER_VERSION;
+use serde_json::json;
+
+use super::facts::open_and_check;
+use super::release_3::{check_additions, restore_recorded_backup};
+use crate::install::rollback::wait_for_upgrade;
+
+/// The loopback address in the URL of the stored webhook.
+const WEBHOOK_ADDRESS: &str = "127.0.0.169:18099";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_data_is_complete_and_usable() {
+    if !super::can_open_releases() {
+        return;
+    }
+    let receiver = Receiver::start_at(WEBHOOK_ADDRESS);
+    let test = open_and_check(4, serde_json::Map::new()).await;
+    check_additions(&test).await;
+
+    let uninstall = json!({"deployment_id": "protected", "workflow_id": "uninstall"});
+    let api = test.api(3);
+    api.assert_rejected("POST /executions", uninstall, &["deletion_protected_error"])
+        .await;
+
+    let blue = Api(test.client(3).in_tenant("blue"));
+    blue.send("POST /webhooks/kept/test", json!({})).await;
+    receiver
+        .wait_for("test")
+        .await
+        .assert_signed("secret of the released webhook");
+    wait_for_upgrade(&test, "cluster_version", json!(CLUSTER_VERSION)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn its_backup_is_restored_on_a_new_machine() {
+    restore_recorded_backup(4).await;
+}
