@@ -12,6 +12,7 @@ use crate::dependencies::{NewDependency, insert_dependencies, reject_if_depended
 use crate::deployment_groups::join_default_group;
 use crate::events::insert_system_execution;
 use crate::execution_ownership::{ClaimedExecution, fence};
+use crate::execution_states::ENDED;
 use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
 use crate::schedules::{ScheduleSpec, insert_schedule};
 use crate::sites::assign_site;
@@ -245,9 +246,11 @@ impl Store {
         let row = transaction.read_opt(lock, &[&tenant, &id]).await?;
         let row_id: i64 = row.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0);
         crate::protection::reject_deletion(&transaction, tenant, id).await?;
-        let running = "SELECT id::text FROM executions WHERE deployment_row_id = $1
-            AND status NOT IN ('terminated', 'failed', 'cancelled') LIMIT 1";
-        if let Some(row) = transaction.read_opt(running, &[&row_id]).await? {
+        let running = format!(
+            "SELECT id::text FROM executions WHERE deployment_row_id = $1
+                AND status NOT IN {ENDED} LIMIT 1"
+        );
+        if let Some(row) = transaction.read_opt(&running, &[&row_id]).await? {
             let execution: String = row.get(0);
             return Err(StoreError::Conflict(format!(
                 "execution {execution} of deployment {id} is active"

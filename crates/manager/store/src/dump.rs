@@ -6,36 +6,10 @@ use deadpool_postgres::ClientWrapper;
 use futures::{Stream, TryStreamExt};
 
 use crate::connection_manager::Object;
+use crate::tables::TABLES;
 use crate::{Store, StoreError};
 
-/// Tables that belong to this cluster instead of holding user data. They are neither dumped nor replaced by a restore.
-/// `event_counts` is maintained automatically as events are written.
-const CLUSTER_TABLES: [&str; 22] = [
-    "audit_log",
-    "change_feed",
-    "changes",
-    "drill_probes",
-    "event_counts",
-    "identity_providers",
-    "installation",
-    "log_bundle_parts",
-    "log_bundles",
-    "login_attempts",
-    "maintenance",
-    "permission_changes",
-    "plugin_states",
-    "provider_context",
-    "refinery_schema_history",
-    "remote_tasks",
-    "execution_secrets",
-    "execution_takeovers",
-    "restoration",
-    "settings",
-    "snapshots",
-    "switches",
-];
-
-/// Selects all other tables, with the tables that they reference and their columns.
+/// Selects the tables that are not in `$1`, with the tables that they reference and their columns.
 const SELECT_TABLES: &str = "SELECT t.relname::text, quote_ident(t.relname),
         ARRAY(SELECT DISTINCT p.relname::text FROM pg_constraint k JOIN pg_class p ON p.oid = k.confrelid
             WHERE k.conrelid = t.oid AND k.contype = 'f' AND p.oid <> t.oid),
@@ -80,7 +54,10 @@ const SELECT_FILE_OWNERS: &str = "SELECT 'blueprints', tenant_name, id, row_id F
 
 /// Returns the tables that a dump contains, each after the tables that it references.
 pub(crate) async fn tables(client: &tokio_postgres::Client) -> Result<Vec<TableSchema>, StoreError> {
-    let rows = client.query(SELECT_TABLES, &[&CLUSTER_TABLES.as_slice()]).await;
+    // A table that a newer release has added is not in the list, and is dumped.
+    let omitted = TABLES.iter().filter(|table| !table.is_in_snapshots);
+    let omitted: Vec<&str> = omitted.map(|table| table.name).collect();
+    let rows = client.query(SELECT_TABLES, &[&omitted]).await;
     let table_from_row = |row: &tokio_postgres::Row| TableSchema {
         name: row.get(0),
         quoted: row.get(1),

@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::events::insert_events;
+use crate::execution_states::ENDED;
 use crate::executions::{insert_execution, notify};
 use crate::queue::promote;
 use crate::{NewExecution, ObjectAuthority, Store, StoreError, WritableResource, WritableTenant};
@@ -185,13 +186,15 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn execution_group_progress(&self, id: Uuid) -> Result<Option<GroupProgress>, StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT coalesce(bool_and(e.status IN ('terminated', 'failed', 'cancelled')), true) AS is_finished,
-                coalesce(array_agg(d.id || ': ' || coalesce(e.error, e.status) ORDER BY d.id)
-                    FILTER (WHERE e.status IN ('failed', 'cancelled')), '{}') AS failures
-            FROM execution_groups g LEFT JOIN executions e ON e.execution_group_id = g.id
-                LEFT JOIN deployments d ON d.row_id = e.deployment_row_id
-            WHERE g.id = $1 GROUP BY g.id";
-        let row = client.read_opt(sql, &[&id]).await?;
+        let sql = format!(
+            "SELECT coalesce(bool_and(e.status IN {ENDED}), true) AS is_finished,
+                    coalesce(array_agg(d.id || ': ' || coalesce(e.error, e.status) ORDER BY d.id)
+                        FILTER (WHERE e.status IN ('failed', 'cancelled')), '{{}}') AS failures
+                FROM execution_groups g LEFT JOIN executions e ON e.execution_group_id = g.id
+                    LEFT JOIN deployments d ON d.row_id = e.deployment_row_id
+                WHERE g.id = $1 GROUP BY g.id"
+        );
+        let row = client.read_opt(&sql, &[&id]).await?;
         Ok(row.map(|row| {
             from_row! { row => GroupProgress,
                 is_finished, failures

@@ -95,7 +95,7 @@ const FORMER_BLUEPRINT: &str =
     WHERE x.execution_id = e.id)";
 
 /// SQL condition: execution `e` needs a manager to run it.
-const IS_ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
+const IS_ACTIVE: &str = concat!("e.status NOT IN ", inactive!());
 
 const CLAIM_COLUMNS: &str =
     "e.tenant_name AS tenant, d.id AS deployment, d.row_id AS deployment_row_id, b.id AS blueprint,

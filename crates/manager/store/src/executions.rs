@@ -11,6 +11,7 @@ use crate::connection::Transaction;
 use crate::dependencies::reject_if_depended_on;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
+use crate::execution_states::ENDED;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// The `NOTIFY` channel that wakes the managers.
@@ -222,9 +223,11 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
     if !new.force && new.workflow != "uninstall" {
         reject_if_partially_updated(transaction, deployment_row, new.deployment.id()).await?;
     }
-    let active = "SELECT id::text, workflow_id FROM executions WHERE deployment_row_id = $1
-        AND status NOT IN ('terminated', 'failed', 'cancelled', 'scheduled') LIMIT 1";
-    let running = transaction.read_opt(active, &[&deployment_row]).await?;
+    let active = format!(
+        "SELECT id::text, workflow_id FROM executions WHERE deployment_row_id = $1
+            AND status NOT IN {ENDED} AND status <> 'scheduled' LIMIT 1"
+    );
+    let running = transaction.read_opt(&active, &[&deployment_row]).await?;
     let status = match (&new.scheduled_for, &running) {
         (Some(_), _) => ExecutionStatus::Scheduled,
         _ if new.group.is_some() => ExecutionStatus::Queued,

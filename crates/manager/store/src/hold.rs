@@ -6,6 +6,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::authority::Bookkeeping;
+use crate::execution_states::ENDED;
 use crate::executions::EXECUTIONS_CHANNEL;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableCluster};
 
@@ -146,7 +147,7 @@ impl Store {
                 UPDATE executions SET status = CASE WHEN is_system_workflow THEN 'cancelling' ELSE 'cancelled' END,
                     ended_at = CASE WHEN NOT is_system_workflow THEN now() END,
                     owner = NULL, owner_epoch = owner_epoch + 1
-                FROM released WHERE id = execution_id AND status NOT IN ('terminated', 'failed', 'cancelled')
+                FROM released WHERE id = execution_id AND status NOT IN {ENDED}
                 RETURNING id)
             SELECT pg_notify($2, id::text) FROM cancelled"
         );

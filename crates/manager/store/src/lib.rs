@@ -12,6 +12,8 @@
 #[macro_use]
 mod connection;
 mod connection_manager;
+#[macro_use]
+mod execution_states;
 
 mod access;
 mod agents;
@@ -24,6 +26,7 @@ mod children;
 mod clock;
 mod coalescer;
 mod commit_markers;
+mod concurrent_index;
 mod dependencies;
 mod deployment_groups;
 mod deployments;
@@ -80,6 +83,7 @@ mod settings;
 mod sites;
 mod snapshots;
 mod stopping;
+pub mod tables;
 mod tenants;
 mod tokens;
 mod updates;
@@ -145,7 +149,7 @@ pub use recovered::RecoveredStore;
 pub use remote_tasks::{RemoteTask, TaskOffer};
 pub use restore::TableRows;
 pub use retention::{ExpiringRows, ExpiryCursor};
-pub use retry::{RetryPolicy, Transient, retry_on_unavailable};
+pub use retry::{Transient, request_retry, retry_on_unavailable};
 pub use schedules::{Occurrence, ScheduleSpec, StoredSchedule};
 pub use schema::SchemaRelease;
 pub use secrets::{NewSecret, SecretChange, SecretRow};

@@ -5,6 +5,7 @@ use conclave_model::{Maintenance, TenantName};
 
 use crate::authority::Bookkeeping;
 use crate::connection::decode;
+use crate::execution_states::ENDED;
 use crate::pool::REVISION;
 use crate::{Store, StoreError, WritableCluster};
 
@@ -62,10 +63,13 @@ impl Store {
     /// Fails if the database cannot be read or written.
     pub async fn maintenance(&self) -> Result<Maintenance, StoreError> {
         let client = self.writer(&Bookkeeping).await?;
-        let begin = "UPDATE maintenance SET activated_at = now() WHERE activated_at IS NULL
-            AND NOT EXISTS (SELECT FROM executions WHERE status NOT IN ('terminated', 'failed', 'cancelled'))";
-        client.write(begin, &[]).await?;
-        let show = "SELECT jsonb_build_object(
+        let begin = format!(
+            "UPDATE maintenance SET activated_at = now() WHERE activated_at IS NULL
+                AND NOT EXISTS (SELECT FROM executions WHERE status NOT IN {ENDED})"
+        );
+        client.write(&begin, &[]).await?;
+        let show = format!(
+            "SELECT jsonb_build_object(
                 'status', CASE WHEN m.singleton IS NULL THEN 'deactivated' WHEN m.activated_at IS NULL THEN 'activating'
                     ELSE 'activated' END,
                 'requested_by', coalesce(m.requested_by, ''), 'activated_at', coalesce(api_time(m.activated_at), ''),
@@ -74,9 +78,10 @@ impl Store {
                     SELECT jsonb_agg(jsonb_build_object('id', e.id, 'status', e.status, 'deployment_id', d.id,
                         'workflow_id', e.workflow_id) ORDER BY e.created_at, e.id)
                     FROM executions e LEFT JOIN deployments d ON d.row_id = e.deployment_row_id
-                    WHERE e.status NOT IN ('terminated', 'failed', 'cancelled')) END)
-            FROM (SELECT) one LEFT JOIN maintenance m ON true";
-        decode(&client.read_one(show, &[]).await?)
+                    WHERE e.status NOT IN {ENDED}) END)
+            FROM (SELECT) one LEFT JOIN maintenance m ON true"
+        );
+        decode(&client.read_one(&show, &[]).await?)
     }
 
     /// Requests maintenance mode, or ends it if `requested_by` is `None`. Returns `false` if it is already in that

@@ -43,12 +43,16 @@ const FACTS_SQL: &str = "
         ARRAY(SELECT unnest(pg_blocking_pids(pid)) FROM blocked EXCEPT SELECT pid FROM blocked ORDER BY 1 LIMIT 10)
             AS blocking_pids";
 
-const EXECUTIONS_SQL: &str = "
+const EXECUTIONS_SQL: &str = concat!(
+    "
     SELECT id, status = 'pending' AS is_pending,
         coalesce((SELECT storage_id FROM events WHERE execution_id = e.id AND reported_timestamp <= now()
             ORDER BY reported_timestamp DESC, storage_id DESC LIMIT 1), 0) AS progress
-    FROM executions e WHERE status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')
-        AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id)";
+    FROM executions e WHERE status NOT IN ",
+    inactive!(),
+    "
+        AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id)"
+);
 
 /// The state of the database server that affects the cluster's health.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

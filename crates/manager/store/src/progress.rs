@@ -3,6 +3,7 @@
 use conclave_model::Wait;
 use conclave_types::ExecutionId;
 
+use crate::execution_states::{ENDED, INACTIVE};
 use crate::{Store, StoreError};
 
 /// Maximum number of operations that are listed.
@@ -16,7 +17,8 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn execution_waits_for(&self, id: ExecutionId) -> Result<Vec<Wait>, StoreError> {
         let client = self.client().await?;
-        let sql = "WITH e AS (SELECT * FROM executions WHERE id = $1),
+        let sql = format!(
+            "WITH e AS (SELECT * FROM executions WHERE id = $1),
             found AS (
                 SELECT 0 AS place, 'its scheduled time' AS what, NULL::uuid AS id, e.created_at AS since,
                     e.scheduled_for AS until
@@ -25,7 +27,7 @@ impl Store {
                 SELECT 1, 'execution ' || a.id || ' (' || a.workflow_id || ') of the same deployment', a.id,
                     a.created_at, NULL
                 FROM e JOIN executions a ON a.deployment_row_id = e.deployment_row_id
-                    AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')
+                    AND a.status NOT IN {INACTIVE}
                 WHERE e.status = 'queued' AND NOT e.is_forced
                 UNION ALL
                 SELECT 2, CASE g.concurrency WHEN 0 THEN 'its group, which is paused'
@@ -39,12 +41,13 @@ impl Store {
                         || coalesce(' of ' || nullif(o.parameters ->> 'instance', ''), ''),
                     o.id, o.started_at, to_timestamp((o.parameters -> 'execute_after_ms')::bigint / 1000.0)
                 FROM e JOIN tasks_graphs g ON g.execution_id = e.id JOIN operations o ON o.tasks_graph_id = g.id
-                WHERE e.status NOT IN ('terminated', 'failed', 'cancelled') AND o.type = 'RemoteWorkflowTask'
+                WHERE e.status NOT IN {ENDED} AND o.type = 'RemoteWorkflowTask'
                     AND (o.state = 'started'
                         OR o.state = 'pending' AND (o.parameters -> 'execute_after_ms')::bigint > 0)
                 ORDER BY o.state DESC, o.position LIMIT $2))
             SELECT coalesce(jsonb_agg(jsonb_build_object('what', what, 'id', id, 'since', api_time(since),
-                'until', CASE WHEN until > now() THEN api_time(until) END) ORDER BY place, since), '[]') FROM found";
-        crate::connection::decode(&client.read_one(sql, &[&id.0, &MAX_LISTED_OPERATIONS]).await?)
+                'until', CASE WHEN until > now() THEN api_time(until) END) ORDER BY place, since), '[]') FROM found"
+        );
+        crate::connection::decode(&client.read_one(&sql, &[&id.0, &MAX_LISTED_OPERATIONS]).await?)
     }
 }

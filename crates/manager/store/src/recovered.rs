@@ -9,10 +9,14 @@ use crate::{EncryptedValueKind, EncryptedValueLocation, StoreError};
 
 const HOLD_SCHEMA_SQL: &str = include_str!("../migrations/V53__restore_hold.sql");
 /// Snapshots and log bundles affect only this cluster, and a snapshot's restore must finish. They are not held.
-const HOLD_EXECUTIONS_SQL: &str = "INSERT INTO recovery.held_executions SELECT id FROM executions
-    WHERE status NOT IN ('terminated', 'failed', 'cancelled')
+const HOLD_EXECUTIONS_SQL: &str = concat!(
+    "INSERT INTO recovery.held_executions SELECT id FROM executions
+    WHERE status NOT IN ",
+    ended!(),
+    "
         AND (NOT is_system_workflow OR workflow_id = 'update_plugin')
-    ON CONFLICT DO NOTHING";
+    ON CONFLICT DO NOTHING"
+);
 
 /// A superuser's connection to the manager's database in a recovered server.
 pub struct RecoveredStore(pub Client);

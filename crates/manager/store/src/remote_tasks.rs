@@ -41,8 +41,12 @@ pub struct RemoteTask {
     pub renewals: Option<i64>,
 }
 
-pub(crate) const SHOULD_RUN: &str = "NOT t.is_cancelled AND EXISTS (
-    SELECT FROM executions e WHERE e.id = t.execution_id AND e.status NOT IN ('terminated', 'failed', 'cancelled'))";
+pub(crate) const SHOULD_RUN: &str = concat!(
+    "NOT t.is_cancelled AND EXISTS (
+    SELECT FROM executions e WHERE e.id = t.execution_id AND e.status NOT IN ",
+    ended!(),
+    ")"
+);
 
 /// Stores the reply `$3` of worker `$1` to the task with the token hash `$2`.
 pub(crate) const STORE_REPLY: &str = "WITH replied AS (

@@ -13,6 +13,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::connection::Transaction;
 use crate::dump::{TableSchema, schema_version, tables};
+use crate::execution_states::INACTIVE;
 use crate::{SnapshotJob, Store, StoreError};
 
 /// The rows of a table, in the format of [`crate::DumpReader::rows`].
@@ -26,18 +27,24 @@ pub struct TableRows {
 
 /// Marks the executions that were running at the time of the dump as failed. Queued and scheduled executions keep
 /// waiting. All owner epochs are raised above any epoch that a former owner might still use.
-const RESET_EXECUTIONS: &str = "UPDATE executions SET owner = NULL, token_hash = NULL,
+const RESET_EXECUTIONS: &str = concat!(
+    "UPDATE executions SET owner = NULL, token_hash = NULL,
         owner_epoch = owner_epoch + $1 + 1, error = CASE WHEN is_ended THEN error ELSE
             'the execution was running when the snapshot was created; continue it with `cfy executions resume`' END,
         ended_at = CASE WHEN is_ended THEN ended_at ELSE now() END,
         status = CASE WHEN is_ended THEN status ELSE 'failed' END
     FROM (SELECT id AS of,
-            is_system_workflow OR status IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled') AS is_ended
-        FROM executions) x WHERE x.of = id";
+            is_system_workflow OR status IN ",
+    inactive!(),
+    " AS is_ended
+        FROM executions) x WHERE x.of = id"
+);
 /// Deletes unfinished snapshot executions, because a dump contains the execution that created it.
-const DELETE_SNAPSHOT_EXECUTIONS: &str =
+const DELETE_SNAPSHOT_EXECUTIONS: &str = concat!(
     "DELETE FROM executions WHERE is_system_workflow AND workflow_id IN ('create_snapshot', 'restore_snapshot')
-    AND status NOT IN ('terminated', 'failed', 'cancelled')";
+    AND status NOT IN ",
+    ended!()
+);
 
 impl Store {
     /// Replaces the database contents with a dump that was made at schema version `schema`. The execution of `job` and
@@ -160,13 +167,15 @@ async fn lock_for_restore(
     let names: Vec<&str> = names.map(|table| table.quoted.as_str()).collect();
     let lock = format!("LOCK TABLE {} IN EXCLUSIVE MODE", names.join(", "));
     transaction.batch_execute(&lock).await.map_err(StoreError::from_read)?;
-    let keep = "SELECT to_jsonb(e), (SELECT max(owner_epoch) FROM executions),
-            (SELECT string_agg(a.id::text || ' (' || a.workflow_id || ')', ', ') FROM executions a
-                WHERE a.id <> e.id AND a.owner IS NOT NULL
-                    AND a.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled'))
-        FROM executions e WHERE e.id = $1 AND e.owner_epoch = $2";
+    let keep = format!(
+        "SELECT to_jsonb(e), (SELECT max(owner_epoch) FROM executions),
+                (SELECT string_agg(a.id::text || ' (' || a.workflow_id || ')', ', ') FROM executions a
+                    WHERE a.id <> e.id AND a.owner IS NOT NULL
+                        AND a.status NOT IN {INACTIVE})
+            FROM executions e WHERE e.id = $1 AND e.owner_epoch = $2"
+    );
     let kept = transaction
-        .query_opt(keep, &[&job.execution.0, &job.owner_epoch])
+        .query_opt(&keep, &[&job.execution.0, &job.owner_epoch])
         .await
         .map_err(StoreError::from_read)?
         .ok_or(StoreError::Fenced(job.execution))?;

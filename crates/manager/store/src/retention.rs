@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use uuid::Uuid;
 
 use crate::authority::Bookkeeping;
+use crate::execution_states::ENDED;
 use crate::{Store, StoreError};
 
 /// The number of executions that one batch examines.
@@ -29,16 +30,20 @@ pub(crate) const IS_UNREFERENCED: &str = "
 ///
 /// The newest execution of each workflow is the one that can usefully be resumed. Health reads the newest one that had
 /// operations, and a resume is refused because of a later one that finished some. A schedule reads its last occurrence.
-const IS_SUPERSEDED: &str = "
+const IS_SUPERSEDED: &str = concat!(
+    "
     (e.deployment_row_id IS NULL OR EXISTS (SELECT FROM executions later
         WHERE later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
-            AND later.status IN ('terminated', 'failed', 'cancelled') AND later.ended_at IS NOT NULL
+            AND later.status IN ",
+    ended!(),
+    " AND later.ended_at IS NOT NULL
             AND (e.is_dry_run OR later.workflow_id = e.workflow_id AND NOT later.is_dry_run
                 AND (coalesce(e.total_operations, 0) = 0 OR later.total_operations > 0)
                 AND (coalesce(e.finished_operations, 0) = 0 OR later.finished_operations > 0)) OFFSET 0))
     AND (e.schedule_row_id IS NULL OR NOT EXISTS (SELECT FROM execution_schedules s WHERE s.row_id = e.schedule_row_id)
         OR EXISTS (SELECT FROM executions later
-            WHERE later.schedule_row_id = e.schedule_row_id AND later.occurrence > e.occurrence OFFSET 0))";
+            WHERE later.schedule_row_id = e.schedule_row_id AND later.occurrence > e.occurrence OFFSET 0))"
+);
 
 /// Stores the failures of the executions in `$1` in the updates that would otherwise read them from there.
 const KEEP_FAILURES: &str = "
@@ -177,11 +182,11 @@ impl Store {
         // status.
         let select = format!(
             "SELECT e.id, e.created_at, 1 + coalesce(e.total_operations, 0)::bigint AS size FROM executions e
-            WHERE e.id = ANY($2) AND e.status IN ('terminated', 'failed', 'cancelled')
+            WHERE e.id = ANY($2) AND e.status IN {ENDED}
                 AND coalesce(e.ended_at, e.created_at) < {CUTOFF} AND {IS_UNREFERENCED} AND {IS_SUPERSEDED}
                 AND NOT EXISTS (SELECT FROM blueprints b WHERE b.upload_execution_id = e.id)
                 AND NOT EXISTS (SELECT FROM executions member WHERE member.execution_group_id = e.execution_group_id
-                    AND (member.status NOT IN ('terminated', 'failed', 'cancelled')
+                    AND (member.status NOT IN {ENDED}
                         OR e.status = 'failed' AND member.status <> 'failed'))
             ORDER BY e.created_at, e.id FOR UPDATE OF e SKIP LOCKED"
         );

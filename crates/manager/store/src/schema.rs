@@ -2,14 +2,18 @@
 //!
 //! The files in `migrations/` run when the first upgraded node starts, and may only add to the schema. Whatever removes
 //! or changes something belongs in [`FINAL_MIGRATIONS`]. A build therefore accepts migrations that it does not know,
-//! unless a newer version has been finalized.
+//! unless a newer version has been finalized. See docs/development/stored-data.md.
 
-use std::sync::Arc;
+use std::time::Duration;
 
-use refinery::{Migration, Runner};
+use refinery::{Migration, Runner, Target};
+use tokio::time::Instant;
+use tokio_postgres::Client;
 
 use crate::authority::Bookkeeping;
-use crate::connection::{Connection, Writer};
+use crate::concurrent_index::ConcurrentIndex;
+use crate::connection_manager::Object;
+use crate::dump::schema_version;
 use crate::{Store, StoreError};
 
 mod embedded {
@@ -21,6 +25,8 @@ const FINAL_MIGRATIONS: &[(u32, &str)] = &[];
 /// Advisory lock key that serializes the migrations of managers that start concurrently. The value is arbitrary but
 /// must not be used for any other lock.
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The migrations of a release.
 #[derive(Clone)]
@@ -35,9 +41,11 @@ impl SchemaRelease {
         let final_migrations = FINAL_MIGRATIONS
             .iter()
             .map(|(version, sql)| (*version, (*sql).to_owned()));
+        let mut migrations = embedded::migrations::runner().get_migrations().clone();
+        migrations.sort();
         Self {
             version: conclave_types::CLUSTER_VERSION,
-            migrations: embedded::migrations::runner().get_migrations().clone(),
+            migrations,
             final_migrations: final_migrations.collect(),
         }
     }
@@ -76,19 +84,11 @@ impl Store {
     /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] if a newer version has been
     /// finalized.
     pub async fn migrate_to(&self, release: &SchemaRelease) -> Result<(), StoreError> {
-        let mut client = self.pooled_client().await?;
-        let locked = client.execute("SELECT pg_advisory_lock($1)", &[&MIGRATION_LOCK]).await;
-        locked.map_err(StoreError::from_read)?;
-        let migrated = run_migrations(&mut client, release).await;
-        let client = Connection::new(Arc::new(client), None).into_writer(&Bookkeeping);
-        let outcome = match migrated {
-            Ok(()) => update_views(&client, release).await,
-            failed => failed,
-        };
-        client
-            .write("SELECT pg_advisory_unlock($1)", &[&MIGRATION_LOCK])
-            .await?;
-        outcome
+        // The connection leaves the pool and is closed afterwards, which releases the lock even after a cancellation.
+        let mut client = Object::take(self.pooled_client().await?);
+        lock_migrations(&client).await?;
+        run_migrations(&mut client, release).await?;
+        update_views(&client, release).await
     }
 
     /// Runs the final migrations up to a cluster version that has been finalized. Each runs once, whichever node asks.
@@ -119,20 +119,54 @@ impl Store {
     }
 }
 
-async fn run_migrations(client: &mut tokio_postgres::Client, release: &SchemaRelease) -> Result<(), StoreError> {
+/// Polls for the lock. A statement that waited for it would deadlock with the holder's concurrent index build, which
+/// waits for all older statements.
+async fn lock_migrations(client: &Client) -> Result<(), StoreError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let sql = "SELECT pg_try_advisory_lock($1)";
+    while Instant::now() < deadline {
+        let locked = client.query_one(sql, &[&MIGRATION_LOCK]).await;
+        if locked.map_err(StoreError::from_read)?.get(0) {
+            return Ok(());
+        }
+        tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+    }
+    Err(StoreError::Unavailable(
+        "another node is still migrating the schema".into(),
+    ))
+}
+
+async fn run_migrations(client: &mut Client, release: &SchemaRelease) -> Result<(), StoreError> {
     let finalized = finalized_version(client).await.map_err(StoreError::from_read)?;
     if finalized > release.version {
         return Err(StoreError::Illegal(format!(
             "the database was migrated by a newer conclave (cluster version {finalized}): upgrade this node"
         )));
     }
+    for migration in &release.migrations {
+        let Some(index) = migration.sql().and_then(ConcurrentIndex::parse) else {
+            continue;
+        };
+        let version = migration.version();
+        run_until(client, release, Target::Version(version - 1)).await?;
+        if schema_version(client).await? < version {
+            index.build(client).await.map_err(StoreError::from_read)?;
+            // This target records the migration without running it.
+            run_until(client, release, Target::FakeVersion(version)).await?;
+        }
+    }
+    run_until(client, release, Target::Latest).await
+}
+
+/// Runs the missing migrations up to a target, each in its own transaction.
+async fn run_until(client: &mut Client, release: &SchemaRelease, target: Target) -> Result<(), StoreError> {
     let runner = Runner::new(&release.migrations).set_abort_missing(false);
-    let report = runner.run_async(client).await;
+    let report = runner.set_target(target).run_async(client).await;
     report.map(drop).map_err(|error| migration_error(&error))
 }
 
 /// Returns 0 for a database that is empty, or that release 3 or earlier has last migrated.
-pub(crate) async fn finalized_version(client: &tokio_postgres::Client) -> Result<u32, tokio_postgres::Error> {
+pub(crate) async fn finalized_version(client: &Client) -> Result<u32, tokio_postgres::Error> {
     let exists = client
         .query_one("SELECT to_regclass('upgrades.state') IS NOT NULL", &[])
         .await?;
@@ -144,13 +178,15 @@ pub(crate) async fn finalized_version(client: &tokio_postgres::Client) -> Result
 }
 
 /// Updates the views, unless a newer build has. Its definitions have everything that this one reads.
-async fn update_views(client: &Writer, release: &SchemaRelease) -> Result<(), StoreError> {
+async fn update_views(client: &Client, release: &SchemaRelease) -> Result<(), StoreError> {
     let version = release.version.cast_signed();
+    let raise = "UPDATE upgrades.state SET views = $1 WHERE views < $1";
     client
-        .write("UPDATE upgrades.state SET views = $1 WHERE views < $1", &[&version])
-        .await?;
-    let newest = client.read_one("SELECT views FROM upgrades.state", &[]).await?;
-    if newest.get::<_, i32>(0) > version {
+        .execute(raise, &[&version])
+        .await
+        .map_err(StoreError::from_write)?;
+    let newest = client.query_one("SELECT views FROM upgrades.state", &[]).await;
+    if newest.map_err(StoreError::from_read)?.get::<_, i32>(0) > version {
         return Ok(());
     }
     crate::views::update(client).await
@@ -167,49 +203,5 @@ fn migration_error(error: &refinery::Error) -> StoreError {
         }
         Some(cause) => StoreError::Internal(format!("{error}: {}", cause.message())),
         None => StoreError::Internal(format!("migration: {error}")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The last migration of the releases that cannot be rolled back to.
-    const LAST_UNRESTRICTED: i64 = 58;
-
-    /// Returns the first part of a migration that the previous release could not live with.
-    fn incompatible_part(sql: &str) -> Option<&'static str> {
-        let code = sql.lines().map(|line| line.split("--").next().unwrap_or_default());
-        let code = code.collect::<Vec<_>>().join(" ").to_uppercase();
-        let words = code.split_whitespace().collect::<Vec<_>>().join(" ");
-        let forbidden = [
-            "DROP TABLE",
-            "DROP COLUMN",
-            "DROP VIEW",
-            "DROP FUNCTION",
-            "RENAME",
-            "ALTER COLUMN",
-        ];
-        let is_required_column = |added: &str| {
-            let definition = added.split([',', ';']).next().unwrap_or_default();
-            definition.contains("NOT NULL") && !definition.contains("DEFAULT")
-        };
-        let required = words.split("ADD COLUMN").skip(1).any(is_required_column);
-        let found = forbidden.into_iter().find(|part| words.contains(part));
-        found.or(required.then_some("a required column"))
-    }
-
-    #[test]
-    fn migrations_before_the_finalization_only_add() {
-        assert_eq!(incompatible_part("alter table a\n drop  column b"), Some("DROP COLUMN"));
-        assert!(incompatible_part("ALTER TABLE a ADD COLUMN b text NOT NULL;").is_some());
-        for migration in SchemaRelease::current().migrations {
-            let part = incompatible_part(migration.sql().unwrap());
-            let is_restricted = i64::from(migration.version()) > LAST_UNRESTRICTED;
-            assert!(
-                !is_restricted || part.is_none(),
-                "move {part:?} of {migration} to FINAL_MIGRATIONS"
-            );
-        }
     }
 }

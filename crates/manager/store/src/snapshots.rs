@@ -59,7 +59,7 @@ pub struct SnapshotJob {
 }
 
 /// SQL condition: execution `e` has started or is about to start.
-const IS_ACTIVE: &str = "e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')";
+const IS_ACTIVE: &str = concat!("e.status NOT IN ", inactive!());
 
 async fn insert_job(
     transaction: &Transaction<'_>,

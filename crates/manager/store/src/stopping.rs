@@ -8,6 +8,7 @@ use conclave_types::ExecutionId;
 use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
+use crate::execution_states::ENDED;
 use crate::{Store, StoreError};
 
 /// The longest wait, beyond the timeout of the operations' leases.
@@ -21,13 +22,15 @@ impl Store {
         tenant: &TenantName,
         id: &DeploymentId,
     ) -> Result<(), StoreError> {
-        let sql = "SELECT sum(l.renewals + coalesce(t.renewals, 0))::bigint
-            FROM directories.heads h JOIN directories.leases l USING (deployment)
-                LEFT JOIN remote_tasks t ON t.token_hash = l.token_hash
-            WHERE h.tenant = $1 AND h.id = $2 AND NOT EXISTS (SELECT FROM executions e
-                WHERE e.id = l.execution_id AND e.status NOT IN ('terminated', 'failed', 'cancelled'))";
+        let sql = format!(
+            "SELECT sum(l.renewals + coalesce(t.renewals, 0))::bigint
+                FROM directories.heads h JOIN directories.leases l USING (deployment)
+                    LEFT JOIN remote_tasks t ON t.token_hash = l.token_hash
+                WHERE h.tenant = $1 AND h.id = $2 AND NOT EXISTS (SELECT FROM executions e
+                    WHERE e.id = l.execution_id AND e.status NOT IN {ENDED})"
+        );
         let subject = format!("deployment {id}");
-        self.wait_for_stopping(&subject, sql, &[&tenant, &id]).await
+        self.wait_for_stopping(&subject, &sql, &[&tenant, &id]).await
     }
 
     /// Waits until the operations of these executions have stopped, if they were cancelled in the last minute. A resume

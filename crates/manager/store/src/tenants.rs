@@ -1,5 +1,6 @@
 //! Tenants, and the roles of users and groups in them.
 
+use crate::execution_states::ENDED;
 use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
 use crate::{Store, StoreError, WritableCluster, WritableTenant};
 use conclave_model::{GroupName, TenantName, Username};
@@ -75,9 +76,11 @@ impl Store {
         }
         // Finished executions without a deployment, such as the upload of a deleted blueprint, are deleted with the
         // tenant.
-        let ended = "DELETE FROM executions WHERE tenant_name = $1 AND deployment_row_id IS NULL
-            AND status IN ('terminated', 'failed', 'cancelled')";
-        transaction.write(ended, &[&name]).await?;
+        let ended = format!(
+            "DELETE FROM executions WHERE tenant_name = $1 AND deployment_row_id IS NULL
+                AND status IN {ENDED}"
+        );
+        transaction.write(&ended, &[&name]).await?;
         let deleted = transaction
             .execute("DELETE FROM tenants WHERE name = $1", &[&name])
             .await

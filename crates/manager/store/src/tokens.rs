@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
+use crate::execution_states::ENDED;
 use crate::users::{USER_COLUMNS, user_from_row};
 use crate::{Authority, Store, StoreError, UserRow, WritableAccount, WritableCluster};
 
@@ -197,7 +198,7 @@ impl Store {
             FROM executions e JOIN users u ON u.id = e.created_by
             WHERE (e.token_hash = $1
                     OR e.id = (SELECT execution_id FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL))
-                AND e.status NOT IN ('terminated', 'failed', 'cancelled')
+                AND e.status NOT IN {ENDED}
                 OR e.id = (SELECT execution_id FROM directories.leases WHERE token_hash = $1)
                 AND e.status = 'cancelled' AND e.ended_at > now() - interval '1 minute'"
         );

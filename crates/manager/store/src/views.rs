@@ -5,7 +5,6 @@
 //! name, because the previous release keeps reading the old one.
 
 use crate::StoreError;
-use crate::connection::Writer;
 
 macro_rules! definitions {
     ($($name:ident)*) => {
@@ -25,11 +24,13 @@ const VIEWS: &[(&str, &str)] = &definitions! {
 };
 
 /// Replaces the views whose definition has changed. A view's comment is the text that created it.
-pub(crate) async fn update(client: &Writer) -> Result<(), StoreError> {
+pub(crate) async fn update(client: &tokio_postgres::Client) -> Result<(), StoreError> {
+    let sql = "SELECT format('COMMENT ON VIEW %I IS %L', $1::text, $2::text)
+        WHERE obj_description(to_regclass($1), 'pg_class') IS DISTINCT FROM $2";
+    let select_changed = client.prepare(sql).await.map_err(StoreError::from_read)?;
     for (name, definition) in VIEWS {
-        let sql = "SELECT format('COMMENT ON VIEW %I IS %L', $1::text, $2::text)
-            WHERE obj_description(to_regclass($1), 'pg_class') IS DISTINCT FROM $2";
-        if let Some(row) = client.read_opt(sql, &[name, definition]).await? {
+        let changed = client.query_opt(&select_changed, &[name, definition]).await;
+        if let Some(row) = changed.map_err(StoreError::from_read)? {
             // Both statements run in one transaction. Repeating it is harmless, so a lost connection is not a write
             // error.
             let statements = format!("{definition}{}", row.get::<_, &str>(0));

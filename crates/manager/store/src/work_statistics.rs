@@ -10,11 +10,14 @@ use crate::authority::Bookkeeping;
 use crate::connection::decode;
 use crate::{Store, StoreError};
 
-const STATISTICS_SQL: &str = "
+const STATISTICS_SQL: &str = concat!(
+    "
     WITH active AS (
         SELECT status, greatest(created_at, scheduled_for, resumed_at) AS since,
             status IN ('queued', 'pending') OR status = 'scheduled' AND scheduled_for <= now() AS is_queued
-        FROM executions WHERE status NOT IN ('terminated', 'failed', 'cancelled')),
+        FROM executions WHERE status NOT IN ",
+    ended!(),
+    "),
     pending AS (SELECT created_at FROM health.webhook_deliveries WHERE state = 'pending')
     SELECT jsonb_build_object(
         'results', ARRAY(SELECT to_jsonb(r) FROM (
@@ -28,7 +31,8 @@ const STATISTICS_SQL: &str = "
             FROM (SELECT status, count(*) FROM health.deployments GROUP BY 1) d),
         'pending_deliveries', (SELECT count(*) FROM pending),
         'delivery_age_seconds',
-            (SELECT greatest(extract(epoch FROM now() - min(created_at)), 0)::bigint FROM pending))";
+            (SELECT greatest(extract(epoch FROM now() - min(created_at)), 0)::bigint FROM pending))"
+);
 
 /// The executions of one workflow that ended with one status, and took up to `duration` seconds.
 #[derive(Debug, Clone, PartialEq, Deserialize)]

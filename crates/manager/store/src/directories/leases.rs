@@ -20,20 +20,29 @@ pub(super) const RELEASE: &str = "WITH released AS (
 
 /// Selects the state of execution `$2`, with one row for each lease on deployment `$1` except `$3`. A worker that
 /// reaches only managers of release 3 renews only its task, so both counters are added.
-const SELECT_LEASES: &str = "SELECT e.is_forced, e.status NOT IN ('terminated', 'failed', 'cancelled') AS is_active,
+const SELECT_LEASES: &str = concat!(
+    "SELECT e.is_forced, e.status NOT IN ",
+    ended!(),
+    " AS is_active,
         l.token_hash, l.node, l.renewals + coalesce(t.renewals, 0) AS renewals,
         l.execution_id = e.id AS is_same_execution,
         coalesce(t.is_cancelled, false) OR NOT EXISTS (SELECT FROM executions o WHERE o.id = l.execution_id
-            AND o.status NOT IN ('terminated', 'failed', 'cancelled')
+            AND o.status NOT IN ",
+    ended!(),
+    "
             AND o.owner_epoch = coalesce(l.owner_epoch, o.owner_epoch)) AS is_stopping
     FROM executions e LEFT JOIN directories.leases l ON l.deployment = $1 AND l.token_hash <> $3
         LEFT JOIN remote_tasks t ON t.token_hash = l.token_hash
-    WHERE e.id = $2";
+    WHERE e.id = $2"
+);
 
 /// SQL condition: the last lease on head `h` went to the current claim of the active execution `e`. If it also went to
 /// the same node, no conflicting lease can exist.
-pub(crate) const IS_HOLDING_CLAIM: &str =
-    "e.status NOT IN ('terminated', 'failed', 'cancelled') AND h.holder_claim = e.id || ' ' || e.owner_epoch";
+pub(crate) const IS_HOLDING_CLAIM: &str = concat!(
+    "e.status NOT IN ",
+    ended!(),
+    " AND h.holder_claim = e.id || ' ' || e.owner_epoch"
+);
 
 /// A request for a lease.
 #[derive(Debug, Clone, Copy)]

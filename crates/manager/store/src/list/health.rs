@@ -25,7 +25,7 @@ impl Store {
                     ORDER BY e.created_at DESC LIMIT 1)"
             )
         };
-        let running = newest("e.status NOT IN ('terminated', 'failed', 'cancelled', 'queued', 'scheduled')");
+        let running = newest(concat!("e.status NOT IN ", inactive!()));
         let queued = newest("e.status = 'queued'");
         let ended = newest("e.ended_at IS NOT NULL");
         // An execution without operations, such as one with a wrong parameter, has changed nothing.

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 
 use super::{ListQuery, Resource, classify_query_error, conditions};
+use crate::execution_states::ENDED;
 use crate::retention::IS_UNREFERENCED;
 use crate::{Authority, Store, StoreError, WritableCluster, WritableScope};
 
@@ -73,7 +74,7 @@ impl Store {
         let sql = format!(
             "DELETE FROM executions WHERE id IN (SELECT e.id FROM executions e
                 WHERE e.id IN (SELECT id::uuid FROM api_executions{})
-                    AND e.status IN ('terminated', 'failed', 'cancelled')
+                    AND e.status IN {ENDED}
                     AND (${until}::timestamptz IS NULL OR e.created_at <= ${until})
                     AND {IS_UNREFERENCED}
                 ORDER BY e.created_at DESC, e.id OFFSET ${keep})",

@@ -6,21 +6,6 @@ use tokio_postgres::Client;
 
 use super::*;
 
-/// The times that steer something, and that `clock_repair` or the schedules' own repair moves back.
-const REPAIRED: &str = "agents.last_seen change_feed.until changes.at directories.versions.created_at
-    execution_schedules.next_occurrence execution_takeovers.at executions.created_at executions.ended_at
-    executions.occurrence executions.started_at log_bundles.created_at login_attempts.forgotten_at
-    policy_firings.fired_at requests.file_cleanups.due_at requests.idempotency_keys.expires_at tokens.created_at
-    tokens.expires_at health.clock.latest executions.resumed_at health.webhook_deliveries.created_at
-    external_identities.last_login_at external_identities.valid_until";
-/// The times that a user has chosen, or whose readers allow for the future.
-const TOLERATED: &str = "execution_schedules.since execution_schedules.until executions.scheduled_for
-    directories.state.collected_at health.clock.horizon health.clock.probed_at users.locked_until
-    health.webhook_deliveries.next_attempt_at";
-/// The names of the columns that only record history.
-const HISTORY: &str = "created_at updated_at uploaded_at started_at ended_at timestamp reported_timestamp at
-    last_used_at first_login_at last_login_at requested_at activated_at last_attempt_at";
-
 pub(super) async fn connect(server: &TestDatabase) -> Client {
     let (client, connection) = tokio_postgres::connect(&server.connection_string(), tokio_postgres::NoTls)
         .await
@@ -31,27 +16,6 @@ pub(super) async fn connect(server: &TestDatabase) -> Client {
 
 async fn is_true(client: &Client, sql: &str) -> bool {
     client.query_one(&format!("SELECT {sql}"), &[]).await.unwrap().get(0)
-}
-
-#[tokio::test]
-async fn every_stored_time_has_a_rule_for_a_clock_that_was_ahead() {
-    let server = TestDatabase::create().await;
-    store(&server).await;
-    let sql = "SELECT attrelid::regclass::text, attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
-        WHERE atttypid = 'timestamptz'::regtype AND relkind = 'r' AND relnamespace <> 'pg_catalog'::regnamespace";
-    let columns = connect(&server).await.query(sql, &[]).await.unwrap();
-    let has = |list: &str, name: &str| list.split_whitespace().any(|listed| listed == name);
-    let unclassified = columns.iter().filter_map(|row| {
-        let table: &str = row.get(0);
-        let column: &str = row.get(1);
-        let name = format!("{table}.{column}");
-        (!has(REPAIRED, &name) && !has(TOLERATED, &name) && !has(HISTORY, column)).then_some(name)
-    });
-    assert_eq!(
-        unclassified.collect::<Vec<_>>(),
-        [""; 0],
-        "decide what a time in the future does to these columns"
-    );
 }
 
 #[tokio::test]

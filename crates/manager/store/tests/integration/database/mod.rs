@@ -1,6 +1,7 @@
 //! Tests the store against a real PostgreSQL server.
 
 mod ancestry;
+mod catalog;
 mod clock;
 mod hold;
 mod leases;
@@ -9,6 +10,7 @@ mod policies;
 mod retention;
 mod safeguards;
 mod schema;
+mod tables;
 mod tokens;
 
 use std::time::Duration;

@@ -6,27 +6,7 @@ use tokio_postgres::Client;
 use super::clock::connect;
 use super::*;
 
-/// The tables whose rows are objects that users create and delete, or belong to one such object in a bounded number.
-const OF_OBJECTS: &str = "agents blueprints blueprints_filters deployment_group_members deployment_groups deployments
-    deployments_filters execution_schedules external_identities identity_providers inter_deployment_dependencies
-    node_instances nodes permission_changes plugins policy_firings secrets secrets_providers settings sites snapshots
-    tenant_groups tenant_users tenants user_group_members user_groups users webhooks directories.heads
-    health.deployments";
-/// The tables with a fixed number of rows, or with rows only for work in progress.
-const OF_FIXED_SIZE: &str = "change_feed installation maintenance provider_context refinery_schema_history restoration
-    remote_tasks drill_probes directories.leases directories.state health.clock health.heartbeat health.probes
-    recovery.held_executions recovery.hold requests.file_cleanups requests.id_locks upgrades.state";
-/// The tables that their owners prune or merge without any setting.
-const SELF_LIMITING: &str = "changes directories.objects directories.versions health.execution_counts
-    health.execution_results health.webhook_deliveries requests.commit_markers requests.idempotency_keys
-    execution_secrets";
-/// The former values of secrets, which runtime properties may contain for as long as their deployment exists.
-const KEPT_FOR_MASKING: &str = "used_secrets";
-/// The tables that `executions_expire` empties, and the parts of a log bundle.
-const DELETED_WITH_PARENT: &str = "executions tasks_graphs operations events event_counts execution_takeovers
-    plugins_updates plugins_update_parts log_bundle_parts";
-
-fn expiring_rows() -> Vec<ExpiringRows> {
+pub(super) fn expiring_rows() -> Vec<ExpiringRows> {
     use ExpiringRows as Rows;
     [
         Rows::OF_EXECUTIONS,
@@ -35,30 +15,6 @@ fn expiring_rows() -> Vec<ExpiringRows> {
         Rows::FORGOTTEN_LOGINS,
     ]
     .concat()
-}
-
-#[tokio::test]
-async fn every_table_has_a_bound() {
-    let server = TestDatabase::create().await;
-    store(&server).await;
-    let sql = "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'r'
-        AND relnamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)";
-    let tables = connect(&server).await.query(sql, &[]).await.unwrap();
-    let listed = [
-        OF_OBJECTS,
-        OF_FIXED_SIZE,
-        SELF_LIMITING,
-        KEPT_FOR_MASKING,
-        DELETED_WITH_PARENT,
-    ];
-    let mut bounded: Vec<&str> = listed.iter().flat_map(|list| list.split_whitespace()).collect();
-    bounded.extend(expiring_rows().iter().map(|rows| rows.table));
-    let names = tables.iter().map(|row| row.get::<_, &str>(0));
-    let unbounded: Vec<&str> = names.filter(|name| !bounded.contains(name)).collect();
-    assert_eq!(
-        unbounded, [""; 0],
-        "give these tables a retention, or say here what bounds them"
-    );
 }
 
 /// Inserts executions of the deployment, given as rows of a name, a workflow, a status, their operations and their age
