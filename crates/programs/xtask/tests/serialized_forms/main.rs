@@ -3,6 +3,9 @@
 //! Most formats are self-describing and give a missing field its default, so a renamed field would lose data without
 //! an error. After an intended change, run the test with `CONCLAVE_WRITE=1` and review the diff of the golden file.
 
+mod comparison;
+mod previous_release;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
