@@ -66,8 +66,8 @@ pub fn report(id: u64) -> NodeReport {
     NodeReport {
         node: NodeId(id),
         name: format!("node{id}"),
-        version: "0.4.0".into(),
-        max_cluster_version: Some(4),
+        version: "0.5.0".into(),
+        max_cluster_version: Some(5),
         pid: 4711,
         started_at: Some(Timestamp::UNIX_EPOCH),
         clock: Timestamp::UNIX_EPOCH,
@@ -96,7 +96,7 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         held: false,
         recovery_point: None,
         upgrade: Some(crate::UpgradeStatus {
-            cluster_version: 4,
+            cluster_version: 5,
             upgraded_nodes: Vec::new(),
             held: false,
             rollback_possible: false,

@@ -142,4 +142,6 @@ pub struct TaskDetails {
     /// The maximum time between two successes while the task has work.
     pub max_age_seconds: Option<u64>,
     pub overdue: bool,
+    /// The number of rounds that have failed since the last success.
+    pub failed_rounds: u32,
 }
