@@ -84,7 +84,7 @@ impl InProcessNodes {
         let thread = std::thread::Builder::new().stack_size(8 << 20);
         let store = self.database.store_options();
         let thread = thread.spawn(move || match kind {
-            NodeKind::Manager => conclave_node::run_embedded(config, &program(), &stop).map(drop),
+            NodeKind::Manager => conclave_node::run_embedded(config, &program(), &stop, &mut drop).map(drop),
             NodeKind::Standalone => run_standalone(&config, &store, &stop),
         });
         let thread = thread.expect("failed to start the manager's thread");

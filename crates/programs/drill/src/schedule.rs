@@ -1,8 +1,11 @@
 //! Scheduled switchover drills, which the leader runs.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use conclave_consensus::Consensus;
-use conclave_runtime::{clock, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, clock, progress};
 use conclave_types::{CronSchedule, CronSeconds};
 use jiff::{SignedDuration, Timestamp};
 
@@ -38,28 +41,48 @@ impl DrillSchedule {
 
     /// Runs a drill at each scheduled time at which this node is the leader. A missed time is skipped, because a drill
     /// at an unexpected time would surprise the operators.
-    pub async fn run(self, runner: Runner, consensus: Consensus) {
-        loop {
-            progress::record_success();
-            // The next time is recomputed after each sleep, because the clock may have been corrected.
-            let next = self.next_after(clock::now()).unwrap_or(Timestamp::MAX);
-            tokio::time::sleep(
-                next.duration_since(clock::now())
-                    .clamp(MIN_SLEEP, MAX_SLEEP)
-                    .unsigned_abs(),
-            )
-            .await;
-            let is_due = (SignedDuration::ZERO..MAX_SLEEP).contains(&clock::now().duration_since(next));
-            let is_leader = consensus.leadership().borrow().is_leader;
-            let is_held = consensus.state().borrow().is_held();
-            if is_due
-                && is_leader
-                && !is_held
-                && let Err(error) = progress::allow(progress::LONG_ROUND, run_once(&runner)).await
-            {
-                tracing::warn!("failed to start the scheduled drill: {error:#}");
-            }
+    pub fn start(self, runner: Runner, consensus: &Consensus, tasks: &Tasks) {
+        let job = Job::new("drill schedule")
+            .long_rounds(progress::LONG_ROUND)
+            .only_while(consensus.leader_condition())
+            .only_while(consensus.released_condition());
+        let drills = ScheduledDrills {
+            schedule: self,
+            runner,
+            next: None,
+        };
+        tasks.spawn_job(job, drills);
+    }
+}
+
+struct ScheduledDrills {
+    schedule: DrillSchedule,
+    runner: Runner,
+    next: Option<Timestamp>,
+}
+
+impl Work for ScheduledDrills {
+    async fn round(&mut self) -> RoundResult {
+        let now = clock::now();
+        let lateness = self.next.map(|next| now.duration_since(next));
+        let is_due = lateness.is_some_and(|lateness| (SignedDuration::ZERO..MAX_SLEEP).contains(&lateness));
+        // A drill refuses to start on a degraded cluster. A stalled task would degrade it until the next drill, which
+        // could then never start, so the refusal does not fail the round.
+        if is_due && let Err(error) = run_once(&self.runner).await {
+            tracing::warn!("failed to start the scheduled drill: {error:#}");
         }
+        // The next time is recomputed in each round, because the clock may have been corrected.
+        self.next = self.schedule.next_after(if is_due { clock::now() } else { now });
+        Ok(if is_due { Round::Done } else { Round::NotDue })
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        let remaining = self.next.map_or(MAX_SLEEP, |next| next.duration_since(clock::now()));
+        Some(remaining.clamp(MIN_SLEEP, MAX_SLEEP).unsigned_abs())
+    }
+
+    fn suspend(&mut self) {
+        self.next = None;
     }
 }
 

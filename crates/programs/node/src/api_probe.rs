@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer};
 use conclave_store::Store;
 use tokio::sync::watch;
 
@@ -19,29 +20,38 @@ pub(crate) struct ApiProbe(WaitTimer);
 
 impl ApiProbe {
     /// Starts probing. The probe is timed by `observer`, which must not share its threads with `services`.
-    pub(crate) fn start(store: Store, mut schema: watch::Receiver<bool>, services: &Tasks, observer: &Tasks) -> Self {
-        let probe = Self(WaitTimer::default());
-        let timer = probe.0.clone();
-        let services = services.clone();
-        let probing = async move {
-            drop(progress::idle(schema.wait_for(|ready| *ready)).await);
-            loop {
-                timer.set_waiting(true);
-                let store = store.clone();
-                let shutdown = services.shutdown();
-                let request = services.spawn(TASK, async move { shutdown.run_until(store.revision()).await });
-                if let Ok(Some(result)) = request.join().await {
-                    timer.set_waiting(progress::record(result).is_err());
-                }
-                tokio::time::sleep(INTERVAL).await;
-            }
+    pub(crate) fn start(store: Store, schema: &watch::Receiver<bool>, services: &Tasks, observer: &Tasks) -> Self {
+        let timer = WaitTimer::default();
+        let prober = Prober {
+            store,
+            services: services.clone(),
+            timer: timer.clone(),
         };
-        observer.spawn_periodic(TASK, progress::MAX_AGE, observer.until_shutdown(probing));
-        probe
+        observer.spawn_job(Job::new(TASK).every(INTERVAL).needs(schema).quiet(), prober);
+        Self(timer)
     }
 
     /// Returns the time since the first probe that has not succeeded, once that is too long.
     pub(crate) fn failing_for(&self) -> Option<Duration> {
         Some(self.0.current()).filter(|wait| *wait >= GRACE_PERIOD.get())
+    }
+}
+
+struct Prober {
+    store: Store,
+    services: Tasks,
+    timer: WaitTimer,
+}
+
+impl Work for Prober {
+    async fn round(&mut self) -> RoundResult {
+        self.timer.set_waiting(true);
+        let store = self.store.clone();
+        let shutdown = self.services.shutdown();
+        let request = async move { shutdown.run_until(store.revision()).await };
+        let response = self.services.spawn(TASK, request).join().await?;
+        response.ok_or("the API is stopping")??;
+        self.timer.set_waiting(false);
+        Ok(Round::Done)
     }
 }

@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, NodeCondition, avoided_nodes, is_failover_paused};
 use conclave_postgres::Database;
-use conclave_runtime::progress;
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 
 use crate::monitors::Monitors;
 
@@ -23,38 +25,39 @@ pub(crate) struct ConditionReporter {
     pub(crate) monitors: Monitors,
 }
 
-impl ConditionReporter {
-    pub(crate) async fn run(self) {
+impl Work for ConditionReporter {
+    async fn round(&mut self) -> RoundResult {
         let me = self.consensus.me();
-        loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let state = self.consensus.state().borrow().clone();
-            let condition = NodeCondition {
-                never_primary: self.never_primary,
-                low_disk: self.monitors.disk.space().is_some_and(|space| space.is_low),
-                cannot_commit: self.monitors.cannot_commit(),
-                needs_rebuild: self.database.as_ref().is_some_and(Database::needs_rebuild),
-            };
-            let leadership = self.consensus.leadership().borrow().clone();
-            if leadership.has_quorum && condition != NodeCondition::of(&state, me) {
-                tracing::info!(?condition, "this node's condition has changed");
-                if let Err(error) = progress::record(self.consensus.propose(condition.report(me)).await) {
-                    tracing::warn!(%error, "failed to report this node's condition; retrying");
-                }
-                continue;
+        let state = self.consensus.state().borrow().clone();
+        let condition = NodeCondition {
+            never_primary: self.never_primary,
+            low_disk: self.monitors.disk.space().is_some_and(|space| space.is_low),
+            cannot_commit: self.monitors.cannot_commit(),
+            needs_rebuild: self.database.as_ref().is_some_and(Database::needs_rebuild),
+        };
+        let leadership = self.consensus.leadership().borrow().clone();
+        if leadership.has_quorum && condition != NodeCondition::of(&state, me) {
+            tracing::info!(?condition, "this node's condition has changed");
+            let reported = self.consensus.propose(condition.report(me)).await;
+            reported.context("failed to report this node's condition")?;
+        } else if leadership.is_leader
+            && let Some(reason) = condition.reason_to_avoid()
+            && let Some(successor) = self.next_leader(&state)
+        {
+            tracing::info!(%successor, "this node is transferring the leadership, because {reason}");
+            let transferred = self.consensus.transfer_leader(successor).await;
+            if transferred.is_err() {
+                tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
             }
-            progress::record_success();
-            if leadership.is_leader
-                && let Some(reason) = condition.reason_to_avoid()
-                && let Some(successor) = self.next_leader(&state)
-            {
-                tracing::info!(%successor, "this node is transferring the leadership, because {reason}");
-                if let Err(error) = self.consensus.transfer_leader(successor).await {
-                    tracing::warn!(%error, "failed to transfer the leadership; retrying");
-                    tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
-                }
-            }
+            transferred.context("failed to transfer the leadership")?;
         }
+        Ok(Round::Done)
+    }
+}
+
+impl ConditionReporter {
+    pub(crate) fn start(self, tasks: &Tasks) {
+        tasks.spawn_job(Job::new(TASK).first_delay(CHECK_INTERVAL).every(CHECK_INTERVAL), self);
     }
 
     /// Returns the voter that should lead instead of this node, preferring the primary. It returns `None` during a

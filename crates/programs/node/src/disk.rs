@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer};
 use nix::errno::Errno;
 use tokio::sync::watch;
 
@@ -84,24 +85,12 @@ impl DiskProbe {
     pub(crate) fn start(dir: PathBuf, tasks: &Tasks) -> Self {
         let (publish, last) = watch::channel(Measurement::default());
         let wait = WaitTimer::default();
-        let timer = wait.clone();
-        let probing = async move {
-            loop {
-                let was_low = publish.borrow().space.is_some_and(|space| space.is_low);
-                let dir = dir.clone();
-                let timer = timer.clone();
-                let measured = tokio::task::spawn_blocking(move || measure(&dir, was_low, &timer)).await;
-                let measurement = measured.unwrap_or_default();
-                match &measurement.sync {
-                    Some(Ok(_)) => progress::record_success(),
-                    Some(Err(error)) => progress::record_failure(error),
-                    None => {}
-                }
-                publish.send_replace(measurement);
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+        let prober = Prober {
+            dir,
+            timer: wait.clone(),
+            publish,
         };
-        tasks.spawn_periodic(TASK, progress::MAX_AGE, tasks.until_shutdown(probing));
+        tasks.spawn_job(Job::new(TASK).every(POLL_INTERVAL).quiet(), prober);
         Self { last, wait }
     }
 
@@ -129,6 +118,25 @@ impl DiskProbe {
             Some(Err(error)) => format!("writes to the data disk have failed for {seconds} s: {error}"),
             _ => format!("a write to the data disk has not finished for {seconds} s"),
         })
+    }
+}
+
+struct Prober {
+    dir: PathBuf,
+    timer: WaitTimer,
+    publish: watch::Sender<Measurement>,
+}
+
+impl Work for Prober {
+    async fn round(&mut self) -> RoundResult {
+        let was_low = self.publish.borrow().space.is_some_and(|space| space.is_low);
+        let dir = self.dir.clone();
+        let timer = self.timer.clone();
+        let measurement = tokio::task::spawn_blocking(move || measure(&dir, was_low, &timer)).await?;
+        let sync = measurement.sync.clone();
+        self.publish.send_replace(measurement);
+        sync.ok_or("the disk was not synced")??;
+        Ok(Round::Done)
     }
 }
 

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_consensus::{Consensus, identity_dir, is_failover_paused};
 use conclave_net::NodeIdentity;
+use conclave_runtime::job::JobSettings;
 use conclave_runtime::{FailureTimeout, RuntimeKind, Shutdown, StopReport, Tasks};
 use futures::FutureExt;
 use futures::future::{join_all, select_all};
@@ -57,16 +58,29 @@ pub fn run(config: NodeConfig, config_file: &Path, program: &Path) -> Result<Exi
         // The handlers are installed first, so that a signal during startup does not leave PostgreSQL running.
         let mut signals = Signals::listen()?;
         let signalled = async || signals.next().await;
-        run_until(config, Some(config_file), program, services.handle(), signalled).await
+        run_until(
+            config,
+            Some(config_file),
+            program,
+            services.handle(),
+            signalled,
+            &mut drop,
+        )
+        .await
     })
 }
 
 /// Runs a node inside the calling process until `stop` is requested, and blocks the calling thread. The API tests use
-/// this.
+/// this. `on_start` receives the node's background jobs once all components have started.
 ///
 /// # Errors
 /// The same as [`run`].
-pub fn run_embedded(config: NodeConfig, program: &Path, stop: &Shutdown) -> Result<ExitReason> {
+pub fn run_embedded(
+    config: NodeConfig,
+    program: &Path,
+    stop: &Shutdown,
+    on_start: &mut dyn FnMut(Vec<JobSettings>),
+) -> Result<ExitReason> {
     let control_plane = RuntimeKind::ControlPlane.build_runtime()?;
     let services = RuntimeKind::Services.build_runtime()?;
     // Only the first call resolves, because a second stop request would abort the orderly shutdown.
@@ -79,7 +93,7 @@ pub fn run_embedded(config: NodeConfig, program: &Path, stop: &Shutdown) -> Resu
         }
         None => std::future::pending().await,
     };
-    control_plane.block_on(run_until(config, None, program, services.handle(), requested))
+    control_plane.block_on(run_until(config, None, program, services.handle(), requested, on_start))
 }
 
 async fn run_until(
@@ -88,6 +102,7 @@ async fn run_until(
     program: &Path,
     services_runtime: &Handle,
     mut next_request: impl AsyncFnMut() -> Request,
+    on_start: &mut dyn FnMut(Vec<JobSettings>),
 ) -> Result<ExitReason> {
     conclave_net::install_crypto_provider();
     let preflight = Preflight::check(&config, config_file)?;
@@ -135,6 +150,7 @@ async fn run_until(
         }
         Err(error) => return Err(error),
     };
+    on_start(groups.all().into_iter().flat_map(Tasks::jobs).collect());
     let cause = tokio::select! {
         cause = wait_for_stop_cause(&node, &groups, config_file, &mut next_request) => cause,
         reason = wait_until_outdated(&node.consensus, config.max_cluster_version()) => {

@@ -7,7 +7,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use conclave_runtime::{Shutdown, compute, progress};
+use conclave_config::NodeConfig;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, compute};
 use conclave_store::Store;
 use nix::fcntl::OFlag;
 use zip::write::{SimpleFileOptions, ZipWriter};
@@ -22,26 +24,38 @@ const SERVER_LOGS: [&str; 3] = [
     "rabbitmq/log/rabbitmq.log",
 ];
 
-pub(crate) async fn contribute(store: Store, node: String, data_dir: PathBuf, shutdown: Shutdown) {
-    while shutdown.sleep(POLL_INTERVAL).await {
-        let processed = shutdown.run_until(process_open_bundles(&store, &node, &data_dir)).await;
-        if let Some(Err(error)) = processed.map(progress::record) {
-            tracing::debug!(%error, "failed to contribute to a log bundle; retrying");
-        }
-    }
+pub(crate) fn start(config: &NodeConfig, store: Store, tasks: &Tasks) {
+    let contributor = Contributor {
+        store,
+        node: config.node.name.clone(),
+        data_dir: config.data_dir.clone(),
+    };
+    let job = Job::new("log bundles")
+        .first_delay(POLL_INTERVAL)
+        .every(POLL_INTERVAL)
+        .quiet();
+    tasks.spawn_job(job, contributor);
 }
 
-async fn process_open_bundles(store: &Store, node: &str, data_dir: &Path) -> Result<()> {
-    for (execution, is_part_missing) in store.log_bundles_in_progress(node).await? {
-        if is_part_missing {
-            let name = node.to_owned();
-            let data_dir = data_dir.to_owned();
-            let archive = compute(move || pack(&name, &data_dir)).await??;
-            store.log_bundle_part_put(execution, node, &archive).await?;
+struct Contributor {
+    store: Store,
+    node: String,
+    data_dir: PathBuf,
+}
+
+impl Work for Contributor {
+    async fn round(&mut self) -> RoundResult {
+        for (execution, is_part_missing) in self.store.log_bundles_in_progress(&self.node).await? {
+            if is_part_missing {
+                let name = self.node.clone();
+                let data_dir = self.data_dir.clone();
+                let archive = compute(move || pack(&name, &data_dir)).await??;
+                self.store.log_bundle_part_put(execution, &self.node, &archive).await?;
+            }
+            self.store.log_bundle_try_finish(execution).await?;
         }
-        store.log_bundle_try_finish(execution).await?;
+        Ok(Round::Done)
     }
-    Ok(())
 }
 
 fn pack(node: &str, data_dir: &Path) -> Result<Vec<u8>> {

@@ -15,8 +15,9 @@ use conclave_operations::{
     Directories, ExecutionEnvironmentOptions, HiddenDirectory, Limits, SandboxOptions, Sandboxes, TenantAccounts,
 };
 use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
+use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::job::{self, Job};
 use conclave_store::Store;
 use conclave_workdirs::{NodeSettings, Quota, Workdirs, WorkdirsOptions, WorkerFiles};
 use conclave_worker::process::Setup;
@@ -85,11 +86,7 @@ pub(crate) fn environments(
     });
     let environments = PluginEnvironments::start(options, package_source.clone(), tasks)
         .with_context(|| format!("prepare {}", config.data_dir.join(ENVIRONMENTS).display()))?;
-    let installer = environments.clone();
-    let shutdown = tasks.shutdown();
-    tasks.spawn_periodic("requested plugin installations", progress::MAX_AGE, async move {
-        shutdown.run_until(package_source.install_requested(&installer)).await;
-    });
+    package_source.start_requested_installations(environments.clone(), tasks);
     Ok(environments)
 }
 
@@ -145,20 +142,17 @@ pub(crate) fn worker_options(
 
 /// Starts a process in a sandbox through the management worker now and then, as an operation does.
 pub(crate) fn start_probe(worker: ManagementWorker, tasks: &Tasks) {
-    let probing = async move {
-        let mut pause = PROBE_RETRY_DELAY;
-        loop {
-            tokio::time::sleep(pause).await;
-            let result = tokio::time::timeout(PROBE_INTERVAL, worker.probe()).await;
-            let result = progress::record(result.unwrap_or_else(|elapsed| Err(elapsed.into())));
-            pause = if result.is_ok() {
-                PROBE_INTERVAL
-            } else {
-                PROBE_RETRY_DELAY
-            };
-        }
-    };
-    tasks.spawn_periodic(PROBE_TASK, PROBE_INTERVAL * 3, tasks.until_shutdown(probing));
+    let job = Job::new(PROBE_TASK)
+        .first_delay(PROBE_RETRY_DELAY)
+        .every(PROBE_INTERVAL)
+        .retry_after(PROBE_RETRY_DELAY)
+        .max_age(PROBE_INTERVAL * 3)
+        .quiet();
+    let probe = job::from_fn(worker, |worker| async move {
+        let result = tokio::time::timeout(PROBE_INTERVAL, worker.probe()).await;
+        result.unwrap_or_else(|elapsed| Err(elapsed.into()))
+    });
+    tasks.spawn_job(job, probe);
 }
 
 /// Runs the management worker for the manager that started this process.

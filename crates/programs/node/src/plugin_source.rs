@@ -3,13 +3,15 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_filesync::{Entry, FilePath, FileSync, FileSyncError};
 use conclave_operations::OperationError;
 use conclave_plugins::{PackageSource, PluginEnvironments};
-use conclave_runtime::progress;
-use conclave_store::{PluginHost, Store, retry_on_unavailable};
+use conclave_runtime::job::{self, Job};
+use conclave_runtime::{Tasks, progress};
+use conclave_store::{PluginHost, Store, StoreError, retry_on_unavailable};
 use conclave_types::Wagon;
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
@@ -90,19 +92,27 @@ impl PackageSource for ManagerPackageSource {
 }
 
 impl ManagerPackageSource {
-    pub(crate) async fn install_requested(&self, environments: &PluginEnvironments) {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let requested = progress::record(self.store.plugins_pending(&self.manager_name).await)
-                .inspect_err(|error| tracing::debug!(%error, "failed to look up plugins; will retry later"));
-            for plugin in requested.unwrap_or_default() {
-                let id = plugin.id;
-                match progress::allow(progress::LONG_ROUND, environments.install(plugin.into())).await {
-                    Ok(()) => self.report_state(id, "installed", None).await,
-                    Err(error) => self.report_state(id, "error", Some(&error.message)).await,
-                }
+    pub(crate) fn start_requested_installations(self: Arc<Self>, environments: PluginEnvironments, tasks: &Tasks) {
+        let job = Job::new("requested plugin installations")
+            .first_delay(POLL_INTERVAL)
+            .every(POLL_INTERVAL)
+            .quiet();
+        let work = job::from_fn((self, environments), |(source, environments)| async move {
+            source.install_requested(&environments).await
+        });
+        tasks.spawn_job(job, work);
+    }
+
+    /// A failed installation is the plugin's state, which its tenant sees. It does not fail the round.
+    async fn install_requested(&self, environments: &PluginEnvironments) -> Result<(), StoreError> {
+        for plugin in self.store.plugins_pending(&self.manager_name).await? {
+            let id = plugin.id;
+            match progress::allow(progress::LONG_ROUND, environments.install(plugin.into())).await {
+                Ok(()) => self.report_state(id, "installed", None).await,
+                Err(error) => self.report_state(id, "error", Some(&error.message)).await,
             }
         }
+        Ok(())
     }
 
     async fn copy(&self, path: &FilePath, into: &Path) -> Result<(), FileSyncError> {

@@ -4,13 +4,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::Context;
 use axum::extract::Request;
 use axum::http::uri::Authority;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::{Json, Router};
 use conclave_net::{CaBundle, PublicCertificate};
-use conclave_runtime::{Shutdown, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 
@@ -91,23 +93,15 @@ pub(crate) fn ca_download(cluster: CaBundle, public: Option<PublicCertificate>) 
 }
 
 /// Reloads the operator's certificate when its files change. Invalid files leave the previous certificate in use.
-pub(crate) async fn reload_certificate(certificate: PublicCertificate, shutdown: Shutdown) {
-    let mut last_error = None;
-    while shutdown.sleep(RELOAD_INTERVAL).await {
-        let reloaded = certificate
-            .reload()
-            .map_err(|error| format!("{:#}", anyhow::Error::new(error)));
-        let reloaded = progress::record(reloaded);
-        match &reloaded {
-            Ok(true) => tracing::info!(until = %certificate.validity().until, "reloaded tls.certificate_file"),
-            Err(error) if last_error.as_ref() != Some(error) => {
-                tracing::error!(
-                    error,
-                    "failed to reload tls.certificate_file; keeping the previous certificate"
-                );
-            }
-            Ok(false) | Err(_) => {}
-        }
-        last_error = reloaded.err();
+pub(crate) fn start_certificate_reload(certificate: PublicCertificate, tasks: &Tasks) {
+    let job = Job::new("certificate reload").every(RELOAD_INTERVAL);
+    tasks.spawn_job(job, job::from_fn(certificate, reload_certificate));
+}
+
+async fn reload_certificate(certificate: PublicCertificate) -> anyhow::Result<()> {
+    let reloaded = certificate.reload();
+    if reloaded.context("failed to reload tls.certificate_file; keeping the previous certificate")? {
+        tracing::info!(until = %certificate.validity().until, "reloaded tls.certificate_file");
     }
+    Ok(())
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use conclave_cluster_state::Command;
 use conclave_consensus::{Consensus, ConsensusError, SharedStateLog};
-use conclave_runtime::{Backoff, Shutdown, progress};
+use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, progress};
 use conclave_secrets::{RenewalSchedule, SecretError, Secrets, SettingsStore};
 use imbl::OrdMap;
 use serde_json::Value;
@@ -13,7 +14,7 @@ use serde_json::Value;
 /// The name of the periodic task that rotates keys.
 pub(crate) const ROTATION_TASK: &str = "secrets";
 /// The maximum time between two successes of this module's tasks.
-pub(crate) const MAX_AGE: Duration = Duration::from_secs(900);
+const MAX_AGE: Duration = Duration::from_secs(900);
 /// Interval for checking again whether secrets need re-encryption or are unreadable. A node that has not seen the new
 /// key yet may encrypt a value with the old one after a rotation has finished, and a snapshot may bring foreign values.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -46,74 +47,78 @@ impl SettingsStore for RaftSettings {
     }
 }
 
-/// Performs requested key rotations while this node is the leader, until shutdown.
-pub(crate) async fn rotate_while_leader(secrets: Secrets, consensus: Consensus, shutdown: Shutdown) {
-    let mut state = consensus.state();
-    let mut leadership = consensus.leadership();
-    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-    let mut reconciled = None;
-    while !shutdown.is_requested() {
-        let is_leader = leadership.borrow_and_update().is_leader;
-        let settings = state.borrow_and_update().settings().clone();
-        let mut pause = RECHECK_INTERVAL;
-        if !is_leader {
-            reconciled = None;
-            progress::record_success();
-        } else if reconciled.as_ref().is_none_or(|previous| !settings.ptr_eq(previous)) {
-            let rotation = progress::allow(progress::LONG_ROUND, secrets.run_key_rotation());
-            match shutdown.run_until(rotation).await.map(progress::record) {
-                None => return,
-                Some(Ok(())) => {
-                    backoff.reset();
-                    reconciled = Some(settings);
-                    if secrets.rotation().unreadable > 0 {
-                        pause = UNREADABLE_RECHECK_INTERVAL;
-                    }
-                }
-                Some(Err(error)) => {
-                    tracing::debug!(%error, "failed to re-encrypt secrets; retrying");
-                    pause = backoff.next_delay();
-                }
-            }
-        }
-        // The state changes constantly but the settings rarely do, so only a change of the settings wakes the loop.
-        let changed = async {
-            loop {
-                let current = state.borrow_and_update().settings().clone();
-                if reconciled.as_ref().is_some_and(|previous| !current.ptr_eq(previous))
-                    || state.changed().await.is_err()
-                {
-                    return;
-                }
-            }
+/// Starts the leader's jobs, which rotate keys and renew the tokens of Vault providers.
+pub(crate) fn start_jobs(secrets: &Secrets, consensus: &Consensus, tasks: &Tasks) {
+    let rotation_job = Job::new(ROTATION_TASK)
+        .every(RECHECK_INTERVAL)
+        .backoff(Duration::from_millis(100), Duration::from_secs(5))
+        .max_age(MAX_AGE)
+        .long_rounds(progress::LONG_ROUND)
+        .only_while(consensus.leader_condition())
+        .quiet();
+    let rotation = KeyRotation {
+        secrets: secrets.clone(),
+        consensus: consensus.clone(),
+        reconciled: None,
+    };
+    tasks.spawn_job(rotation_job, rotation);
+
+    // The tokens of a held copy are those of the original cluster.
+    let renewal_job = Job::new("vault tokens")
+        .first_delay(RENEWAL_INTERVAL)
+        .every(RENEWAL_INTERVAL)
+        .max_age(MAX_AGE)
+        .only_while(consensus.leader_condition())
+        .only_while(consensus.released_condition())
+        .quiet();
+    let renewal = TokenRenewal {
+        secrets: secrets.clone(),
+        schedule: RenewalSchedule::default(),
+    };
+    tasks.spawn_job(renewal_job, renewal);
+}
+
+struct KeyRotation {
+    secrets: Secrets,
+    consensus: Consensus,
+    /// The settings at the start of the last round, if it succeeded.
+    reconciled: Option<OrdMap<String, Value>>,
+}
+
+impl Work for KeyRotation {
+    async fn round(&mut self) -> RoundResult {
+        let settings = self.consensus.state().borrow().settings().clone();
+        self.reconciled = None;
+        self.secrets.run_key_rotation().await?;
+        self.reconciled = Some(settings);
+        Ok(Round::Done)
+    }
+
+    /// The state changes constantly but the settings rarely do, so only a change of the settings starts a round.
+    async fn wake(&mut self) {
+        let Some(reconciled) = &self.reconciled else {
+            return std::future::pending().await;
         };
-        tokio::select! {
-            () = shutdown.requested() => return,
-            () = changed => {}
-            changed = leadership.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(pause) => reconciled = None,
+        let mut state = self.consensus.state();
+        while state.borrow_and_update().settings().ptr_eq(reconciled) {
+            job::changed(&mut state).await;
         }
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        let has_unreadable = self.reconciled.is_some() && self.secrets.rotation().unreadable > 0;
+        has_unreadable.then_some(UNREADABLE_RECHECK_INTERVAL)
     }
 }
 
-/// Renews the tokens of Vault providers while this node is the leader, until shutdown.
-pub(crate) async fn renew_tokens_while_leader(secrets: Secrets, consensus: Consensus, shutdown: Shutdown) {
-    let leadership = consensus.leadership();
-    let mut schedule = RenewalSchedule::default();
-    let renewing = async {
-        loop {
-            tokio::time::sleep(RENEWAL_INTERVAL).await;
-            let is_leader = leadership.borrow().is_leader;
-            // The tokens of a held copy are those of the original cluster.
-            let renewed = if is_leader && !consensus.state().borrow().is_held() {
-                secrets.renew_tokens(&mut schedule).await
-            } else {
-                Ok(())
-            };
-            if let Err(error) = progress::record(renewed) {
-                tracing::debug!(%error, "failed to list the Vault providers; retrying");
-            }
-        }
-    };
-    shutdown.run_until(Box::pin(renewing)).await;
+struct TokenRenewal {
+    secrets: Secrets,
+    schedule: RenewalSchedule,
+}
+
+impl Work for TokenRenewal {
+    async fn round(&mut self) -> RoundResult {
+        self.secrets.renew_tokens(&mut self.schedule).await?;
+        Ok(Round::Done)
+    }
 }

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, progress};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer};
 use conclave_status::details::StoreDetails;
 use conclave_store::{ProbeSession, Store, StoreError};
 use tokio::sync::watch;
@@ -43,7 +44,7 @@ pub(crate) struct StoreProbe {
 }
 
 impl StoreProbe {
-    /// Starts probing. `write_pause` is set during a switchover, which does not count as a failure.
+    /// Starts probing. `write_pause` is set during a switchover, during which the node stays ready.
     pub(crate) fn start(
         store: Store,
         write_pause: watch::Receiver<bool>,
@@ -62,7 +63,7 @@ impl StoreProbe {
             details_error: None,
             stuck: StuckExecutions::new(stuck_after),
         };
-        tasks.spawn_periodic(TASK, progress::MAX_AGE, tasks.until_shutdown(task.run()));
+        tasks.spawn_job(Job::new(TASK).every(PROBE_INTERVAL).quiet(), task);
         Self { results, wait }
     }
 
@@ -102,44 +103,43 @@ struct ProbeTask {
     details_error: Option<StoreError>,
 }
 
-impl ProbeTask {
-    async fn run(mut self) {
-        loop {
-            let mut pause = self.write_pause.clone();
-            let is_paused = *pause.borrow_and_update() && self.results.borrow().has_succeeded;
-            let switchover = async {
-                if !is_paused && pause.wait_for(|is_paused| *is_paused).await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-            };
-            let has_succeeded = self.results.borrow().has_succeeded;
-            tokio::select! {
-                biased;
-                // A switchover closes the connection. The probes then continue on the new primary.
-                () = switchover, if has_succeeded => {
-                    self.session = None;
-                    self.wait.set_waiting(false);
-                }
-                () = self.probe_and_record() => {}
+impl Work for ProbeTask {
+    async fn round(&mut self) -> RoundResult {
+        let mut pause = self.write_pause.clone();
+        let switchover = async {
+            if pause.wait_for(|is_paused| *is_paused).await.is_err() {
+                std::future::pending::<()>().await;
             }
-            tokio::time::sleep(PROBE_INTERVAL).await;
+        };
+        let has_succeeded = self.results.borrow().has_succeeded;
+        tokio::select! {
+            biased;
+            // A switchover closes the connection. The probes then continue on the new primary.
+            () = switchover, if has_succeeded => {
+                self.session = None;
+                self.wait.set_waiting(false);
+                Err("writes are paused for a switchover".into())
+            }
+            result = self.probe_and_record() => result,
         }
     }
+}
 
-    async fn probe_and_record(&mut self) {
+impl ProbeTask {
+    async fn probe_and_record(&mut self) -> RoundResult {
         self.wait.set_waiting(true);
         let result = tokio::time::timeout(PROBE_TIMEOUT.get(), self.probe()).await;
         let result = result.unwrap_or_else(|_| Err(StoreError::Unavailable("a probe timed out".into())));
         let has_failed = result.is_err();
-        match result.err().or(self.details_error.take()) {
-            Some(error) => progress::record_failure(&error),
-            None => progress::record_success(),
-        }
         self.wait.set_waiting(has_failed);
         self.results.send_modify(|results| {
             results.has_succeeded |= !has_failed;
             results.has_last_failed = has_failed;
         });
+        match result.err().or(self.details_error.take()) {
+            Some(error) => Err(error.into()),
+            None => Ok(Round::Done),
+        }
     }
 
     async fn probe(&mut self) -> Result<(), StoreError> {

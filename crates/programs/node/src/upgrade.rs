@@ -8,6 +8,7 @@ use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION};
 use conclave_cluster_state::{ClusterState, UNVERSIONED};
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
+use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, progress};
 use conclave_status::Health;
 use conclave_status_api::StatusCollector;
@@ -49,19 +50,32 @@ pub(crate) struct UpgradeDriver {
     pub(crate) schema: watch::Receiver<bool>,
 }
 
+struct UpgradeJob {
+    driver: UpgradeDriver,
+    /// The last cluster version whose finalization this node has carried out.
+    carried_out: u32,
+}
+
+impl Work for UpgradeJob {
+    async fn round(&mut self) -> RoundResult {
+        self.driver.step(&mut self.carried_out).await?;
+        Ok(Round::Done)
+    }
+}
+
 impl UpgradeDriver {
     pub(crate) fn start(self, tasks: &Tasks) {
-        tasks.spawn_periodic("cluster version", progress::MAX_AGE, tasks.until_shutdown(self.run()));
-    }
-
-    async fn run(self) {
-        let mut carried_out = UNVERSIONED;
-        loop {
-            if let Err(error) = progress::record(self.step(&mut carried_out).await) {
-                tracing::warn!("failed to advance the upgrade; retrying: {error:#}");
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
+        let has_quorum = Condition::watch(self.consensus.leadership(), |leadership| leadership.has_quorum);
+        // A node whose migrations have failed does not count as upgraded.
+        let job = Job::new("cluster version")
+            .every(CHECK_INTERVAL)
+            .needs(&self.schema)
+            .only_while(has_quorum);
+        let work = UpgradeJob {
+            driver: self,
+            carried_out: UNVERSIONED,
+        };
+        tasks.spawn_job(job, work);
     }
 
     async fn step(&self, carried_out: &mut u32) -> Result<()> {
@@ -69,8 +83,7 @@ impl UpgradeDriver {
         let leadership = self.consensus.leadership().borrow().clone();
         let supported = self.release.version();
         let version = state.cluster_version();
-        // A node whose migrations have failed does not count as upgraded.
-        if !leadership.has_quorum || !*self.schema.borrow() || version > supported {
+        if version > supported {
             return Ok(());
         }
         let me = self.consensus.me();

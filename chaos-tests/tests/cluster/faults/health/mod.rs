@@ -4,6 +4,7 @@ mod causes;
 mod clock;
 mod damaged_pages;
 mod hung_disk;
+mod jobs;
 mod matrix;
 mod overload;
 

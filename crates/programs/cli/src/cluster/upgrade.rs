@@ -65,11 +65,12 @@ async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
         remaining.join(", ")
     );
     admin.propose(UPGRADE_HELD.clear()).await?;
-    if has_begun {
+    // An upgrade may skip versions.
+    let reports = status.nodes.iter().filter_map(|node| node.report.as_ref());
+    let supported = reports.filter_map(|report| report.max_cluster_version).min();
+    if has_begun && let Some(version) = supported {
         // The leader would also wait for all nodes to be healthy.
-        admin
-            .propose(CLUSTER_VERSION.put(&(before.cluster_version + 1)))
-            .await?;
+        admin.propose(CLUSTER_VERSION.put(&version)).await?;
     }
     let is_final = |upgrade: &UpgradeStatus| !has_begun || upgrade.cluster_version > before.cluster_version;
     wait_until(&config, |upgrade| !upgrade.held && is_final(upgrade)).await

@@ -5,41 +5,39 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
 use conclave_consensus::Consensus;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_store::Store;
 use tokio::sync::watch;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn follow_release(consensus: Consensus, store: Store, mut schema: watch::Receiver<bool>, tasks: &Tasks) {
-    let following = async move {
-        progress::record_success();
-        let mut state = consensus.state();
-        let released = async {
-            let is_ready = schema.wait_for(|is_ready| *is_ready).await.is_ok();
-            is_ready && state.wait_for(|state| !state.is_held()).await.is_ok()
-        };
-        if progress::idle(released).await {
-            while !matches!(progress::record(end_unless_held(&consensus, &store).await), Ok(true)) {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-        }
-        // Only a restore, for which all nodes are stopped, starts another hold.
-        progress::idle(std::future::pending::<()>()).await;
-    };
-    tasks.spawn_periodic("restore hold", progress::MAX_AGE, tasks.until_shutdown(following));
+/// The job needs only one successful round. Only a restore, for which all nodes are stopped, starts another hold.
+pub(super) fn follow_release(consensus: Consensus, store: Store, schema: watch::Receiver<bool>, tasks: &Tasks) {
+    let job = Job::new("restore hold")
+        .needs(&schema)
+        .only_while(consensus.released_condition())
+        .retry_after(RETRY_INTERVAL)
+        .quiet();
+    tasks.spawn_job(job, HoldRelease { consensus, store });
 }
 
-/// Returns `false` if the cluster is still held. A node that has just joined may not know that yet.
-async fn end_unless_held(consensus: &Consensus, store: &Store) -> Result<bool> {
-    if consensus.linearizable().await?.is_held() {
-        return Ok(false);
+struct HoldRelease {
+    consensus: Consensus,
+    store: Store,
+}
+
+impl Work for HoldRelease {
+    async fn round(&mut self) -> RoundResult {
+        // A node that has just joined learns of the hold only now. The driver then waits for the release.
+        if self.consensus.linearizable().await?.is_held() {
+            return Ok(Round::More);
+        }
+        if self.store.hold_exists().await? {
+            self.store.hold_end().await?;
+            tracing::info!("the hold after the restore has ended");
+        }
+        Ok(Round::Done)
     }
-    if store.hold_exists().await? {
-        store.hold_end().await?;
-        tracing::info!("the hold after the restore has ended");
-    }
-    Ok(true)
 }

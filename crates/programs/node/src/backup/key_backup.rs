@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use conclave_consensus::Consensus;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
+use conclave_runtime::job::{self, Job};
 use conclave_store::{Store, StoreError};
 use tokio::sync::watch;
 
@@ -24,15 +25,11 @@ impl KeyBackup {
 
     pub(super) fn watch(self, tasks: &Tasks) -> watch::Receiver<bool> {
         let (publish, is_lacking) = watch::channel(false);
-        let checking = async move {
-            loop {
-                if let Ok(is_lacking) = progress::record(self.is_lacking().await) {
-                    publish.send_replace(is_lacking);
-                }
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-        };
-        tasks.spawn_periodic("key backup check", progress::MAX_AGE, tasks.until_shutdown(checking));
+        let check = job::from_fn((self, publish), |(backup, publish)| async move {
+            publish.send_replace(backup.is_lacking().await?);
+            Ok::<(), StoreError>(())
+        });
+        tasks.spawn_job(Job::new("key backup check").every(CHECK_INTERVAL).quiet(), check);
         is_lacking
     }
 }

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use conclave_cluster_state::settings::OUTAGES_SINCE;
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Consensus;
-use conclave_runtime::{FailureTimeout, Tasks, clock, progress};
+use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::{Outage, OutageCause};
 use conclave_store::{Heartbeat, ProbeSession, Store};
 use jiff::Timestamp;
@@ -56,64 +58,66 @@ struct Term {
 /// The outages that have been measured, but are not in Raft yet.
 type Unrecorded = watch::Sender<VecDeque<Outage>>;
 
+struct HeartbeatJob {
+    recorder: OutageRecorder,
+    term: Term,
+    evidence: watch::Sender<Evidence>,
+    unrecorded: Unrecorded,
+}
+
+impl Work for HeartbeatJob {
+    async fn round(&mut self) -> RoundResult {
+        let commit = self.recorder.commit(&mut self.term, &self.evidence, &self.unrecorded);
+        let result = tokio::time::timeout(COMMIT_TIMEOUT.get(), commit).await;
+        result.context("a heartbeat timed out")??;
+        Ok(Round::Done)
+    }
+
+    fn suspend(&mut self) {
+        self.term = Term::default();
+    }
+}
+
+fn is_primary(state: &ClusterState, node: NodeId) -> bool {
+    let config = state.database().replication_config.as_ref();
+    config.is_some_and(|config| config.primary == node)
+}
+
 impl OutageRecorder {
     pub(crate) fn start(self, tasks: &Tasks) {
         let evidence = watch::Sender::new(Evidence::new(Instant::now()));
         let unrecorded = Unrecorded::default();
-        let recording = record(self.consensus.clone(), unrecorded.clone());
-        tasks.spawn_periodic("outage record", progress::MAX_AGE, tasks.until_shutdown(recording));
+        let writer = OutageWriter {
+            consensus: self.consensus.clone(),
+            changes: unrecorded.subscribe(),
+            unrecorded: unrecorded.clone(),
+        };
+        let record_job = Job::new("outage record").retry_after(RECORD_RETRY_DELAY).quiet();
+        tasks.spawn_job(record_job, writer);
         let observing = observe(self.consensus.clone(), evidence.clone());
         tasks.spawn_event_loop("outage causes", tasks.until_shutdown(observing));
-        let measuring = self.measure(evidence, unrecorded);
-        tasks.spawn_periodic("heartbeat", progress::MAX_AGE, tasks.until_shutdown(measuring));
+        let heartbeat_job = Job::new("heartbeat")
+            .every(HEARTBEAT_INTERVAL)
+            .retry_after(RETRY_DELAY)
+            .needs(&self.schema)
+            .only_while(self.heartbeat_role())
+            .interruptible()
+            .quiet();
+        let heartbeat = HeartbeatJob {
+            recorder: self,
+            term: Term::default(),
+            evidence,
+            unrecorded,
+        };
+        tasks.spawn_job(heartbeat_job, heartbeat);
     }
 
-    fn has_heartbeat_role(&self) -> bool {
+    fn heartbeat_role(&self) -> Condition {
         if self.is_database_external {
-            return self.consensus.leadership().borrow().is_leader;
+            return self.consensus.leader_condition();
         }
-        let state = self.consensus.state().borrow().clone();
-        let config = state.database().replication_config.as_ref();
-        config.is_some_and(|config| config.primary == self.consensus.me())
-    }
-
-    /// Resolves when the role is as wanted.
-    async fn wait_for_role(&self, is_wanted: bool) {
-        let mut states = self.consensus.state();
-        let mut leadership = self.consensus.leadership();
-        while self.has_heartbeat_role() != is_wanted {
-            tokio::select! {
-                Ok(()) = states.changed() => {}
-                Ok(()) = leadership.changed() => {}
-                else => std::future::pending().await,
-            }
-        }
-    }
-
-    async fn measure(self, evidence: watch::Sender<Evidence>, unrecorded: Unrecorded) {
-        drop(progress::idle(self.schema.clone().wait_for(|ready| *ready)).await);
-        loop {
-            progress::record_success();
-            progress::idle(self.wait_for_role(true)).await;
-            tokio::select! {
-                () = self.wait_for_role(false) => {}
-                () = self.commit_heartbeats(&evidence, &unrecorded) => {}
-            }
-        }
-    }
-
-    async fn commit_heartbeats(&self, evidence: &watch::Sender<Evidence>, unrecorded: &Unrecorded) {
-        let mut term = Term::default();
-        loop {
-            let attempt = tokio::time::timeout(COMMIT_TIMEOUT.get(), self.commit(&mut term, evidence, unrecorded));
-            let result = attempt.await.context("a heartbeat timed out").flatten();
-            let delay = if progress::record(result).is_ok() {
-                HEARTBEAT_INTERVAL
-            } else {
-                RETRY_DELAY
-            };
-            tokio::time::sleep(delay).await;
-        }
+        let me = self.consensus.me();
+        Condition::watch(self.consensus.state(), move |state| is_primary(state, me))
     }
 
     async fn commit(&self, term: &mut Term, evidence: &watch::Sender<Evidence>, unrecorded: &Unrecorded) -> Result<()> {
@@ -167,7 +171,7 @@ impl OutageRecorder {
     /// A node that was frozen or cut off can commit before it learns that another one has had its role.
     async fn confirm_role(&self) -> Result<()> {
         self.consensus.linearizable().await?;
-        anyhow::ensure!(self.has_heartbeat_role(), "another node has the primary");
+        anyhow::ensure!(self.heartbeat_role().holds(), "another node has the primary");
         Ok(())
     }
 
@@ -254,19 +258,25 @@ async fn observe(consensus: Consensus, evidence: watch::Sender<Evidence>) {
 }
 
 /// Commits the measured outages to Raft, in order.
-async fn record(consensus: Consensus, unrecorded: Unrecorded) {
-    let mut changes = unrecorded.subscribe();
-    loop {
-        let next = changes.borrow_and_update().front().cloned();
+struct OutageWriter {
+    consensus: Consensus,
+    unrecorded: Unrecorded,
+    changes: watch::Receiver<VecDeque<Outage>>,
+}
+
+impl Work for OutageWriter {
+    async fn round(&mut self) -> RoundResult {
+        let next = self.changes.borrow_and_update().front().cloned();
         let Some(outage) = next else {
-            progress::record_success();
-            drop(progress::idle(changes.changed()).await);
-            continue;
+            return Ok(Round::Done);
         };
-        match progress::record(commit_outage(&consensus, &outage).await) {
-            Ok(()) => unrecorded.send_modify(|outages| drop(outages.pop_front())),
-            Err(_) => tokio::time::sleep(RECORD_RETRY_DELAY).await,
-        }
+        commit_outage(&self.consensus, &outage).await?;
+        self.unrecorded.send_modify(|outages| drop(outages.pop_front()));
+        Ok(Round::More)
+    }
+
+    async fn wake(&mut self) {
+        job::changed(&mut self.changes).await;
     }
 }
 

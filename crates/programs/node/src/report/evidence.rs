@@ -105,6 +105,7 @@ impl Judge<'_> {
             seconds_since_success: task.since_success.map(|age| age.as_secs()),
             max_age_seconds: task.max_age.map(|age| age.as_secs()),
             overdue: task.overdue.is_some(),
+            failed_rounds: task.failures,
         });
         Finding::new(evidence, problem, TasksDetails { tasks: tasks.collect() })
     }
@@ -125,6 +126,7 @@ mod tests {
         TaskProgress {
             name,
             since_success: Some(Duration::from_secs(200)),
+            failures: 0,
             max_age: Some(Duration::from_secs(if is_overdue { 100 } else { 300 })),
             overdue: is_overdue.then_some(Duration::from_secs(200)),
         }

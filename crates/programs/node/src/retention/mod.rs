@@ -7,17 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use conclave_config::{NodeConfig, Retention};
-use conclave_runtime::{Tasks, progress, timeout_scale};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::{Tasks, progress};
 use conclave_store::{ExpiringRows, ExpiryCursor, Store, StoreError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The time for which passes may fail before the status names the task.
 const MAX_AGE: Duration = Duration::from_secs(600);
-/// Each failover fails a pass, and a long backlog can span several of them.
-const TOLERATED_FAILURES: u32 = 3;
 const PASS_INTERVAL: Duration = Duration::from_secs(600);
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The pause after a batch is this many times its duration, so that a backlog leaves the database to its users.
 const PAUSE_FACTOR: u32 = 9;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -35,44 +33,24 @@ pub(crate) fn start(config: &NodeConfig, store: &Store, schema: &watch::Receiver
         data_dir: config.data_dir.clone(),
         store: store.clone(),
     };
-    let mut schema = schema.clone();
-    let when_ready = async move {
-        if progress::idle(schema.wait_for(|is_ready| *is_ready)).await.is_ok() {
-            repeat(|| retainer.pass()).await;
-        }
-    };
-    tasks.spawn_periodic("retention", MAX_AGE, tasks.until_shutdown(when_ready));
+    tasks.spawn_job(job().needs(schema), retainer);
 }
 
-async fn repeat<F: Future<Output = Result<()>>>(pass: impl Fn() -> F) {
-    loop {
-        retry_until_success(&pass).await;
-        progress::idle(tokio::time::sleep(PASS_INTERVAL)).await;
-    }
+fn job() -> Job {
+    Job::new("retention").every(PASS_INTERVAL).max_age(MAX_AGE)
 }
 
-async fn retry_until_success<F: Future<Output = Result<()>>>(pass: impl Fn() -> F) {
-    let mut first_failure = None;
-    let mut failures = 0;
-    while let Err(error) = progress::record(pass().await) {
-        tracing::warn!("failed to delete old history; retrying: {error:#}");
-        failures += 1;
-        let failing_since = *first_failure.get_or_insert_with(Instant::now);
-        if failures > TOLERATED_FAILURES && failing_since.elapsed() > MAX_AGE * timeout_scale() {
-            progress::mark_overdue(failing_since);
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
+impl Work for Retainer {
+    async fn round(&mut self) -> RoundResult {
+        // A failure in one place must not keep the other from being cleaned up.
+        let files = self.expire_files().await;
+        let rows = self.expire_rows().await.context("delete old rows");
+        files.and(rows).context("failed to delete old history")?;
+        Ok(Round::Done)
     }
 }
 
 impl Retainer {
-    async fn pass(&self) -> Result<()> {
-        // A failure in one place must not keep the other from being cleaned up.
-        let files = self.expire_files().await;
-        let rows = self.expire_rows().await.context("delete old rows");
-        files.and(rows)
-    }
-
     async fn expire_files(&self) -> Result<()> {
         let periods = self.periods.clone();
         let data_dir = self.data_dir.clone();
@@ -117,6 +95,7 @@ async fn paced<T>(batch: impl Future<Output = Result<T, StoreError>>) -> Result<
 
 #[cfg(test)]
 mod tests {
+    use conclave_runtime::job::from_fn;
     use tokio::time::sleep;
 
     use super::*;
@@ -127,7 +106,7 @@ mod tests {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let tasks = Tasks::new("test");
-        tasks.spawn_periodic("retention", MAX_AGE, repeat(pass));
+        tasks.spawn_job(job(), from_fn(pass, |pass| pass()));
         sleep(2 * MAX_AGE).await;
         tasks.progress()[0].overdue.is_some()
     }
@@ -161,7 +140,7 @@ mod tests {
             Ok(())
         };
         let tasks = Tasks::new("test");
-        tasks.spawn_periodic("retention", MAX_AGE, repeat(pass));
+        tasks.spawn_job(job(), from_fn(pass, |pass| pass()));
         tokio::time::sleep_until(repaired_at).await;
         assert!(tasks.progress()[0].overdue.is_some());
         sleep(MAX_AGE).await;

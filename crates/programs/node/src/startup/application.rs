@@ -17,7 +17,6 @@ use conclave_metrics::{Metrics, MetricsOptions};
 use conclave_operations::Sandboxes;
 use conclave_plugins::PluginEnvironments;
 use conclave_rest::RestParts;
-use conclave_runtime::progress;
 use conclave_services::Services;
 use conclave_snapshots::{SnapshotOptions, Snapshots};
 use conclave_workdirs::Workdirs;
@@ -280,8 +279,7 @@ pub(super) fn start_drills(
     };
     if let Some(schedule) = schedule {
         let runner = conclave_drill::Runner::new(startup.config, startup.identity.clone())?;
-        let scheduled = services.until_shutdown(schedule.run(runner, control_plane.consensus.clone()));
-        services.spawn_periodic("drill schedule", progress::MAX_AGE, scheduled);
+        schedule.start(runner, &control_plane.consensus, services);
     }
     Ok(target)
 }

@@ -7,8 +7,8 @@ use anyhow::Result;
 use conclave_auth::Ldap;
 use conclave_consensus::AdminClient;
 use conclave_net::PublicCertificate;
-use conclave_runtime::{Tasks, clock, progress};
-use conclave_status_api::{Webhook, drive_restarts};
+use conclave_runtime::{Tasks, clock};
+use conclave_status_api::{Webhook, start_restart_driver};
 
 use super::{Components, Startup};
 use crate::api_probe::ApiProbe;
@@ -19,7 +19,7 @@ use crate::monitors::Monitors;
 use crate::report::{HealthReporter, Memory, RESTART_TASK};
 use crate::servers::Servers;
 use crate::store_probe::StoreProbe;
-use crate::{condition, elections, file_probe, ldap_probe, shared_settings};
+use crate::{elections, file_probe, ldap_probe, shared_settings};
 
 /// The probes, and the components that this stage shares with the API.
 pub(super) struct Health {
@@ -50,20 +50,12 @@ impl Health {
             database: control_plane.database.managed().cloned(),
             monitors: monitors.clone(),
         };
-        consul.spawn_periodic(
-            condition::TASK,
-            progress::MAX_AGE,
-            consul.until_shutdown(condition.run()),
-        );
+        condition.start(consul);
 
         let admin = AdminClient::new(startup.identity.clone(), &config.node.address, config.ports.peer)?;
         let admin = Arc::new(admin);
-        let restarts = drive_restarts(
-            consensus.clone(),
-            control_plane.status_api.collector(),
-            Arc::clone(&admin),
-        );
-        consul.spawn_periodic(RESTART_TASK, progress::MAX_AGE, consul.until_shutdown(restarts));
+        let collector = control_plane.status_api.collector();
+        start_restart_driver(RESTART_TASK, consensus.clone(), collector, Arc::clone(&admin), consul);
         Ok(Self {
             monitors,
             admin,
@@ -132,7 +124,7 @@ fn start_monitors(startup: &Startup<'_>, components: &Components) -> Monitors {
     let stuck_after = Duration::from_secs(startup.config.workflows.stuck_after);
     Monitors {
         store: StoreProbe::start(storage.store.clone(), storage.write_pause.clone(), stuck_after, consul),
-        api: ApiProbe::start(storage.store.clone(), storage.schema.clone(), services, consul),
+        api: ApiProbe::start(storage.store.clone(), &storage.schema, services, consul),
         disk: control_plane.disk.clone(),
         is_file_port_blocked: file_probe::watch(storage.files.clone(), control_plane.consensus.clone(), services),
     }

@@ -10,7 +10,7 @@ use conclave_console::ConsoleOptions;
 use conclave_drill::DrillTarget;
 use conclave_net::{PublicCertificate, ServerTls, serve};
 use conclave_rest::RestParts;
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
 use tokio::net::TcpListener;
 
 use super::application::Api;
@@ -35,16 +35,6 @@ pub(super) fn serve_status(
     let router = status_router.merge(control_plane.consul_api.router());
     serve(&startup.tasks.consul, "status", listener, tls, router);
     Ok(())
-}
-
-/// Starts the task that reloads the operator's certificate, if there is one.
-pub(super) fn start_certificate_reload(startup: &Startup<'_>, certificate: Option<PublicCertificate>) {
-    let Some(certificate) = certificate else {
-        return;
-    };
-    let services = &startup.tasks.services;
-    let reloading = public_ports::reload_certificate(certificate, services.shutdown());
-    services.spawn_periodic("certificate reload", progress::MAX_AGE, reloading);
 }
 
 /// Serves the redirect from HTTP to HTTPS, if a port is configured for it.

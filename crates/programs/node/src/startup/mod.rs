@@ -14,7 +14,7 @@ use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Consensus};
 use conclave_messaging::Broker;
 use conclave_net::{NodeIdentity, ServerTls};
-use conclave_runtime::{Tasks, progress};
+use conclave_runtime::Tasks;
 use conclave_status_api::StatusCollector;
 use conclave_workflow::Settings;
 use tokio::runtime::Handle;
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use crate::database::DatabaseBackend;
 use crate::listeners::Listeners;
 use crate::preflight::Preflight;
-use crate::{log_bundles, restart};
+use crate::{log_bundles, public_ports, restart};
 use application::Application;
 use control_plane::{ControlPlane, ControlPlaneSockets};
 use health::{Health, ReporterOptions};
@@ -124,7 +124,9 @@ pub(crate) async fn start_node(
         listeners.status,
         certificate.clone(),
     )?;
-    listeners::start_certificate_reload(&startup, certificate.clone());
+    if let Some(certificate) = &certificate {
+        public_ports::start_certificate_reload(certificate.clone(), &task_groups.services);
+    }
     listeners::serve_redirect(&startup);
 
     let is_embedded = preflight.config_file.is_none();
@@ -140,7 +142,7 @@ pub(crate) async fn start_node(
     };
     routes.serve(&startup, &health, drills, ports);
 
-    start_log_bundles(&startup, &components.storage);
+    log_bundles::start(config, components.storage.store.clone(), &task_groups.services);
     let restart = watch_restart_requests(&startup, &components.control_plane);
     Ok(RunningNode {
         consensus: components.control_plane.consensus,
@@ -150,18 +152,6 @@ pub(crate) async fn start_node(
         broker: components.storage.messaging.broker,
         restart,
     })
-}
-
-/// Starts the task that adds this node's logs to log bundles.
-fn start_log_bundles(startup: &Startup<'_>, storage: &Storage) {
-    let services = &startup.tasks.services;
-    let contributing = log_bundles::contribute(
-        storage.store.clone(),
-        startup.config.node.name.clone(),
-        startup.config.data_dir.clone(),
-        services.shutdown(),
-    );
-    services.spawn_periodic("log bundles", progress::MAX_AGE, contributing);
 }
 
 /// Returns a flag that becomes `true` when an operator requests a restart.

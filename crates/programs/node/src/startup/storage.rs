@@ -169,16 +169,7 @@ fn start_secrets(startup: &Startup<'_>, consensus: &Consensus, store: &Store) ->
     let services = &startup.tasks.services;
     let settings = Arc::new(secrets::RaftSettings(Arc::new(consensus.clone())));
     let secrets = Secrets::new(store.clone(), settings, startup.identity.cluster_key.clone());
-    services.spawn_periodic(
-        secrets::ROTATION_TASK,
-        secrets::MAX_AGE,
-        secrets::rotate_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
-    );
-    services.spawn_periodic(
-        "vault tokens",
-        secrets::MAX_AGE,
-        secrets::renew_tokens_while_leader(secrets.clone(), consensus.clone(), services.shutdown()),
-    );
+    secrets::start_jobs(&secrets, consensus, services);
     secrets
 }
 

@@ -1,0 +1,146 @@
+//! The rules that hold for every background job of a node.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::Duration;
+
+use conclave_chaos_tests::{TestCluster, database_only, program};
+use conclave_runtime::job::{Job, JobSettings, Round, RoundResult, Work};
+use conclave_runtime::{ShutdownTrigger, Tasks};
+use serde_json::{Value, json};
+
+use super::others;
+
+/// The task names that released versions show in the status and in metrics.
+const RELEASED_NAMES: &str = include_str!("released_jobs.txt");
+
+#[derive(Debug, Clone, Copy)]
+enum Behaviour {
+    Succeeds,
+    Fails,
+    FailsOnceAndSkips,
+    Skips,
+    Hangs,
+}
+
+impl Work for Behaviour {
+    async fn round(&mut self) -> RoundResult {
+        // Some jobs have several rounds a second, which would make this test slow.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        match self {
+            Self::Succeeds => Ok(Round::Done),
+            Self::Fails => Err("broken".into()),
+            Self::FailsOnceAndSkips => {
+                *self = Self::Skips;
+                Err("broken".into())
+            }
+            Self::Skips => Ok(Round::NotDue),
+            Self::Hangs => std::future::pending().await,
+        }
+    }
+}
+
+/// Starts a node with every optional feature in this process, and returns the jobs that it registers.
+#[tokio::main]
+async fn registered_jobs() -> Vec<JobSettings> {
+    let test = TestCluster::minimal(1).await;
+    test.stop(1).await;
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem \
+        -subj /CN=example.org -addext subjectAltName=DNS:example.org";
+    let mut openssl = Command::new("openssl");
+    openssl.args(request.split(' ')).current_dir(test.dir());
+    let created = openssl.output().unwrap();
+    assert!(created.status.success(), "{created:?}");
+    let target = tempfile::tempdir().unwrap();
+    let tls = json!({"certificate_file": test.dir().join("cert.pem"), "key_file": test.dir().join("key.pem")});
+    let backup = json!({"target": target.path()});
+    let drills = json!({"schedule": "0 3 1 1 *"});
+    test.configure(1, &format!("tls: {tls}\nbackup: {backup}\ndrills: {drills}\n"));
+    let mut config = conclave_config::load(&test.cluster.layout().node(1).config_file()).unwrap();
+    config.testing.database_only = false;
+
+    let run_node = move || {
+        let stop = ShutdownTrigger::new();
+        let mut jobs = Vec::new();
+        let mut on_start = |registered| {
+            jobs = registered;
+            stop.fire();
+        };
+        conclave_node::run_embedded(config, &program(), &stop.signal(), &mut on_start).unwrap();
+        jobs
+    };
+    let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(run_node);
+    thread.unwrap().join().unwrap()
+}
+
+/// Runs a job with other rounds in paused time, and returns whether it is overdue afterwards.
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn is_overdue_after(job: JobSettings, behaviour: Behaviour, time: Duration) -> bool {
+    let tasks = Tasks::new("test");
+    tasks.spawn_job(Job::from(job), behaviour);
+    tokio::time::sleep(job.first_delay + time).await;
+    tasks.progress()[0].overdue.is_some()
+}
+
+#[test]
+fn every_registered_job_is_reported_when_its_rounds_fail_or_hang() {
+    let jobs = registered_jobs();
+    let names: BTreeSet<&str> = jobs.iter().map(|job| job.name).collect();
+    assert_eq!(names.len(), jobs.len(), "two jobs have the same name");
+    let missing: Vec<&str> = RELEASED_NAMES.lines().filter(|name| !names.contains(name)).collect();
+    assert!(missing.is_empty(), "these released tasks are not jobs: {missing:?}");
+
+    for job in jobs {
+        let allowance = job.round_allowance.unwrap_or_default();
+        assert!(job.max_age <= Duration::from_hours(1), "use long_rounds for {job:?}");
+        assert!(allowance <= Duration::from_hours(24), "{job:?} can hang unnoticed");
+        let limit = job.max_age * 3;
+        for (behaviour, time, expected) in [
+            (Behaviour::Succeeds, limit, false),
+            (Behaviour::Fails, limit, true),
+            (Behaviour::FailsOnceAndSkips, limit, true),
+            (Behaviour::Hangs, limit + allowance, true),
+        ] {
+            assert_eq!(
+                is_overdue_after(job, behaviour, time),
+                expected,
+                "{behaviour:?}: {job:?}"
+            );
+        }
+    }
+}
+
+fn has_no_failing_job(status: &Value) -> bool {
+    status["nodes"].as_array().unwrap().iter().all(|node| {
+        let tasks = node["report"]["parts"]["tasks"]["details"]["tasks"].as_array();
+        tasks.is_some_and(|tasks| tasks.iter().all(|task| task["failed_rounds"] == 0))
+    })
+}
+
+/// A job that skipped its work after a transient failure would be reported as stalled minutes later.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_job_succeeds_again_after_an_outage() {
+    let target = tempfile::tempdir().unwrap();
+    let mut config = database_only();
+    let backup = json!({"target": target.path(), "schedule": "0 3 * * *"});
+    config.insert("backup".into(), backup);
+    let test = TestCluster::three_with(config).await;
+    let primary = test.wait_for_recovery(1).await;
+    let [survivor, standby] = others(primary);
+    test.stop(standby).await;
+    test.stop(primary).await;
+    let has_failed = |status: &Value| {
+        let report = &status["nodes"][usize::from(survivor) - 1]["report"];
+        let mut tasks = report["parts"]["tasks"]["details"]["tasks"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        tasks.any(|task| task["name"] == "schedules" && task["failed_rounds"] != 0)
+    };
+    test.wait_for_status(survivor, "failing jobs", has_failed).await;
+    for number in [primary, standby] {
+        test.cluster.start(number).await.unwrap();
+    }
+    test.wait_for_status(survivor, "a success of every job", has_no_failing_job)
+        .await;
+}
