@@ -173,7 +173,8 @@ need_python() {
     rm -rf "$dir"
     mkdir -p "$cache"
     "${python:-python3}" -m venv "$dir"
-    quietly "$dir/bin/pip" install --disable-pip-version-check "$@"
+    # With this variable, pip would not compile the packages that have no wheel, and each start would compile them again.
+    quietly env -u PYTHONDONTWRITEBYTECODE "$dir/bin/pip" install --disable-pip-version-check "$@"
     printf '%s' "$*" > "$dir/complete"
 }
 
@@ -213,7 +214,7 @@ need_cfy_4() {
     say "installing cloudify==4.6"
     rm -rf "$dir"
     "$cache/virtualenv/bin/virtualenv" --quiet --python "$python2" "$dir" >&2
-    quietly "$dir/bin/pip" install --disable-pip-version-check cloudify==4.6
+    quietly env -u PYTHONDONTWRITEBYTECODE "$dir/bin/pip" install --disable-pip-version-check cloudify==4.6
     touch "$dir/complete"
 }
 

@@ -6,11 +6,14 @@ const { execSync } = require('node:child_process');
 const { createInterface } = require('node:readline');
 const { chromium } = require('playwright-core');
 
-async function open() {
+// A test leaves a page before the optimization of its scripts pays off, and no page uses WebGL.
+const LOW_CPU_ARGUMENTS = ['--js-flags=--max-optimized-bytecode-size=0', '--disable-software-rasterizer'];
+
+async function open(extraArguments = []) {
   const browser = await chromium.launch({
     executablePath: process.env.CONCLAVE_CHROMIUM ?? execSync('command -v chromium').toString().trim(),
     chromiumSandbox: process.getuid() !== 0,
-    args: ['--disable-gpu', '--disable-quic', '--ignore-certificate-errors'],
+    args: ['--disable-gpu', '--disable-quic', '--ignore-certificate-errors', ...extraArguments],
   });
   const page = await browser.newPage({ viewport: { width: 1280, height: 760 }, ignoreHTTPSErrors: true });
   page.setDefaultTimeout(60_000);
@@ -35,7 +38,7 @@ async function settle(page) {
 }
 
 async function serve() {
-  const { browser, page, shows } = await open();
+  const { browser, page, shows } = await open(LOW_CPU_ARGUMENTS);
   await page.addInitScript(markNavigation);
   const complaints = [];
   page.on('pageerror', (error) => complaints.push(`${error}`));

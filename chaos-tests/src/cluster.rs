@@ -1,6 +1,5 @@
 //! The cluster that a test runs against, and its cleanup.
 
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -63,6 +62,17 @@ enum Disk {
     Real,
 }
 
+/// The network and the clocks that the nodes use.
+#[derive(Clone, Copy)]
+enum Placement<'a> {
+    /// Loopback addresses in the test's network namespace.
+    Loopback,
+    /// A network namespace for each node.
+    Hosts(&'a Hosts),
+    /// A network namespace and one of the [`clocks`] for each node.
+    HostsWithClocks(&'a Hosts),
+}
+
 impl TestCluster {
     pub(crate) fn new(cluster: LocalCluster, nodes: Nodes, dir: tempfile::TempDir) -> Self {
         Self {
@@ -88,15 +98,15 @@ impl TestCluster {
     /// # Panics
     /// If the cluster does not start.
     pub async fn three_with(config: Map<String, Value>) -> Self {
-        Self::start(&program(), 3, FIRST_ADDRESS, &[], None, config).await
+        Self::start(&program(), 3, Placement::Loopback, None, config).await
     }
 
     /// Starts three nodes that run the given executable instead of this build's.
     ///
     /// # Panics
     /// If the cluster does not start.
-    pub async fn three_with_program(program: &Path) -> Self {
-        Self::start(program, 3, FIRST_ADDRESS, &[], None, Map::new()).await
+    pub async fn three_with_program(program: &Path, config: Map<String, Value>) -> Self {
+        Self::start(program, 3, Placement::Loopback, None, config).await
     }
 
     /// Starts a single node.
@@ -109,7 +119,7 @@ impl TestCluster {
 
     /// Like [`Self::one`], with extra configuration.
     pub async fn one_with(config: Map<String, Value>) -> Self {
-        Self::start(&program(), 1, FIRST_ADDRESS, &[], None, config).await
+        Self::start(&program(), 1, Placement::Loopback, None, config).await
     }
 
     /// Starts this many nodes without RabbitMQ and InfluxDB, for faults that involve neither. This saves about five
@@ -118,7 +128,7 @@ impl TestCluster {
     /// # Panics
     /// If the cluster does not start.
     pub async fn minimal(nodes: u8) -> Self {
-        Self::start(&program(), nodes, FIRST_ADDRESS, &[], None, database_only()).await
+        Self::start(&program(), nodes, Placement::Loopback, None, database_only()).await
     }
 
     /// Starts three nodes whose data directories are [`disks`].
@@ -126,7 +136,7 @@ impl TestCluster {
     /// # Panics
     /// If the cluster does not start.
     pub async fn on_real_disks(config: Map<String, Value>) -> Self {
-        Self::start(&program(), 3, FIRST_ADDRESS, &[], Some(Disk::Real), config).await
+        Self::start(&program(), 3, Placement::Loopback, Some(Disk::Real), config).await
     }
 
     /// Starts a node on each host, with a disk of `disk` MiB and additional configuration keys.
@@ -134,16 +144,15 @@ impl TestCluster {
     /// # Panics
     /// If the cluster does not start.
     pub async fn on_hosts(hosts: &Hosts, disk: u32, config: Map<String, Value>) -> Self {
-        let namespaces = hosts.namespaces();
-        Self::start(
-            &program(),
-            hosts.count(),
-            FIRST_HOST,
-            &namespaces,
-            Some(Disk::Small(disk)),
-            config,
-        )
-        .await
+        let disk = Some(Disk::Small(disk));
+        Self::start(&program(), hosts.count(), Placement::Hosts(hosts), disk, config).await
+    }
+
+    /// Like [`Self::on_hosts`], with [`clocks`] that the test can set. Reading such a clock takes much more CPU time.
+    pub async fn on_hosts_with_clocks(hosts: &Hosts, disk: u32, config: Map<String, Value>) -> Self {
+        let disk = Some(Disk::Small(disk));
+        let placement = Placement::HostsWithClocks(hosts);
+        Self::start(&program(), hosts.count(), placement, disk, config).await
     }
 
     /// Starts a node on each of the first `nodes` hosts.
@@ -151,15 +160,7 @@ impl TestCluster {
     /// # Panics
     /// If the cluster does not start.
     pub async fn on_first_hosts(hosts: &Hosts, nodes: u8) -> Self {
-        Self::start(
-            &program(),
-            nodes,
-            FIRST_HOST,
-            &hosts.namespaces()[..nodes.into()],
-            None,
-            Map::new(),
-        )
-        .await
+        Self::start(&program(), nodes, Placement::Hosts(hosts), None, Map::new()).await
     }
 
     /// Starts a second, single-node cluster on the given host.
@@ -185,13 +186,18 @@ impl TestCluster {
     async fn start(
         program: &Path,
         nodes: u8,
-        first_address: Ipv4Addr,
-        namespaces: &[PathBuf],
+        placement: Placement<'_>,
         disk: Option<Disk>,
         mut config: Map<String, Value>,
     ) -> Self {
-        if nodes > 1 && program == crate::program() {
-            // RabbitMQ's management plugin is expensive to start, and only tests of a single node use it.
+        let (first_address, mut namespaces) = match placement {
+            Placement::Loopback => (FIRST_ADDRESS, Vec::new()),
+            Placement::Hosts(hosts) | Placement::HostsWithClocks(hosts) => (FIRST_HOST, hosts.namespaces()),
+        };
+        namespaces.truncate(nodes.into());
+        let is_single_local_node = nodes == 1 && namespaces.is_empty();
+        if !is_single_local_node && program == crate::program() {
+            // RabbitMQ's management plugin is expensive to start, and only tests of a single local node use it.
             config
                 .entry("ports")
                 .or_insert_with(|| json!({"broker_management": null}));
@@ -199,8 +205,8 @@ impl TestCluster {
         let addresses = AddressLock::wait().await;
         conclave_net::install_crypto_provider();
         let dir = accessible_tempdir();
-        // Nodes in separate network namespaces also get separate clocks.
-        let own_clocks = (!namespaces.is_empty()).then(|| clocks::write_wrapper(program, dir.path()));
+        let has_clocks = matches!(placement, Placement::HostsWithClocks(_));
+        let own_clocks = has_clocks.then(|| clocks::write_wrapper(program, dir.path()));
         let spec = ClusterSpec {
             nodes,
             dir: dir.path().join("cluster"),
@@ -210,7 +216,7 @@ impl TestCluster {
         let layout = Layout::at(&spec.dir, first_address);
         let data_dirs = (1..=spec.nodes).map(|number| layout.node(number).data_dir());
         let disks: Vec<PathBuf> = data_dirs.filter(|_| disk.is_some()).collect();
-        for number in (1..=spec.nodes).filter(|_| !namespaces.is_empty()) {
+        for number in (1..=spec.nodes).filter(|_| has_clocks) {
             let node = layout.node(number).dir;
             std::fs::create_dir_all(&node).expect("failed to create the node's directory");
             clocks::set_offset(&node, 0).expect("failed to set the node's clock");
@@ -221,7 +227,7 @@ impl TestCluster {
                 _ => disks::mount_new(cluster_dir),
             }
         }
-        let up = || LocalCluster::up_in_namespaces(&spec, first_address, namespaces, &Quiet);
+        let up = || LocalCluster::up_in_namespaces(&spec, first_address, &namespaces, &Quiet);
         let start_if_ports_free =
             || async { Some(up().await).filter(|up| !matches!(up, Err(UpError::PortInUse { .. }))) };
         let started = match poll_until(PORT_RELEASE_TIMEOUT, start_if_ports_free).await {

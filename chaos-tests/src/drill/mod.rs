@@ -90,7 +90,7 @@ pub fn run(nodes: u8, faults: &[Fault], config: Map<String, Value>) {
         .build()
         .expect("failed to create the runtime");
     runtime.block_on(async {
-        let test = TestCluster::on_hosts(&hosts, DISK_MEBIBYTES, config).await;
+        let test = TestCluster::on_hosts_with_clocks(&hosts, DISK_MEBIBYTES, config).await;
         let ledger = Ledger::open(DatabaseAccess::new(&test.cluster).await).await;
         let mut drill = Drill {
             ledger,

@@ -51,7 +51,10 @@ async fn populate(estate: &Estate) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_show_the_true_health_of_deployments() {
-    let estate = Estate::on(TestCluster::in_process(3).await).await;
+    // Only the manual's screenshots need a cluster of several nodes.
+    let takes_screenshots = std::env::var_os("CONCLAVE_PICTURES").is_some();
+    let nodes = if takes_screenshots { 3 } else { 1 };
+    let estate = Estate::on(TestCluster::in_process(nodes).await).await;
     populate(&estate).await;
     let browser = estate.open("");
     browser.wait_for_text(".head", "4 deployments need attention. 2 healthy, 1 not installed.");

@@ -327,6 +327,7 @@ async fn a_damaged_pack_costs_only_its_own_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `database_is_restored_from_s3` covers S3, and the tests above the files and keys"]
 async fn a_complete_backup_works_with_s3() {
     let test = TestCluster::minimal(1).await;
     let moto = crate::integrations::aws::MockAws::start();

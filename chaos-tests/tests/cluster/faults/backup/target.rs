@@ -26,25 +26,42 @@ async fn make_active(test: &TestCluster, node: u8) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_backup_section_is_reported_at_once_and_writes_nothing() {
+    check_differing_node(&[Mistake::NoSection]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above covers the report, and `target` in `backup` the other mistakes"]
 async fn a_node_that_differs_is_reported_at_once_and_writes_nothing() {
+    check_differing_node(&[Mistake::NoSection, Mistake::OtherPassphrase, Mistake::OtherTarget]).await;
+}
+
+/// A way in which one node's `backup` section differs from the cluster's.
+enum Mistake {
+    NoSection,
+    OtherPassphrase,
+    OtherTarget,
+}
+
+async fn check_differing_node(mistakes: &[Mistake]) {
     let backups = BackupDir::new();
     let test = TestCluster::three_with(backups.config(json!({}))).await;
     run(&test, 1, &["backup", "create"]);
     wait_for_recovery_point(&test, 1).await;
     let other = BackupDir::new();
     std::fs::write(other.passphrase_file(), "another passphrase").unwrap();
-    let mistakes = [
-        (Value::Null, "has no `backup` section"),
-        (
+    let section_and_error = |mistake: &Mistake| match mistake {
+        Mistake::NoSection => (Value::Null, "has no `backup` section"),
+        Mistake::OtherPassphrase => (
             backups.section(json!({"passphrase_file": other.passphrase_file()})),
             "not the cluster's passphrase",
         ),
-        (
+        Mistake::OtherTarget => (
             backups.section(json!({"target": other.target()})),
             "Check that it is mounted",
         ),
-    ];
-    for (section, expected) in mistakes {
+    };
+    for (section, expected) in mistakes.iter().map(section_and_error) {
         restart_with(&test, 3, &section).await;
         let cause = test.wait_for_cause(1, "backup_target_unusable").await;
         assert!(
@@ -92,33 +109,50 @@ async fn a_node_that_differs_is_reported_at_once_and_writes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_passphrase_and_the_target_are_changed_as_the_manual_says() {
     let backups = BackupDir::new();
+    let test = TestCluster::one_with(backups.config(json!({}))).await;
+    check_changes(test, &backups).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above makes the same changes on one node"]
+async fn the_passphrase_and_the_target_are_changed_through_standbys() {
+    let backups = BackupDir::new();
     let test = TestCluster::three_with(backups.config(json!({}))).await;
+    check_changes(test, &backups).await;
+}
+
+async fn check_changes(test: TestCluster, backups: &BackupDir) {
+    let last_node = test.cluster.size();
+    let middle_node = last_node.div_ceil(2);
     let first = run(&test, 1, &["backup", "create"])["id"].take();
     std::fs::write(backups.passphrase_file(), "another passphrase").unwrap();
     test.wait_for_cause(1, "archive_failing").await;
-    run(&test, 2, &["backup", "change-passphrase"]);
+    run(&test, middle_node, &["backup", "change-passphrase"]);
     wait_for_recovery_point(&test, 1).await;
-    assert_eq!(run(&test, 3, &["backup", "verify"])["backup"], first);
+    assert_eq!(run(&test, last_node, &["backup", "verify"])["backup"], first);
 
     let next = BackupDir::new();
-    (1..=3).for_each(|node| set_section(&test, node, &next.section(json!({}))));
+    (1..=last_node).for_each(|node| set_section(&test, node, &next.section(json!({}))));
     assert_fails(&test, 1, &["backup", "create"], "conclave backup change-target");
     assert_eq!(run(&test, 1, &["backup", "change-target"])["encrypted"], true);
     assert_eq!(recovery_point(&test.status(1).await.unwrap()), None);
     run(&test, 1, &["cluster", "restart", "--rolling"]);
     run(&test, 1, &["backup", "create"]);
-    assert_eq!(run(&test, 2, &["backup", "check"])["missing_features"], json!([]));
+    assert_eq!(
+        run(&test, middle_node, &["backup", "check"])["missing_features"],
+        json!([])
+    );
     wait_for_recovery_point(&test, 1).await;
     wait_for_causes(&test, 1, &[]).await;
 
-    (1..=3).for_each(|node| set_section(&test, node, &Value::Null));
+    (1..=last_node).for_each(|node| set_section(&test, node, &Value::Null));
     assert_fails(&test, 1, &["backup", "disable"], "still have a `backup` section");
     run(&test, 1, &["cluster", "restart", "--rolling"]);
     test.wait_for_cause(1, "archive_failing").await;
     run(&test, 1, &["backup", "disable"]);
     wait_for_causes(&test, 1, &[]).await;
     let access = DatabaseAccess::new(&test.cluster).await;
-    for node in 1..=3 {
+    for node in 1..=last_node {
         let server = access.connect_directly(node).await.unwrap();
         wait_for_sql(&server, "NOT EXISTS (SELECT FROM pg_replication_slots)").await;
     }

@@ -424,6 +424,7 @@ async fn check_snapshot_commands(test: &TestCluster, cfy: &Cfy) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `api_4x_reads_and_changes_the_cluster` covers the routes that this client uses"]
 async fn cfy_4_6_reads_and_changes_the_cluster() {
     // `deploy/test` installs this command line only if the machine has Python 2.7.
     if !require(Capability::File(&conclave_chaos_tests::cached("cloudify-4.6/complete"))) {

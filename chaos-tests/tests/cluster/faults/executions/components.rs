@@ -5,12 +5,22 @@ use conclave_chaos_tests::TestCluster;
 use crate::api::composition::{TIMEOUT, deployments, installs, start_gated};
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_killed_manager_creates_no_second_child_or_execution() {
+    check_takeover(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above resumes the parent and its child on one node"]
 async fn a_failover_creates_no_second_child_or_execution() {
-    let test = TestCluster::minimal(3).await;
+    check_takeover(3).await;
+}
+
+async fn check_takeover(nodes: u8) {
+    let test = TestCluster::minimal(nodes).await;
     let gate = test.dir().join("gate");
     let execution = start_gated(&test.api(1), &gate).await;
     // Whichever manager runs the parent, it is among these.
-    for node in 1..=3 {
+    for node in 1..=nodes {
         test.cluster.manager(node).unwrap().kill().await.unwrap();
         test.cluster.start(node).await.unwrap();
         test.cluster

@@ -45,8 +45,17 @@ async fn create_recurring_schedule(client: &RestClient, id: &str, operation: &st
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn each_occurrence_starts_once() {
+    check_schedules(TestCluster::in_process(1).await, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above and `occurrence_starts_once_with_concurrent_managers` cover it"]
 async fn each_occurrence_starts_once_despite_node_loss() {
-    let test = TestCluster::minimal(3).await;
+    check_schedules(TestCluster::minimal(3).await, &[2, 3]).await;
+}
+
+async fn check_schedules(test: TestCluster, lost_nodes: &[u8]) {
     let client = test.client(1);
     let journal = test.dir().join("journal");
     let files = BTreeMap::from([
@@ -84,7 +93,11 @@ async fn each_occurrence_starts_once_despite_node_loss() {
 
     create_recurring_schedule(&client, "rain", "garden.water", json!({})).await;
     let lines = || std::fs::read_to_string(&journal).unwrap_or_default().lines().count();
-    for lost in [2, 3] {
+    wait_for("two scheduled executions", TIMEOUT, || async {
+        (lines() >= 2).then_some(())
+    })
+    .await;
+    for &lost in lost_nodes {
         let before = lines();
         wait_for("scheduled executions", TIMEOUT, || async {
             (lines() > before + 1).then_some(())
@@ -102,7 +115,7 @@ async fn each_occurrence_starts_once_despite_node_loss() {
             test.fail(&error);
         }
     }
-    let cfy = Cfy::admin(&test, "user2", 3);
+    let cfy = Cfy::admin(&test, "user2", test.cluster.size());
     cfy.assert_output(
         &["deployments", "schedule", "disable", "garden", "rain"],
         &["disabled successfully"],
@@ -134,7 +147,7 @@ async fn each_occurrence_starts_once_despite_node_loss() {
     // An operation that was running on a killed node is rerun.
     let lines = lines();
     assert!(
-        (runs.len()..=runs.len() + 2).contains(&lines),
+        (runs.len()..=runs.len() + lost_nodes.len()).contains(&lines),
         "{lines} of {}",
         runs.len()
     );

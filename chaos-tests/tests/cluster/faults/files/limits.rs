@@ -205,9 +205,19 @@ async fn check_full_disk(test: &TestCluster) {
     test.cluster.wait_healthy(1, TIMEOUT).await.unwrap();
 }
 
-/// Suspends the manager while the test causes more events than the inotify queue can hold.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_inotify_overflow_loses_no_files() {
+    check_inotify_overflow(50).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above overflows the queue by rewriting a few files"]
+async fn an_inotify_overflow_loses_none_of_thousands_of_files() {
+    check_inotify_overflow(8192).await;
+}
+
+/// Suspends the manager while the test causes more events than the inotify queue can hold.
+async fn check_inotify_overflow(count: usize) {
     let queue = std::fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
     let queue: usize = queue.trim().parse().unwrap();
     if !require(Capability::InotifyQueueUpTo(100_000)) {
@@ -223,9 +233,9 @@ async fn an_inotify_overflow_loses_no_files() {
     // The write event for this file is delivered, but its close event is lost in the overflow.
     let mut open = std::fs::File::create(burst_dir.join("open")).unwrap();
     open.write_all(b"open").unwrap();
-    // Each file causes three events: create, modify and close.
-    let count = queue / 2;
-    for number in 0..count {
+    // Each write causes at least two events, so the queue is full before the second half of the files is created.
+    let first_half = (0..count / 2).cycle().take(queue);
+    for number in first_half.chain(0..count) {
         std::fs::write(burst_dir.join(format!("watched/file{number}")), number.to_string()).unwrap();
     }
     drop(open);

@@ -41,7 +41,7 @@ fn schedules_and_backups_continue_after_the_clock_was_ahead() {
         let backup = json!({"target": target.path(), "schedule": "0 3 * * *", "segment_seconds": 5, "keep": 2});
         config.insert("backup".into(), backup);
         config.insert("retention".into(), json!({"events_days": 7}));
-        let test = TestCluster::on_hosts(&hosts, 2048, config).await;
+        let test = TestCluster::on_hosts_with_clocks(&hosts, 2048, config).await;
         check_recovery(&test, &hosts).await;
     });
 }

@@ -9,6 +9,8 @@ use conclave_localcluster::RestClient;
 use conclave_runtime::Tasks;
 use serde_json::Value;
 
+/// The pause between requests. It is much shorter than a switchover, so every switchover still meets requests.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn cluster_command(test: &TestCluster, number: u8, arguments: &[&str]) -> Result<Value, String> {
@@ -46,6 +48,7 @@ async fn write_continuously(
         }
         responses.fetch_add(1, Ordering::Relaxed);
         stats.slowest = stats.slowest.max(started_at.elapsed());
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
     stats
 }

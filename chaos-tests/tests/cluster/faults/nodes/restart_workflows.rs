@@ -64,6 +64,7 @@ fn has_drained_node(test: &TestCluster) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `restarts_end_one_node_at_a_time_and_leave_no_drain` covers waits and cancelling"]
 async fn restart_waits_for_a_script_workflow_and_undrains_when_interrupted() {
     let test = TestCluster::minimal(3).await;
     let execution = start_workflow(&test).await;

@@ -31,11 +31,20 @@ fn names_restart_loop(status: &Value, server: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_status_names_a_restart_loop_of_the_worker_and_of_postgres() {
+    check_restart_loops(TestCluster::minimal(1).await, &["worker", "postgres"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above and those of `start_monitor` cover the detection and the report"]
 async fn the_status_names_a_restart_loop_of_every_server() {
-    let test = TestCluster::one().await;
+    check_restart_loops(TestCluster::one().await, &SERVERS).await;
+}
+
+async fn check_restart_loops(test: TestCluster, servers: &[&str]) {
     let client = test.client(1);
     let deployment = Scripted::create(&client, "probe").await;
-    for server in SERVERS {
+    for &server in servers {
         let status = client.get_status("/v1/cluster/status").await.unwrap();
         assert!(!names_restart_loop(&status, server), "{status}");
         for _ in 0..3 {

@@ -8,6 +8,8 @@ use conclave_localcluster::Signal;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// The pause between requests, which is much shorter than a handover.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 async fn wait_for_log(test: &TestCluster, number: u8, text: &str) {
     wait_for(text, TIMEOUT, || async {
@@ -36,6 +38,7 @@ async fn primary_hands_over_before_it_stops() {
             )
             .await;
             written.unwrap_or_else(|error| test.fail(&error));
+            tokio::time::sleep(REQUEST_INTERVAL).await;
         }
     };
     let probing = async {
@@ -46,6 +49,7 @@ async fn primary_hands_over_before_it_stops() {
                     test.status(other).await
                 ));
             }
+            tokio::time::sleep(REQUEST_INTERVAL).await;
         }
     };
     let stopping = async {
