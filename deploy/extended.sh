@@ -138,7 +138,7 @@ suite_agents() {
 
 suite_image() {
     need_packages buildah debootstrap
-    long_tests '^install::packaging::'
+    long_tests '^install::packaging::the_image'
 }
 
 # Sets $deb and $tarball. Their programs are development builds that are linked like those of a release.

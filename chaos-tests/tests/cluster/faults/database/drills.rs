@@ -9,7 +9,7 @@ use conclave_chaos_tests::drill::{ALL_FAULTS, FIVE_NODE_FAULTS, SMOKE_TEST_FAULT
 use serde_json::Map;
 
 #[test]
-#[ignore = "extended suite `full`; `acknowledged_commits_survive_random_faults` and `proxy` cover partitions"]
+#[ignore = "extended suite `full`; the PostgreSQL simulation and `proxy` cover the partition, `operators` the wipe"]
 fn common_faults_lose_no_acknowledged_writes() {
     run(3, &SMOKE_TEST_FAULTS, database_only());
 }

@@ -79,6 +79,16 @@ async fn check_node_from_old_disk_image_catches_up(test: &TestCluster) {
     assert_has_changes(test, 3, "after-the-image").await;
 }
 
+async fn check_wiped_standby_is_cloned(test: &TestCluster) {
+    let primary = test.wait_for_recovery(3).await;
+    let standby = primary % 3 + 1;
+    write_changes(test, "before-the-wipe").await;
+    test.stop(standby).await;
+    std::fs::remove_dir_all(test.cluster.node(standby).data_dir.join("postgres/data")).unwrap();
+    start(test, standby).await;
+    assert_has_changes(test, standby, "before-the-wipe").await;
+}
+
 fn corrupt_raft_log(log: &Path) {
     let first = log
         .read_dir()
@@ -196,6 +206,7 @@ async fn check_drill_reports_impact_and_cleans_up(test: &TestCluster) {
 async fn cluster_survives_operator_actions() {
     let test = TestCluster::minimal(3).await;
     check_node_from_old_disk_image_catches_up(&test).await;
+    check_wiped_standby_is_cloned(&test).await;
     check_corrupt_raft_log_is_repaired_unless_format_is_newer(&test).await;
     check_dashboard_metrics(&test, 2).await;
     check_additional_certificate_names(&test).await;
