@@ -2,8 +2,9 @@
 //!
 //! The comparison accepts only the changes that it knows to be safe.
 
+use std::collections::BTreeMap;
+
 /// One line of the output of `describe.sql`.
-#[derive(PartialEq)]
 struct Object<'a> {
     /// The table, view or function to which the object belongs.
     owner: &'a str,
@@ -12,7 +13,8 @@ struct Object<'a> {
     definition: &'a str,
 }
 
-struct Catalog<'a>(Vec<Object<'a>>);
+/// The objects of a schema, by their owner.
+struct Catalog<'a>(BTreeMap<&'a str, Vec<Object<'a>>>);
 
 impl<'a> Catalog<'a> {
     fn parse(text: &'a str) -> Self {
@@ -26,15 +28,19 @@ impl<'a> Catalog<'a> {
                 definition,
             }
         };
-        Self(text.lines().map(parse_line).collect())
+        let mut by_owner: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for object in text.lines().map(parse_line) {
+            by_owner.entry(object.owner).or_default().push(object);
+        }
+        Self(by_owner)
     }
 
     fn objects_of(&self, owner: &str) -> impl Iterator<Item = &Object<'a>> {
-        self.0.iter().filter(move |object| object.owner == owner)
+        self.0.get(owner).into_iter().flatten()
     }
 
     fn has_owner(&self, owner: &str) -> bool {
-        self.objects_of(owner).next().is_some()
+        self.0.contains_key(owner)
     }
 
     fn definition(&self, owner: &str, kind: &str, name: &str) -> Option<&'a str> {
@@ -70,10 +76,10 @@ pub(super) fn incompatibilities(released: &str, current: &str) -> Vec<Incompatib
             found.push(Incompatibility { object, reason });
         }
     };
-    for object in &comparison.released.0 {
+    for object in comparison.released.0.values().flatten() {
         report(object, comparison.check_released(object));
     }
-    for object in &comparison.current.0 {
+    for object in comparison.current.0.values().flatten() {
         if comparison
             .released
             .definition(object.owner, object.kind, object.name)
