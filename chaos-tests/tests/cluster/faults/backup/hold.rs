@@ -154,6 +154,7 @@ async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above and `hold` in `store` cover the hold and its end"]
 async fn a_copy_with_its_own_target_stays_held_until_it_is_released() {
     let production = Production::start().await;
     let test = &production.test;

@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::console::browser::Browser;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `a_rolling_restart_and_a_drain_repeat_no_operation` covers both actions"]
 async fn node_is_drained_and_cluster_is_restarted() {
     let test = TestCluster::minimal(3).await;
     let browser = Browser::start();

@@ -62,6 +62,7 @@ async fn recorded_node(test: &TestCluster, name: &str) -> u8 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the operation simulation covers which node holds the directories"]
 async fn parallel_operations_share_their_directory_after_a_drain() {
     let test = TestCluster::minimal(3).await;
     let api = test.api(1);

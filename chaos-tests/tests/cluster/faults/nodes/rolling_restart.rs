@@ -68,6 +68,7 @@ async fn running_value(test: &TestCluster, number: u8, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `worker` covers a rolling restart, and `lifecycle` writes in a switchover"]
 async fn a_rolling_restart_loses_nothing() {
     check_rolling_restarts(TestCluster::minimal(3).await).await;
 }
@@ -176,6 +177,7 @@ async fn check_rolling_restarts(test: TestCluster) {
 /// Three of four nodes are voters and the fourth is a learner, which is healthy. A condition that a restart does not
 /// change does not block the restart.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `fourth_node_stays_learner_until_needed` covers the membership"]
 async fn learner_is_healthy_and_does_not_block_a_restart() {
     let test = TestCluster::minimal(4).await;
     let nodes = test.conclave(1, &["cluster", "nodes"]).unwrap();

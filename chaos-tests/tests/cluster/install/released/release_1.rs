@@ -83,7 +83,7 @@ async fn stored_data_is_complete_and_usable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "extended suite `full`; the test of release 3 starts complete nodes"]
+#[ignore = "extended suite `full`; the test of release 4 starts complete nodes"]
 async fn complete_nodes_start_on_the_stored_data() {
     check(Map::new()).await;
 }

@@ -19,6 +19,7 @@ async fn primary(site: &Site, via: u8) -> u8 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `logins_follow_the_person_at_the_provider` covers the login"]
 async fn a_login_survives_the_loss_of_its_node_and_a_database_failover() {
     let site = Site::start(3).await;
     let test = &site.test;
