@@ -24,7 +24,7 @@ const REQUIRED_COVERAGE: [&str; 13] = [
     "switchover",
 ];
 
-fn env_number(name: &str) -> Option<u64> {
+pub(super) fn env_number(name: &str) -> Option<u64> {
     std::env::var(name)
         .ok()
         .map(|text| text.parse().expect("the variable is a number"))
