@@ -23,6 +23,7 @@ mod dependencies;
 mod directory_lease;
 mod error;
 mod events;
+mod failed_ends;
 mod graphs;
 mod groups;
 mod handle;

@@ -146,8 +146,9 @@ impl Run {
         self.executor.store()
     }
 
-    /// Runs the execution. `is_orphaned` means that its previous owner did not release it.
-    pub(crate) async fn run(mut self, is_orphaned: bool) {
+    /// Runs the execution. `is_orphaned` means that its previous owner did not release it. Returns an error if the
+    /// database rejected the execution's end, so that it must run again.
+    pub(crate) async fn run(mut self, is_orphaned: bool) -> Result<(), String> {
         let outcome = match self.check_runnable(is_orphaned).await {
             Ok(()) => self.advance().await,
             rejected => rejected,
@@ -177,6 +178,10 @@ impl Run {
         self.receipts.clear();
         self.operations.fire();
         self.tasks.stop(OPERATION_STOP_TIMEOUT).await;
+        match ended {
+            Err(StopReason::Fatal(why)) => Err(why),
+            _ => Ok(()),
+        }
     }
 
     /// Keeps the operations running if another owner will continue the execution.

@@ -64,10 +64,12 @@ impl Executor {
                 // A failing schedule does not block the others.
                 Err(error) => {
                     let deployment = &schedule.deployment;
-                    tracing::warn!(schedule = schedule.id, %deployment, %error, "failed to evaluate a schedule");
-                    // A tenant can cause the other errors, for example by deleting the deployment.
-                    if matches!(error, StoreError::Internal(_)) {
-                        result = Err(error);
+                    if let StoreError::Internal(reason) = &error {
+                        let message = format!("schedule {} of {deployment}: {reason}", schedule.id);
+                        result = Err(StoreError::Internal(message));
+                    } else {
+                        // A tenant can cause the other errors, for example by deleting the deployment.
+                        tracing::warn!(schedule = schedule.id, %deployment, %error, "failed to evaluate a schedule");
                     }
                 }
                 Ok(()) => {}

@@ -14,6 +14,7 @@ use tokio::sync::{Notify, watch};
 use tracing::Instrument;
 
 use crate::admission::Admission;
+use crate::failed_ends::{self, FailedEnds};
 use crate::handle::{Executor, ExecutorOptions, Inner};
 use crate::owners::Owners;
 use crate::ring::should_claim;
@@ -29,6 +30,7 @@ struct Supervisor {
     live: watch::Receiver<Vec<String>>,
     drained: watch::Receiver<Vec<String>>,
     owners: Owners,
+    failed_ends: FailedEnds,
 }
 
 impl Work for Supervisor {
@@ -43,8 +45,9 @@ impl Work for Supervisor {
         let available = executor.available(&names);
         let owners = self.owners.update(&names, Instant::now());
         executor
-            .claim_executions(&available, &owners, &executor.inner.tasks)
+            .claim_executions(&available, &owners, &self.failed_ends)
             .await?;
+        self.failed_ends.check()?;
         Ok(Round::Done)
     }
 
@@ -131,6 +134,7 @@ impl Executor {
             live: self.inner.options.live.clone(),
             drained: self.inner.options.drained.clone(),
             owners: Owners::default(),
+            failed_ends: FailedEnds::default(),
         };
         tasks.spawn_job(
             Job::new("execution supervisor").every(POLL_INTERVAL).quiet(),
@@ -138,7 +142,13 @@ impl Executor {
         );
     }
 
-    async fn claim_executions(&self, live: &[String], owners: &[String], tasks: &Tasks) -> Result<(), StoreError> {
+    async fn claim_executions(
+        &self,
+        live: &[String],
+        owners: &[String],
+        failures: &FailedEnds,
+    ) -> Result<(), StoreError> {
+        let tasks = &self.inner.tasks;
         let me = &self.inner.options.manager_name;
         self.store().executions_promote().await?;
         let others: Vec<String> = owners.iter().filter(|name| *name != me).cloned().collect();
@@ -157,14 +167,19 @@ impl Executor {
             let changed = Arc::new(Notify::new());
             self.lock_running().insert(id, Arc::clone(&changed));
             let executor = self.clone();
+            let failures = failures.clone();
             let stop = tasks.shutdown();
             // A span of this level is enabled under every filter that logs anything.
             let tenant = claim.tenant.as_str();
             let deployment = claim.deployment.as_str();
             let span = tracing::error_span!("execution", tenant, deployment, execution = %id);
             tasks.spawn("execution", async move {
-                let run = Run::new(executor.clone(), claim, token, changed, stop).run(free.owner.is_some());
-                run.instrument(span).await;
+                let run = Run::new(executor.clone(), claim, token, changed, stop.clone()).run(free.owner.is_some());
+                let result = run.instrument(span).await;
+                failures.record(id, &result);
+                if result.is_err() {
+                    stop.sleep(failed_ends::RETRY_DELAY).await;
+                }
                 executor.lock_running().remove(&id);
                 // The execution may have been resumed while this run was ending.
                 executor.inner.wake.notify_one();

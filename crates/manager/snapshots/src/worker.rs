@@ -27,6 +27,15 @@ struct Worker {
     claimed: Option<SnapshotJob>,
     /// Whether the last job panicked. Claiming it again then does not count as a success.
     has_panicked: bool,
+    /// The end of the last job, until a round has stored it.
+    unrecorded: Option<JobEnd>,
+}
+
+struct JobEnd {
+    job: SnapshotJob,
+    status: ExecutionStatus,
+    error: Option<String>,
+    events: Vec<EventRecord>,
 }
 
 impl Worker {
@@ -35,16 +44,23 @@ impl Worker {
         let inner = Arc::clone(&self.inner);
         let stop = self.shutdown.clone();
         // The job mixes blocking compression work with async I/O, so it runs on the blocking pool.
-        let running = spawn_blocking_future(async move { stop.run_until(inner.run_job(&job)).await });
+        let running = spawn_blocking_future(async move { stop.run_until(inner.run_job(job)).await });
         let finished = progress::allow(progress::LONG_ROUND, running).await;
         self.has_panicked = finished.is_err();
-        finished?;
+        self.unrecorded = finished?.flatten();
         Ok(Round::More)
     }
 }
 
 impl Work for Worker {
     async fn round(&mut self) -> RoundResult {
+        if let Some(end) = &self.unrecorded {
+            let Some(recorded) = self.shutdown.run_until(self.inner.record_end(end)).await else {
+                return Ok(Round::Stopped);
+            };
+            recorded?;
+            self.unrecorded = None;
+        }
         if let Some(job) = self.claimed.take() {
             return self.run(job).await;
         }
@@ -73,6 +89,7 @@ impl Inner {
             shutdown: tasks.shutdown(),
             claimed: None,
             has_panicked: false,
+            unrecorded: None,
         };
         tasks.spawn_job(job, worker);
     }
@@ -89,7 +106,8 @@ impl Inner {
         self.store.snapshot_job_claim(&self.node_name, &others).await
     }
 
-    async fn run_job(&self, job: &SnapshotJob) {
+    async fn run_job(&self, claimed: SnapshotJob) -> Option<JobEnd> {
+        let job = &claimed;
         let start_event = self.event(
             job,
             "workflow_started",
@@ -118,9 +136,9 @@ impl Inner {
         let outcome = retry.until_ok(attempt, log).await;
         if outcome.as_ref().is_err_and(SnapshotError::is_fenced) {
             tracing::info!(execution = %job.execution, "another manager will continue the snapshot execution");
-            return;
+            return None;
         }
-        self.finish_job(job, start_event, outcome).await;
+        Some(self.finish_job(claimed, start_event, outcome).await)
     }
 
     async fn attempt(&self, job: &SnapshotJob) -> Result<(), SnapshotError> {
@@ -143,7 +161,12 @@ impl Inner {
         job.task == SnapshotTask::Restore && self.store.snapshot_is_loaded(job).await.unwrap_or(true)
     }
 
-    async fn finish_job(&self, job: &SnapshotJob, start_event: EventRecord, outcome: Result<(), SnapshotError>) {
+    async fn finish_job(
+        &self,
+        job: SnapshotJob,
+        start_event: EventRecord,
+        outcome: Result<(), SnapshotError>,
+    ) -> JobEnd {
         let workflow = job.task.workflow();
         let (status, kind, how) = match &outcome {
             Ok(()) => (
@@ -157,9 +180,9 @@ impl Inner {
         let mut events = vec![start_event];
         if outcome.is_ok() && job.task == SnapshotTask::Restore {
             let text = self.check_secrets().await;
-            events.extend(text.map(|text| self.event(job, "workflow_stage", text)));
+            events.extend(text.map(|text| self.event(&job, "workflow_stage", text)));
         }
-        events.push(self.event(job, kind, format!("'{workflow}' workflow execution {how}")));
+        events.push(self.event(&job, kind, format!("'{workflow}' workflow execution {how}")));
         let error = outcome.err().map(|error| error.to_string());
         tracing::info!(
             execution = %job.execution,
@@ -168,17 +191,22 @@ impl Inner {
             how,
             "snapshot execution finished"
         );
-        let record_end = || async {
-            let ended = self.store.snapshot_job_end(job, status, error.as_deref(), &events);
-            match ended.await {
-                // If the job is fenced, another manager owns it now and finishes it.
-                Err(StoreError::Fenced(_)) => Ok(()),
-                result => result,
-            }
-        };
-        let log = |error: &StoreError| tracing::debug!(%error, "failed to record the end of an execution; retrying");
-        let retry = Retry::with_backoff(Duration::from_millis(100), Duration::from_secs(5));
-        retry.until_ok(record_end, log).await;
+        JobEnd {
+            job,
+            status,
+            error,
+            events,
+        }
+    }
+
+    async fn record_end(&self, end: &JobEnd) -> Result<(), StoreError> {
+        let error = end.error.as_deref();
+        let recording = self.store.snapshot_job_end(&end.job, end.status, error, &end.events);
+        match recording.await {
+            // If the job is fenced, another manager owns it now and finishes it.
+            Err(StoreError::Fenced(_)) => Ok(()),
+            result => result,
+        }
     }
 
     /// Returns a warning if restored secrets cannot be decrypted with any of this cluster's keys.

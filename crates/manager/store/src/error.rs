@@ -105,7 +105,7 @@ impl StoreError {
         }
         // This happens in a newly bootstrapped cluster, whose first manager creates the schema just after the database.
         if [SqlState::UNDEFINED_TABLE, SqlState::INVALID_SCHEMA_NAME].contains(code) {
-            return Self::Unavailable("the schema has not been created yet".into());
+            return Self::Unavailable(format!("its schema is incomplete ({})", db.message()));
         }
         if *code == SqlState::UNIQUE_VIOLATION {
             return Self::Conflict(unique_violation_message(db.detail().unwrap_or_default()));

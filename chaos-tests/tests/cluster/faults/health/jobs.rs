@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use conclave_chaos_tests::{TestCluster, database_only, program};
+use conclave_chaos_tests::{Scripted, TestCluster, database_only, program};
 use conclave_runtime::job::{Job, JobSettings, Round, RoundResult, Work};
 use conclave_runtime::{ShutdownTrigger, Tasks};
 use serde_json::{Value, json};
@@ -110,11 +110,46 @@ fn every_registered_job_is_reported_when_its_rounds_fail_or_hang() {
     }
 }
 
-fn has_no_failing_job(status: &Value) -> bool {
+pub(crate) fn has_no_failing_job(status: &Value) -> bool {
     status["nodes"].as_array().unwrap().iter().all(|node| {
         let tasks = node["report"]["parts"]["tasks"]["details"]["tasks"].as_array();
         tasks.is_some_and(|tasks| tasks.iter().all(|task| task["failed_rounds"] == 0))
     })
+}
+
+fn is_failing(status: &Value, node: u8, job: &str) -> bool {
+    let report = &status["nodes"][usize::from(node) - 1]["report"];
+    let tasks = report["parts"]["tasks"]["details"]["tasks"].as_array();
+    let has_failed = |task: &Value| task["name"] == job && task["failed_rounds"] != 0;
+    tasks.is_some_and(|tasks| tasks.iter().any(has_failed))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn work_whose_end_the_database_rejects_is_reported_and_finishes_after_the_repair() {
+    let test = TestCluster::minimal(1).await;
+    let api = test.api(1);
+    let database = test.database(1);
+    Scripted::create(&api.0, "app").await;
+    let damage = "ALTER TABLE executions ADD CONSTRAINT broken CHECK (ended_at IS NULL) NOT VALID";
+    let install = json!({"deployment_id": "app", "workflow_id": "install"});
+    for (job, request, body) in [
+        ("execution supervisor", "POST /executions", install),
+        ("snapshots", "PUT /snapshots/first", json!({})),
+    ] {
+        test.wait_for_status(1, "no failing job", has_no_failing_job).await;
+        database.run(damage).await.unwrap();
+        let execution = api.send(request, body).await;
+        test.wait_for_status(1, job, |status| is_failing(status, 1, job)).await;
+        database
+            .run("ALTER TABLE executions DROP CONSTRAINT broken")
+            .await
+            .unwrap();
+        api.succeed(&execution["id"]).await;
+    }
+    test.wait_for_status(1, "no failing job", has_no_failing_job).await;
+
+    database.run("ALTER VIEW api_sites RENAME TO lost").await.unwrap();
+    api.assert_rejected("GET /sites", Value::Null, &["api_sites"]).await;
 }
 
 /// A job that skipped its work after a transient failure would be reported as stalled minutes later.
@@ -129,14 +164,7 @@ async fn every_job_succeeds_again_after_an_outage() {
     let [survivor, standby] = others(primary);
     test.stop(standby).await;
     test.stop(primary).await;
-    let has_failed = |status: &Value| {
-        let report = &status["nodes"][usize::from(survivor) - 1]["report"];
-        let mut tasks = report["parts"]["tasks"]["details"]["tasks"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        tasks.any(|task| task["name"] == "schedules" && task["failed_rounds"] != 0)
-    };
+    let has_failed = |status: &Value| is_failing(status, survivor, "schedules");
     test.wait_for_status(survivor, "failing jobs", has_failed).await;
     for number in [primary, standby] {
         test.cluster.start(number).await.unwrap();

@@ -4,7 +4,7 @@ mod causes;
 mod clock;
 mod damaged_pages;
 mod hung_disk;
-mod jobs;
+pub(super) mod jobs;
 mod matrix;
 mod overload;
 
