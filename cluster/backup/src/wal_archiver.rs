@@ -103,7 +103,11 @@ impl Work for WalArchiver {
                 self.update_status(|status| status.trouble = Some(error.to_string()));
             }
         }
-        Ok(result?)
+        match result {
+            // A restored copy waits for its claim, which has its own cause in the status.
+            Err(BackupError::Claimed { .. }) => Ok(Round::Done),
+            other => Ok(other?),
+        }
     }
 
     fn next_delay(&self) -> Option<Duration> {

@@ -165,7 +165,11 @@ impl Work for StateArchiverJob {
                 .status
                 .send_modify(|status| status.details.error = Some(text));
         }
-        Ok(result?)
+        match result {
+            // A restored copy waits for its claim, which has its own cause in the status.
+            Err(BackupError::Claimed { .. }) => Ok(Round::Done),
+            other => Ok(other?),
+        }
     }
 
     async fn wake(&mut self) {

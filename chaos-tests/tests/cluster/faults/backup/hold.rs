@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::{
     BackupDir, TIMEOUT, assert_fails, files_below, run, start, wait_for_condition, wait_for_recovery_point, wipe,
 };
+use crate::faults::health::jobs::has_no_failing_job;
 
 /// Starts a webhook receiver. Returns its URL and the number of its requests.
 async fn start_receiver() -> (String, Arc<AtomicUsize>) {
@@ -133,6 +134,7 @@ async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
     run(test, 1, &["backup", "hold", "cancel", cancelled]);
     // The queued execution could start now, and the schedule has been due several times when this script ends.
     explicit.run(&api.0, "sleep 5").await;
+    test.wait_for_status(1, "no failing job", has_no_failing_job).await;
     let queued = format!("/executions/{}", production.queued.as_str().unwrap());
     assert_eq!(api.get(&queued).await["status"], "queued");
     api.send(&format!("POST {queued}"), json!({"action": "cancel"})).await;
