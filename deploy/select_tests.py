@@ -19,7 +19,7 @@ from pathlib import Path
 
 MODULE = re.compile(r" *(?:pub(?:\(\w+\))? )?mod (\w+)(;| \{)")
 PATH_ATTRIBUTE = re.compile(r' *#\[path = "(.*)"\]')
-TEST_ATTRIBUTE = re.compile(r" *#\[(?:\w+::)?test\b")
+TEST_ATTRIBUTE = re.compile(r" *(?:\$\()?#\[(?:\w+::)?test\b")
 FUNCTION = re.compile(r" *(?:async )?fn (\$?\w+)")
 PREDICATE = re.compile(r"\b(test|package|binary_id)\((/(?:\\.|[^/])*/|[^()]*)\)")
 # An expression with only these operators matches nothing that none of its predicates matches.
