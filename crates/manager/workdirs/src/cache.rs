@@ -21,6 +21,15 @@ const IDLE_IN_MEMORY: usize = 8;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// A pass is followed by a pause of this multiple of the time that it took to list the copies.
 const PAUSE_FACTOR: u32 = 50;
+/// The bounds of the delay before a copy that could not be evicted is tried again.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+
+struct Pass {
+    listing_time: Duration,
+    /// Whether the cache is still too large because a copy was in use.
+    needs_retry: bool,
+}
 
 struct LocalCopy {
     key: DeploymentKey,
@@ -28,12 +37,14 @@ struct LocalCopy {
     last_used: Option<SystemTime>,
 }
 
-/// Runs a pass after an operation has ended.
+/// Runs a pass after an operation has ended, and repeats it while copies that are in use keep the cache too large.
 struct CacheEviction {
     workdirs: Workdirs,
     /// No pass is due at the start, when the operations of the previous manager process have no sessions yet.
     is_due: bool,
     pause: Duration,
+    needs_retry: bool,
+    retry_delay: Duration,
 }
 
 impl Work for CacheEviction {
@@ -42,15 +53,19 @@ impl Work for CacheEviction {
             return Ok(Round::NotDue);
         }
         tokio::time::sleep(MIN_PAUSE).await;
-        let listing_time = self.workdirs.evict_copies().await?;
-        self.pause = listing_time * PAUSE_FACTOR;
+        let pass = self.workdirs.evict_copies().await?;
+        self.pause = pass.listing_time * PAUSE_FACTOR;
+        self.needs_retry = pass.needs_retry;
         self.is_due = false;
         Ok(Round::Done)
     }
 
     async fn wake(&mut self) {
         tokio::time::sleep(self.pause).await;
-        self.workdirs.used.notified().await;
+        self.retry_delay = tokio::select! {
+            () = self.workdirs.used.notified() => MIN_RETRY_DELAY,
+            () = tokio::time::sleep(self.retry_delay), if self.needs_retry => MAX_RETRY_DELAY.min(self.retry_delay * 2),
+        };
         self.is_due = true;
     }
 }
@@ -61,12 +76,14 @@ impl Workdirs {
             workdirs: self.clone(),
             is_due: false,
             pause: Duration::ZERO,
+            needs_retry: false,
+            retry_delay: MIN_RETRY_DELAY,
         };
         tasks.spawn_job(maintenance_job("directory cache"), eviction);
     }
 
-    /// Deletes the least recently used copies until the rest fit. Returns the time that it took to list them.
-    async fn evict_copies(&self) -> Result<Duration> {
+    /// Deletes the least recently used copies until the rest fit.
+    async fn evict_copies(&self) -> Result<Pass> {
         let workdirs = self.clone();
         let (mut copies, listing_time) = run_blocking(move || {
             drop(workdirs.deployments.limit_unused(IDLE_IN_MEMORY));
@@ -78,13 +95,16 @@ impl Workdirs {
         .await?;
         let mut total: u64 = copies.iter().map(|copy| copy.bytes).sum();
         if total <= self.shared.cache_bytes {
-            return Ok(listing_time);
+            return Ok(Pass {
+                listing_time,
+                needs_retry: false,
+            });
         }
         let in_use = run_blocking(|| Ok(used_by_processes())).await?;
         copies.sort_by_key(|copy| copy.last_used);
         // The last one stays in any case, because its execution probably continues.
-        copies.pop();
-        let mut result = Ok(listing_time);
+        let last_bytes = copies.pop().map_or(0, |copy| copy.bytes);
+        let mut result = Ok(());
         for LocalCopy { key, bytes, .. } in copies {
             if total <= self.shared.cache_bytes || in_use.contains(&DirectoryName::new(&key.tenant, &key.id)) {
                 continue;
@@ -100,7 +120,11 @@ impl Workdirs {
             }
             self.deployments.close(&DirectoryName::new(&key.tenant, &key.id), || ());
         }
-        result
+        let needs_retry = total > self.shared.cache_bytes.max(last_bytes);
+        result.map(|()| Pass {
+            listing_time,
+            needs_retry,
+        })
     }
 }
 

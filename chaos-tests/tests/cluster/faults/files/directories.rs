@@ -29,7 +29,8 @@ async fn unused_copies_and_objects_are_deleted_and_the_rest_stays_readable() {
     let test = TestCluster::one_with(config).await;
     let client = test.client(1);
     let serving = Scripted::create(&client, "serving").await;
-    serving.run(&client, "touch page; sleep 600 > /dev/null 2>&1 &").await;
+    let service = "sleep 600 > /dev/null 2>&1 & echo $! > page";
+    serving.run(&client, service).await;
     // The file that both deployments have is in a pack of the deleted one.
     let shared = "seq 200000";
     let deleted = Scripted::create(&client, "deleted").await;
@@ -50,6 +51,13 @@ async fn unused_copies_and_objects_are_deleted_and_the_rest_stays_readable() {
     })
     .await;
     assert!(copies.join("serving/page").exists(), "a service uses this copy");
+    let service_id = std::fs::read_to_string(copies.join("serving/page")).unwrap();
+    let service_id = nix::unistd::Pid::from_raw(service_id.trim().parse().unwrap());
+    nix::sys::signal::kill(service_id, nix::sys::signal::Signal::SIGKILL).unwrap();
+    wait_for("the eviction after the service has ended", TIMEOUT, || async {
+        (!copies.join("serving").exists()).then_some(())
+    })
+    .await;
 
     let packed_megabytes = || {
         let packs = files(&test, &["ls", "directory-packs"]).unwrap();
