@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::settings::EXTRA_CERTIFICATE_NAMES;
 use conclave_cluster_state::{ClusterState, Command, NodeId, report_generation};
 use conclave_net::{CaBundle, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
@@ -107,7 +106,7 @@ impl CertificateRenewer {
         let authorities = key_generations::trusted_cas(&self.identity.cluster_key, &state)?;
         let (is_trusted, has_retired_ca) = self.identity.ca_bundle.starts_with(&authorities);
         let is_requested = state.certificate_generation() > self.identity.generation;
-        let extra_names = state.setting(&EXTRA_CERTIFICATE_NAMES)?;
+        let extra_names = state.certificate_names(me)?;
         // A certificate that was signed while the clock was ahead is not valid yet.
         let is_premature = client_facing.from.max(member.from) > clock::now();
         let is_due = due.is_zero() || is_premature;

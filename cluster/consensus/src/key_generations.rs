@@ -6,7 +6,6 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use conclave_cluster_state::settings::EXTRA_CERTIFICATE_NAMES;
 use conclave_cluster_state::{ClientFacingCa, ClusterIdentity, ClusterState, Command, NodeId};
 use conclave_net::{CertificateAuthority, ClusterKey, Generation, Generations};
 use conclave_types::Credential;
@@ -50,8 +49,8 @@ impl NodeCertificates {
             authority.sign(request_pem, &facts.cluster_id, node.0, &record.name, &record.address)
         };
         let (generations, member_ca) = current_generations(cluster_key, state)?;
-        // The CLI has validated the names. An invalid one is skipped so that it cannot block certificate renewal.
-        let extra_names = state.setting_or_default(&EXTRA_CERTIFICATE_NAMES);
+        // The status reports a setting that cannot be decoded. An invalid name must not block the renewal.
+        let extra_names = state.certificate_names(node).ok().flatten().unwrap_or_default();
         let extra_names = extra_names.iter().filter_map(|name| name.parse().ok());
         Ok(Self {
             client_facing: sign(&client_facing_ca(cluster_key, state)?.with_extra_names(extra_names))?,

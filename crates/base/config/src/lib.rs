@@ -7,6 +7,7 @@ mod backup;
 mod host;
 mod load;
 mod monitoring;
+mod networks;
 mod node;
 #[cfg(test)]
 mod reference;

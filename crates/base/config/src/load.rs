@@ -152,6 +152,7 @@ fn validate_network(config: &NodeConfig) -> Result<(), String> {
             }
         }
     }
+    crate::networks::validate(config)?;
     let mut used = std::collections::HashMap::new();
     for (key, address) in config.listeners() {
         if !OPTIONAL_PORTS.contains(&key)

@@ -491,6 +491,13 @@ pub struct AgentsSection {
     /// Requires blueprints to specify each host's SSH key. Otherwise the first key that a host presents is trusted,
     /// and no other after it.
     pub require_host_keys: bool,
+    /// This node's IP address or DNS name in each [network](../applications/agent-networks.md) of agents, such as
+    /// `{external: 203.0.113.1}`.
+    #[cfg_attr(test, schemars(with = "BTreeMap<String, String>"))]
+    pub networks: BTreeMap<String, Host>,
+    /// Further IP addresses on which `ports.internal` and `ports.broker` listen, or `["::"]` for all. Those in
+    /// `networks` that the machine has are included automatically.
+    pub listen: Vec<IpAddr>,
 }
 
 /// Settings for test clusters. They are not meant for production.

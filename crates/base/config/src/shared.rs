@@ -138,6 +138,7 @@ declare_keys! {
 declare_keys! {
     AgentsSection,
     must_match: [require_host_keys],
+    may_differ: [networks, listen],
 }
 
 declare_keys! {

@@ -6,7 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_gossip::Gossip;
-use conclave_net::{NetError, bind};
+use conclave_net::{NetError, ServerTls, bind, serve};
+use conclave_runtime::Tasks;
 use tokio::net::{TcpListener, UdpSocket};
 
 pub(crate) struct Listeners {
@@ -17,7 +18,7 @@ pub(crate) struct Listeners {
     pub(crate) proxy: TcpListener,
     pub(crate) relay: TcpListener,
     pub(crate) rest: TcpListener,
-    pub(crate) internal: TcpListener,
+    pub(crate) internal: Vec<TcpListener>,
     pub(crate) status: TcpListener,
 }
 
@@ -34,9 +35,30 @@ impl Listeners {
             proxy: bind_port("ports.database_proxy", config.proxy_address(), ports.database_proxy).await?,
             relay: bind_port("ports.database", address, ports.database).await?,
             rest: bind_port("ports.rest", address, ports.rest).await?,
-            internal: bind_port("ports.internal", address, ports.internal).await?,
+            internal: bind_internal_port(config).await?,
             status: bind_port("ports.status", address, ports.status).await?,
         })
+    }
+}
+
+async fn bind_internal_port(config: &NodeConfig) -> Result<Vec<TcpListener>> {
+    crate::preflight::check_agent_addresses(config)?;
+    let mut listeners = Vec::new();
+    for address in config.agent_listen_addresses() {
+        listeners.push(bind_port("ports.internal", address, config.ports.internal).await?);
+    }
+    Ok(listeners)
+}
+
+/// Serves the internal port on each of its addresses.
+pub(crate) fn serve_internal(tasks: &Tasks, listeners: Vec<TcpListener>, tls: &ServerTls, router: &axum::Router) {
+    for (number, listener) in (1..).zip(listeners) {
+        // A task's name is a metric label, so it must be unique.
+        let name: &'static str = match number {
+            1 => "internal rest",
+            _ => format!("internal rest {number}").leak(),
+        };
+        serve(tasks, name, listener, tls.clone(), router.clone());
     }
 }
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use conclave_config::NodeConfig;
+use conclave_consensus::{IrreversibleStep, StepKind};
 use conclave_events::{EventPipeline, EventSink, PipelineOptions};
 use conclave_messaging::{Broker, BrokerCredentials, BrokerOptions, BrokerState, BrokerStatus};
 use conclave_net::NodeIdentity;
@@ -39,13 +40,14 @@ impl Messaging {
             account: config.accounts.rabbitmq.clone(),
             identity: identity.clone(),
             host: config.node.address.to_string(),
-            address: config.listen_address(),
+            addresses: config.agent_listen_addresses(),
             management: config
                 .ports
                 .broker_management
                 .map(|port| SocketAddr::new(config.loopback(), port)),
             port: config.ports.broker,
             distribution: SocketAddr::new(config.loopback(), config.ports.broker_distribution),
+            record_reset,
             start_after: Some(ready.clone()),
         };
         let broker = if config.testing.database_only {
@@ -81,6 +83,13 @@ impl Messaging {
         };
         (cause, BrokerDetails { broker, sink, pipeline })
     }
+}
+
+fn record_reset(options: &BrokerOptions, evidence: &str) -> std::io::Result<()> {
+    let name = &options.identity.name;
+    let action = format!("{name} starts its broker with empty queues");
+    let step = IrreversibleStep::new(StepKind::BrokerReset, name, &action, evidence);
+    step.queue(&options.data_dir).map_err(std::io::Error::other)
 }
 
 fn broker_problem(broker: &BrokerStatus, is_consuming: bool) -> Option<Problem> {

@@ -82,15 +82,25 @@ pub fn check_settings(config: &NodeConfig) -> Result<()> {
     Preflight::check(config, None)?;
     let address = &config.node.address;
     let listen = config.listen_address();
-    std::net::ToSocketAddrs::to_socket_addrs(&(&**address, 0)).with_context(|| {
-        format!("node.address: failed to resolve {address}: add it to DNS or /etc/hosts, or use an IP address")
-    })?;
+    if conclave_net::last_known_addresses(address).is_empty() {
+        conclave_net::resolve_uncached(address).with_context(|| {
+            format!("node.address: failed to resolve {address}: add it to DNS or /etc/hosts, or use an IP address")
+        })?;
+    }
     if let Err(error) = std::net::UdpSocket::bind((listen, 0)) {
         let advice = match config.node.listen {
             Some(_) => "node.listen: use one of this machine's addresses".to_owned(),
             None => bind_advice("node.address", error.kind()),
         };
         anyhow::bail!("{advice}: {listen}: {error}");
+    }
+    check_agent_addresses(config)
+}
+
+pub(crate) fn check_agent_addresses(config: &NodeConfig) -> Result<()> {
+    for address in &config.agents.listen {
+        let socket = std::net::UdpSocket::bind((*address, 0));
+        socket.with_context(|| format!("agents.listen: use this machine's addresses, or \"::\" for all: {address}"))?;
     }
     Ok(())
 }

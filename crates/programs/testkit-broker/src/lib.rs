@@ -47,10 +47,11 @@ impl TestBroker {
             account: "rabbitmq".into(),
             identity: create_identity("node1"),
             host: ADDRESS.to_string(),
-            address: ADDRESS,
+            addresses: vec![ADDRESS],
             management: None,
             port: free_port(),
             distribution: (ADDRESS, free_port()).into(),
+            record_reset: |_, _| Ok(()),
             start_after: None,
         };
         let tasks = Tasks::new("test broker");

@@ -31,8 +31,8 @@ const MAX_QUEUE_BYTES: u64 = 512 << 20;
 
 /// The addresses that the broker listens on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Endpoints {
-    pub(crate) address: IpAddr,
+pub(crate) struct Endpoints<'a> {
+    pub(crate) addresses: &'a [IpAddr],
     /// The port for AMQP over TLS.
     pub(crate) amqps: u16,
     /// The Erlang distribution address.
@@ -55,7 +55,7 @@ impl LaunchSettings {
     pub(crate) fn new(
         layout: &Layout,
         installation: &Installation,
-        endpoints: Endpoints,
+        endpoints: Endpoints<'_>,
         user: &str,
         password: &str,
         salt: [u8; 4],
@@ -87,7 +87,7 @@ impl LaunchSettings {
     }
 }
 
-fn arguments(layout: &Layout, endpoints: Endpoints) -> Vec<String> {
+fn arguments(layout: &Layout, endpoints: Endpoints<'_>) -> Vec<String> {
     // The manager's settings must override those that prelaunch derives from the environment, which include a plaintext
     // listener on port 5672. The epmd monitor is removed, because it starts an Erlang VM every minute to keep an unused
     // epmd running. DNS is turned off, because the server looks up its host name for every connection, and clients time
@@ -147,13 +147,15 @@ fn environment(layout: &Layout, installation: &Installation) -> Vec<(&'static st
     ]
 }
 
-fn config(layout: &Layout, endpoints: Endpoints) -> String {
+fn config(layout: &Layout, endpoints: Endpoints<'_>) -> String {
     let file = |path: &Path| erlang_string(&path.display().to_string());
+    let listener = |address: &IpAddr| format!("{{{}, {}}}", erlang_string(&address.to_string()), endpoints.amqps);
+    let listeners: Vec<String> = endpoints.addresses.iter().map(listener).collect();
     format!(
         "%% Written by Conclave before each start; changes are lost.\n\
          [{{rabbit, [\n\
          {{tcp_listeners, []}},\n\
-         {{ssl_listeners, [{{{address}, {port}}}]}},\n\
+         {{ssl_listeners, [{listeners}]}},\n\
          {{ssl_options, [{{cacertfile, {ca}}}, {{certfile, {certificate}}}, {{keyfile, {certificate}}},\n\
          \x20 {{verify, verify_peer}}, {{fail_if_no_peer_cert, false}}, {{versions, ['tlsv1.3', 'tlsv1.2']}}]}},\n\
          {{load_definitions, {definitions}}},\n\
@@ -168,8 +170,7 @@ fn config(layout: &Layout, endpoints: Endpoints) -> String {
             .management
             .map(|address| management_config(layout, address))
             .unwrap_or_default(),
-        address = erlang_string(&endpoints.address.to_string()),
-        port = endpoints.amqps,
+        listeners = listeners.join(", "),
         ca = file(&layout.ca()),
         certificate = file(&layout.certificate()),
         definitions = file(&layout.definitions()),
@@ -251,7 +252,7 @@ mod tests {
             newer: None,
         };
         let endpoints = Endpoints {
-            address: IpAddr::from([10, 0, 0, 21]),
+            addresses: &[IpAddr::from([10, 0, 0, 21])],
             amqps: port,
             distribution: SocketAddr::from(([127, 0, 0, 1], 25672)),
             management: None,

@@ -78,7 +78,7 @@ fn spawn_optional_listener(tasks: &Tasks, name: &'static str, listener: impl Fut
 /// The bound ports of the REST API, and their TLS settings.
 pub(super) struct ApiPorts {
     pub(super) rest: TcpListener,
-    pub(super) internal: TcpListener,
+    pub(super) internal: Vec<TcpListener>,
     pub(super) tls: ServerTls,
     /// The operator's certificate. Only the port for users presents it.
     pub(super) certificate: Option<PublicCertificate>,
@@ -127,9 +127,10 @@ impl ApiRoutes {
         let internal_router = self
             .rest
             .merge(conclave_rest::agent_router(self.state.clone()))
+            .merge(crate::metric_history::router(self.state.metrics.clone()))
             .merge(conclave_rest::worker_router(self.state))
             .merge(drills.router());
-        serve(services, "internal rest", ports.internal, ports.tls, internal_router);
+        crate::listeners::serve_internal(services, ports.internal, &ports.tls, &internal_router);
     }
 }
 
