@@ -48,7 +48,7 @@ impl AgentManager {
     /// Returns the script that installs and starts an agent. It works in any POSIX shell, and as user data for
     /// `cloud-init`.
     pub fn install_script(&self, settings: &AgentSettings) -> String {
-        let cluster = self.cluster();
+        let cluster = self.cluster(settings.network.as_deref());
         let managers: Vec<String> = cluster
             .rest_host
             .iter()
@@ -66,7 +66,10 @@ impl AgentManager {
 
     /// Returns the URL of the install script. It needs no login, and is valid until the agent is first seen.
     pub fn install_link(&self, settings: &AgentSettings) -> String {
-        let base = base_url(&self.options.broker.address().host, self.options.rest_port);
+        let own = &self.options.broker.address().host;
+        let addresses = self.cluster(settings.network.as_deref()).rest_host;
+        let other = addresses.first().filter(|_| !addresses.contains(own));
+        let base = base_url(other.unwrap_or(own), self.options.rest_port);
         format!("{base}/agent/script?token={}", setup_token(settings))
     }
 }

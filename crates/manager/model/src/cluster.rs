@@ -88,6 +88,15 @@ pub struct Manager {
 #[serde(default)]
 pub struct ManagerFilters {
     pub hostname: Option<String>,
+    /// Lists only the nodes that have an address in this network of agents.
+    pub network: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BrokerFilters {
+    /// Lists only the nodes that have an address in this network of agents.
+    pub network: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -1,9 +1,11 @@
 //! The status and the members of the cluster (docs/reference/rest-api.md#status).
 
+use std::collections::BTreeMap;
+
 use conclave_model::{
-    Backup, Broker, ClusterLogLine, ClusterService, DatabaseNode, ErrorCode, Health, JsonObject, List, LocalService,
-    Manager, ManagerFilters, NodeChecks, RefreshDatabaseNodes, RollingRestart, ServiceNode, Status, StatusOptions,
-    Version,
+    Backup, Broker, BrokerFilters, ClusterLogLine, ClusterService, DatabaseNode, ErrorCode, Health, JsonObject, List,
+    LocalService, Manager, ManagerFilters, NodeChecks, RefreshDatabaseNodes, RollingRestart, ServiceNode, Status,
+    StatusOptions, Version,
 };
 use conclave_types::Credential;
 
@@ -57,6 +59,8 @@ pub struct BrokerView {
     /// The name of the broker's node.
     pub name: String,
     pub address: String,
+    /// The node's address in each network of agents.
+    pub networks: BTreeMap<String, String>,
     pub port: u16,
 }
 
@@ -167,6 +171,14 @@ impl Session {
             distro_release,
             ..
         } = version();
+        let broker = self
+            .cluster
+            .brokers()
+            .into_iter()
+            .find(|broker| broker.name == node.name);
+        // A node that has just been removed has no broker.
+        let only_default = || BTreeMap::from([("default".to_owned(), node.address.clone())]);
+        let networks = broker.map_or_else(only_default, |broker| broker.networks);
         Manager {
             id: node.id,
             hostname: node.name.clone(),
@@ -177,7 +189,7 @@ impl Session {
             distribution,
             distro_release,
             fs_sync_node_id: node.name,
-            networks: [("default".into(), node.address)].into(),
+            networks,
             last_seen: None,
             status_report_frequency: None,
             ca_cert_content: self.cluster.ca_certificate(),
@@ -187,16 +199,18 @@ impl Session {
     pub async fn managers(&self, filters: ManagerFilters) -> Result<List<Manager>> {
         let mut nodes = self.cluster.nodes().await;
         nodes.retain(|node| filters.hostname.as_ref().is_none_or(|name| *name == node.name));
-        Ok(List::complete(
-            nodes.into_iter().map(|node| self.manager(node)).collect(),
-        ))
+        let mut managers: Vec<Manager> = nodes.into_iter().map(|node| self.manager(node)).collect();
+        if let Some(network) = &filters.network {
+            managers.retain(|manager| manager.networks.contains_key(network));
+        }
+        Ok(List::complete(managers))
     }
 
     pub async fn manager_remove(&self, name: String) -> Result<Manager> {
         Ok(self.manager(self.remove_node(&name).await?))
     }
 
-    pub async fn brokers(&self) -> Result<List<Broker>> {
+    pub async fn brokers(&self, filters: BrokerFilters) -> Result<List<Broker>> {
         let broker = |view: BrokerView| Broker {
             name: view.name,
             host: view.address.clone(),
@@ -205,11 +219,15 @@ impl Session {
             username: None,
             password: None,
             params: JsonObject::new(),
-            networks: [("default".into(), view.address)].into(),
+            networks: view.networks,
             is_external: false,
             ca_cert_content: self.cluster.ca_certificate(),
         };
-        Ok(List::complete(self.cluster.brokers().into_iter().map(broker).collect()))
+        let mut views = self.cluster.brokers();
+        if let Some(network) = &filters.network {
+            views.retain(|view| view.networks.contains_key(network));
+        }
+        Ok(List::complete(views.into_iter().map(broker).collect()))
     }
 
     pub async fn database_nodes(&self) -> Result<List<DatabaseNode>> {

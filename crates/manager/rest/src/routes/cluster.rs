@@ -35,7 +35,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Removes a node from the cluster.
         DELETE "/managers/{name}", ManagerManage => Session::manager_remove(name: Path);
         /// Lists the nodes as message brokers.
-        GET "/brokers", BrokerGet => Session::brokers();
+        GET "/brokers", BrokerGet => Session::brokers(filters: Query);
         /// Lists the nodes as database servers.
         GET "/db-nodes", DbNodesGet => Session::database_nodes();
         /// Lists the nodes as database servers. The list needs no refresh.

@@ -1,0 +1,92 @@
+//! Agents that cannot reach a manager's own address.
+
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::{Testbed, expect_string, with_testbed};
+
+const MANAGER: &str = "10.77.0.11";
+/// The address of the manager's link to the router.
+const SECOND_ADDRESS: &str = "10.77.1.2";
+const HOST: &str = "10.77.0.12";
+/// The router's address, at which the test is a load balancer.
+const BALANCER: &str = "10.77.2.1";
+
+async fn balance(port: u16) {
+    let listener = TcpListener::bind((BALANCER, port)).await.unwrap();
+    tokio::spawn(async move {
+        loop {
+            let (mut client, _) = listener.accept().await.unwrap();
+            tokio::spawn(async move {
+                let mut server = TcpStream::connect((MANAGER, port)).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+}
+
+async fn install(testbed: &Testbed, network: &str) -> String {
+    let agent = json!({
+        "install_method": "remote", "user": "deploy", "key": {"get_secret": "key"}, "heartbeat": 2, "network": network,
+    });
+    testbed
+        .install("one", network, json!({"ip": HOST, "agent": agent}))
+        .await
+}
+
+#[test]
+fn agents_use_only_the_addresses_of_their_network() {
+    with_testbed(1, 1, async |testbed| {
+        let networks = json!({"second": SECOND_ADDRESS, "stable": "conclave.test"});
+        testbed.test.stop(1).await;
+        testbed
+            .test
+            .configure(1, &format!("agents: {{networks: {networks}}}\n"));
+        testbed.restart_manager(1).await;
+        testbed.hosts.block(1, "input", "tcp dport { 5671, 53333 }");
+        balance(5671).await;
+        balance(53333).await;
+        testbed.machines[HOST].run(&format!("echo {BALANCER} conclave.test >> /etc/hosts"));
+
+        let expected = json!({"default": MANAGER, "second": SECOND_ADDRESS, "stable": "conclave.test"});
+        for list in ["managers", "brokers"] {
+            let path = format!("{list}?network=second");
+            let node = testbed.wait_for(&path, async || testbed.items(&path).await.pop()).await;
+            assert_eq!(node["networks"], expected);
+            assert_eq!(testbed.items(&format!("{list}?network=other")).await, [] as [Value; 0]);
+        }
+
+        testbed.upload("unknown-network");
+        let execution = testbed.install("unknown-network", "other", json!({})).await;
+        let error = testbed.assert_ends_with(&execution, "failed").await;
+        assert!(
+            error.contains("agent_config.network") && error.contains("default, second, stable"),
+            "{error}"
+        );
+
+        assert_eq!(testbed.instance("other", "host").await["state"], "creating");
+
+        for (network, address) in [("second", SECOND_ADDRESS), ("stable", "conclave.test")] {
+            let execution = install(testbed, network).await;
+            testbed.assert_ends_with(&execution, "terminated").await;
+            let host = testbed.instance(network, "host").await;
+            assert_eq!(
+                host["runtime_properties"]["cloudify_agent"]["rest_host"],
+                json!([address])
+            );
+
+            let agents = format!("agents?deployment_id={network}");
+            for _ in 0..2 {
+                let before = testbed.items(&agents).await[0]["last_seen"].clone();
+                let is_seen = async || (testbed.items(&agents).await[0]["last_seen"] != before).then_some(());
+                testbed.wait_for("a heartbeat", is_seen).await;
+            }
+            testbed.run(network, "validate_agents").await;
+
+            let path = format!("agents/{}/install-script", expect_string(&host["id"]));
+            let script = testbed.request("POST", &path, json!({})).await;
+            assert!(expect_string(&script["link"]).starts_with(&format!("https://{address}:53333/")));
+            assert!(!expect_string(&script["script"]).contains(MANAGER));
+        }
+    });
+}
