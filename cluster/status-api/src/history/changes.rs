@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use conclave_consensus::{IrreversibleStep, StepKind};
 use conclave_status::{Cause, CauseCode};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,8 @@ pub(crate) struct Summary {
     pub(super) timeline: u32,
     /// Whether each member is alive, by name.
     pub(super) nodes: BTreeMap<String, bool>,
+    /// The names of the voters. Release 0.4 does not record them.
+    pub(super) voters: Option<Vec<String>>,
     pub(super) causes: Vec<ActiveCause>,
     /// The number and the result of the latest drill.
     pub(super) drill: Option<(u64, bool)>,
@@ -69,6 +72,36 @@ impl Summary {
         }
     }
 
+    /// Returns the admissions and the changes of the voters. Neither can be committed without its evidence.
+    fn membership_steps(&self, new: &Self, now: Timestamp) -> Vec<HistoryEvent> {
+        let step = |kind: StepKind, subject: &str, action: String, evidence: &str| {
+            HistoryEvent::for_step(kind.name(), now, subject, IrreversibleStep::describe(&action, evidence))
+        };
+        let mut events = Vec::new();
+        // The only node of a new or restored cluster was not admitted with a token.
+        let is_founder = |name: &String| *name == new.leader && (self.nodes.is_empty() || new.nodes.len() == 1);
+        for name in new.nodes.keys() {
+            if !self.nodes.contains_key(name) && !is_founder(name) {
+                let evidence = "the node had a valid join token, and no member had its name or address";
+                events.push(step(
+                    StepKind::NodeAdmitted,
+                    name,
+                    format!("{name} was admitted"),
+                    evidence,
+                ));
+            }
+        }
+        if let Some(before) = &self.voters
+            && let Some(after) = &new.voters
+            && before != after
+        {
+            let action = format!("the voters changed from {} to {}", before.join(", "), after.join(", "));
+            let evidence = "an operator changed the members, and every new voter had caught up with the Raft log";
+            events.push(step(StepKind::VotersChanged, "cluster", action, evidence));
+        }
+        events
+    }
+
     /// Returns the events that lead from this summary to `new`. They have no IDs yet.
     pub(super) fn events_until(&self, new: &Self, now: Timestamp) -> Vec<HistoryEvent> {
         let event = |kind, subject: &str, text| HistoryEvent::new(kind, now, subject, text);
@@ -93,6 +126,7 @@ impl Summary {
                 format!("{name} was removed from the cluster"),
             ));
         }
+        events.extend(self.membership_steps(new, now));
         if let Some(primary) = new.primary.as_ref().filter(|_| self.timeline != new.timeline) {
             let former = self
                 .primary
@@ -144,6 +178,14 @@ impl HistoryEvent {
             text,
             code: None,
             severity: None,
+            step: None,
+        }
+    }
+
+    pub(super) fn for_step(kind: &str, at: Timestamp, subject: &str, text: String) -> Self {
+        Self {
+            step: Some(kind.to_owned()),
+            ..Self::new(EventKind::IrreversibleStep, at, subject, text)
         }
     }
 }

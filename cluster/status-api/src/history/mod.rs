@@ -38,6 +38,7 @@ pub enum EventKind {
     CauseStarted,
     CauseEnded,
     DrillFinished,
+    IrreversibleStep,
     /// An event that a later release recorded.
     #[serde(other)]
     Other,
@@ -60,6 +61,9 @@ pub struct HistoryEvent {
     pub code: Option<CauseCode>,
     /// The severity of that code.
     pub severity: Option<Severity>,
+    /// The kind of an irreversible step, such as `node_removed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<String>,
 }
 
 /// A page of the history.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, NodeId};
-use conclave_consensus::{Consensus, ConsensusError};
+use conclave_consensus::{Consensus, ConsensusError, IrreversibleStep};
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock};
 use conclave_status::{Cause, DrillReport};
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::changes::Summary;
-use super::{EventKind, HEAD, Head, HistoryEvent, MIN_OUTAGE, slot};
+use super::{EventKind, HEAD, Head, HistoryEvent, MIN_OUTAGE, events_after, slot};
 use crate::StatusCollector;
 
 /// Interval between the samples of the status from which causes are recorded.
@@ -151,18 +151,35 @@ impl Recorder {
             let text = format!("the cluster has a quorum again; {leader} had none since {since:.0}");
             events.push(HistoryEvent::new(EventKind::QuorumRestored, now, "cluster", text));
         }
+        let pending: Vec<_> = IrreversibleStep::pending(&state).collect();
+        events.extend(step_events(&state, pending.iter().flatten()));
         events.extend(head.recorded.events_until(&summary, now));
         if !events.is_empty() {
             self.append(head.last_id, events, summary).await?;
             self.outage = None;
         }
-        Ok(())
+        for step in pending.iter().flatten() {
+            self.consensus
+                .propose_in_term(self.term, step.confirmation(), PROPOSE_TIMEOUT)
+                .await?;
+        }
+        // A step that cannot be decoded fails the round only now, so that it does not hold back other events.
+        match pending.into_iter().find_map(Result::err) {
+            Some(error) => Err(error.into()),
+            None => Ok(()),
+        }
     }
 
     fn summarize(&self, state: &ClusterState, head: &Head) -> Summary {
         let name = |id: NodeId| state.nodes().get(&id).map(|node| node.name.clone());
         let config = state.database().replication_config.as_ref();
+        // The recorded voters stay until a change is complete, and no removed node votes any more.
+        let voters: Option<Vec<String>> = self
+            .consensus
+            .voters()
+            .and_then(|ids| ids.into_iter().map(name).collect());
         Summary {
+            voters: voters.or_else(|| head.recorded.voters.clone()),
             term: self.term,
             leader: name(self.consensus.me()).unwrap_or_default(),
             primary: config.and_then(|config| name(config.primary)),
@@ -194,4 +211,23 @@ impl Recorder {
         // The next pass must see the new head.
         self.consensus.linearizable().await.map(drop)
     }
+}
+
+/// Returns the events of the steps that the history lacks, oldest first. An earlier leader may have recorded a step
+/// without confirming it.
+fn step_events<'a>(state: &ClusterState, steps: impl Iterator<Item = &'a IrreversibleStep>) -> Vec<HistoryEvent> {
+    let mut events = Vec::new();
+    for step in steps {
+        let mut recorded = events_after(state, 0).flatten();
+        if !recorded.any(|event| event.at == step.at && event.text == step.text) {
+            events.push(HistoryEvent::for_step(
+                &step.kind,
+                step.at,
+                &step.subject,
+                step.text.clone(),
+            ));
+        }
+    }
+    events.sort_by_key(|event| event.at);
+    events
 }

@@ -41,6 +41,12 @@ impl Layout {
         self.process_file.with_extension("version")
     }
 
+    /// Returns the installation that wrote the existing data, if it is not the one in `home`.
+    pub(crate) fn other_writer(&self, home: &Path) -> Option<PathBuf> {
+        self.written_by()
+            .filter(|previous| previous != home && self.data_dir().exists())
+    }
+
     /// Records which RabbitMQ installation uses the data, and deletes the data if a different one wrote it. The broker
     /// is not used for durable storage, so it can start empty. Any version can therefore follow any other, and no
     /// feature flags have to be enabled first.
@@ -49,7 +55,7 @@ impl Layout {
         if previous.as_deref() == Some(home) {
             return Ok(());
         }
-        if previous.is_some() && self.data_dir().exists() {
+        if self.other_writer(home).is_some() {
             tracing::warn!(
                 programs = %home.display(),
                 "the RabbitMQ version has changed; starting the broker with empty queues"

@@ -65,8 +65,8 @@ pub struct BrokerOptions {
     pub identity: NodeIdentity,
     /// The address or name at which clients reach the broker.
     pub host: String,
-    /// The address to listen on.
-    pub address: IpAddr,
+    /// The addresses to listen on.
+    pub addresses: Vec<IpAddr>,
     /// The port for AMQP over TLS.
     pub port: u16,
     /// The Erlang distribution address, which the broker's own tools use on this machine.
@@ -76,6 +76,8 @@ pub struct BrokerOptions {
     /// Delays the start of a new server until this becomes true, for a few seconds at most. On a small machine, a
     /// starting broker takes CPU time away from the services that users are waiting for.
     pub start_after: Option<watch::Receiver<bool>>,
+    /// Records that the queues are about to be deleted, with the evidence. An error prevents the deletion.
+    pub record_reset: fn(&BrokerOptions, &str) -> std::io::Result<()>,
 }
 
 /// This node's broker. Cheap to clone.
@@ -272,7 +274,7 @@ impl Supervisor {
             .send_modify(|status| status.newer_version.clone_from(&programs.newer));
         let identity = &self.options.identity;
         let endpoints = Endpoints {
-            address: self.options.address,
+            addresses: &self.options.addresses,
             amqps: self.options.port,
             distribution: self.options.distribution,
             management: self.options.management,
@@ -298,6 +300,15 @@ impl Supervisor {
             _ => {}
         }
         self.check_ports()?;
+        if let Some(previous) = self.layout.other_writer(&programs.home) {
+            let evidence = format!(
+                "{} wrote the queues, and {} runs now",
+                previous.display(),
+                programs.home.display()
+            );
+            let recorded = (self.options.record_reset)(&self.options, &evidence);
+            recorded.map_err(MessagingError::file("record the reset of", self.layout.data_dir()))?;
+        }
         self.layout.switch_installation(&programs.home)?;
         self.layout.prepare(identity, &account)?;
         let (server, child) = Server::start(&self.layout, &programs, &launch, &account)?;
@@ -311,11 +322,9 @@ impl Supervisor {
 
     /// Checks that the ports are free. The server's own error for a port in use is a page-long Erlang report.
     fn check_ports(&self) -> Result<(), MessagingError> {
-        let amqps = SocketAddr::new(self.options.address, self.options.port);
-        let ports = [
-            ("ports.broker", amqps),
-            ("ports.broker_distribution", self.options.distribution),
-        ];
+        let amqps = |address: &IpAddr| ("ports.broker", SocketAddr::new(*address, self.options.port));
+        let mut ports: Vec<_> = self.options.addresses.iter().map(amqps).collect();
+        ports.push(("ports.broker_distribution", self.options.distribution));
         for (key, address) in ports {
             std::net::TcpListener::bind(address).map_err(|source| MessagingError::Port { key, address, source })?;
         }
