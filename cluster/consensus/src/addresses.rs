@@ -3,21 +3,29 @@
 //! The operator records a move in the address book of the stopped node. When the node starts, it connects with that
 //! address book and proposes the move. Every node copies committed moves into its own address book. Raft's membership
 //! keeps the address with which a node joined, and the address book overrides it.
+//!
+//! Both the command and the proposal check that the node is not running at its old address, because a cloned machine
+//! would otherwise take the place of its original.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_cluster_state::{ClusterState, NodeId, NodeMove};
+use conclave_cluster_state::{ClusterState, NodeId, NodeMove, Rejection};
 use conclave_net::{AddressBook, MovedAddress, NodeIdentity};
-use conclave_runtime::FailureTimeout;
+use conclave_runtime::{FailureTimeout, Retry};
 
 use crate::certificates::renewed_identity;
-use crate::{AdminClient, Consensus, ConsensusError, StoppedNode, identity_dir};
+use crate::evidence::contact;
+use crate::{AdminClient, Consensus, ConsensusError, IrreversibleStep, StepKind, StoppedNode, identity_dir};
 
 /// Minimum time between checks. Under load the state changes a thousand times a second.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for proposing through one member, which may be down or have no leader.
 const ATTEMPT_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
+/// How long the cluster may take to notice that a node has stopped.
+const LIVENESS_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
+/// Delay after a move was refused because the node still runs at its old address.
+const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
 /// Returns the moves in the address book that the state does not have yet.
 fn pending_moves(book: &AddressBook, state: &ClusterState) -> Vec<NodeMove> {
@@ -68,7 +76,13 @@ pub(crate) async fn synchronize(identity: NodeIdentity, dir: PathBuf, consensus:
         }
         let pending = pending_moves(&identity.addresses, &state);
         for next in &pending {
-            propose(&identity, &state, next).await;
+            match verify_move(&identity, &state, next).await {
+                Ok(step) => propose(&identity, &state, next, &step).await,
+                Err(error) => {
+                    tracing::warn!(%error, "refused to commit a node's new address; retrying");
+                    tokio::time::sleep(REFUSAL_DELAY).await;
+                }
+            }
         }
         tokio::time::sleep(MIN_CHECK_INTERVAL).await;
         if updated.is_ok() && pending.is_empty() && changes.changed().await.is_err() {
@@ -77,13 +91,40 @@ pub(crate) async fn synchronize(identity: NodeIdentity, dir: PathBuf, consensus:
     }
 }
 
+/// Checks that no other process runs as the node at its old address, and returns the record of the move.
+async fn verify_move(
+    identity: &NodeIdentity,
+    state: &ClusterState,
+    next: &NodeMove,
+) -> Result<IrreversibleStep, ConsensusError> {
+    let old = state.nodes().get(&next.node).ok_or(Rejection::UnknownNode(next.node))?;
+    let name = &old.name;
+    let mut evidence = "the operator set the address on a stopped node, and the node does not respond at the old one";
+    if let Some(at_old_address) = contact::report(identity, old).await? {
+        let mut new = old.clone();
+        new.address.clone_from(&next.address);
+        let at_new_address = contact::report(identity, &new).await?;
+        if !at_new_address.is_some_and(|report| report.is_same_process(&at_old_address)) {
+            return Err(ConsensusError::Setup(format!(
+                "{name} still responds at {}; if the machine at {} is a clone, stop the clone",
+                old.address, next.address
+            )));
+        }
+        evidence = "the operator set the address on a stopped node, and one manager responds at both addresses";
+    }
+    let action = format!("{name} moves from {} to {}", old.address, next.address);
+    let step = IrreversibleStep::new(StepKind::AddressChanged, name, &action, evidence);
+    Ok(step.with_id(uuid::Uuid::from_u64_pair(next.node.0, next.revision)))
+}
+
 /// Proposes a move through any member. This node comes last, because a leader cannot reach it before the move.
-async fn propose(identity: &NodeIdentity, state: &ClusterState, next: &NodeMove) {
+async fn propose(identity: &NodeIdentity, state: &ClusterState, next: &NodeMove, step: &IrreversibleStep) {
     let mut members: Vec<_> = state.nodes().values().collect();
     members.sort_by_key(|member| member.id.0 == identity.node_id);
     for member in members {
         let attempt = async {
             let client = AdminClient::for_member(identity.clone(), member.id, &member.address, member.ports.peer)?;
+            client.propose(step.command()).await?;
             client.propose(next.command()).await
         };
         match tokio::time::timeout(ATTEMPT_TIMEOUT.get(), attempt).await {
@@ -104,8 +145,8 @@ async fn propose(identity: &NodeIdentity, state: &ClusterState, next: &NodeMove)
 /// Records new addresses by node name on a stopped node, and signs its certificates for `own_address`.
 ///
 /// # Errors
-/// Fails without changing anything if a name is unknown, two nodes would share an address, or this node would not be at
-/// `own_address`.
+/// Fails without changing anything if a name is unknown, two nodes would share an address, this node would not be at
+/// `own_address`, or a node that moves is still running.
 pub async fn set_addresses(
     data_dir: &Path,
     own_address: &str,
@@ -113,7 +154,8 @@ pub async fn set_addresses(
 ) -> Result<(), ConsensusError> {
     let dir = identity_dir(data_dir);
     let identity = NodeIdentity::load(&dir)?;
-    let mut state = StoppedNode::open(data_dir).await?.state().clone();
+    let before = StoppedNode::open(data_dir).await?.state().clone();
+    let mut state = before.clone();
     for (name, address) in addresses {
         let Some(record) = state.nodes().values().find(|node| node.name == *name) else {
             let names: Vec<&str> = state.nodes().values().map(|node| node.name.as_str()).collect();
@@ -150,6 +192,23 @@ pub async fn set_addresses(
             )));
         }
     }
+    let retry = Retry::with_interval(MIN_CHECK_INTERVAL).give_up_after(LIVENESS_TIMEOUT.get());
+    retry.run(|| check_moves(&identity, &before, &state), |_| true).await?;
     update_book(&identity.addresses, &state, &dir)?;
     Ok(renewed_identity(identity, &state)?.store_credentials(&dir)?)
+}
+
+/// Asks the members whether the nodes that move have stopped.
+async fn check_moves(
+    identity: &NodeIdentity,
+    before: &ClusterState,
+    after: &ClusterState,
+) -> Result<(), ConsensusError> {
+    let responses = contact::members(identity, before).await?;
+    for (old, new) in before.nodes().values().zip(after.nodes().values()) {
+        if old.address != new.address {
+            responses.check_move(new.id, &new.address)?;
+        }
+    }
+    Ok(())
 }

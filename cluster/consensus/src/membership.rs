@@ -82,8 +82,9 @@ enum StepError {
     Raft(Box<RaftError<Group, ClientWriteError<Group>>>),
 }
 
-/// Returns the next membership change, if one is needed. Registered nodes become learners, and learners that have
-/// caught up become voters, as long as the number of voters stays odd. Nodes that are no longer registered are removed.
+/// Returns the next membership change, if one is needed. Registered nodes become learners, and live learners that
+/// have caught up become voters, as long as the number of voters stays odd. Nodes that are no longer registered are
+/// removed.
 fn plan(observed: &Observed) -> Option<Step> {
     let members: BTreeSet<u64> = observed.voters.union(&observed.learners).copied().collect();
     if let Some(missing) = observed.registered.difference(&members).next() {
@@ -93,7 +94,7 @@ fn plan(observed: &Observed) -> Option<Step> {
     let candidates = observed
         .learners
         .intersection(&observed.registered)
-        .filter(|id| observed.caught_up.contains(id));
+        .filter(|id| observed.caught_up.contains(id) && !observed.dead.contains(id));
     let mut desired: Vec<u64> = staying.iter().chain(candidates).copied().collect();
     if desired.len().is_multiple_of(2) {
         // To keep the number odd, the newest node stays a learner, and the leader is never demoted. If a voter has to
@@ -326,6 +327,15 @@ mod tests {
             ..observed(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[3, 4])
         };
         assert_eq!(plan(&restarting), None);
+    }
+
+    #[test]
+    fn learner_that_died_after_catching_up_is_not_promoted() {
+        let died = Observed {
+            dead: BTreeSet::from([2]),
+            ..observed(&[1, 2, 3], &[1], &[2, 3], &[2, 3])
+        };
+        assert_eq!(plan(&died), None);
     }
 
     #[test]

@@ -40,11 +40,16 @@ pub struct Inspection {
     pub tokens: BTreeMap<String, jiff::Timestamp>,
     /// The PostgreSQL replication configuration, the change in progress and the history.
     pub database: DatabaseState,
+    /// The version of the file manifest. Release 0.4 does not report it.
+    pub files_version: Option<u64>,
     /// Number of certificate rotations requested so far.
     pub certificate_generation: u64,
     /// ID of the CA that can take over signing client-facing certificates, if there is one.
     #[serde(default)]
     pub next_authority: Option<String>,
+    /// Each node's addresses in all networks of agents.
+    #[serde(default)]
+    pub agent_addresses: BTreeMap<NodeId, Vec<String>>,
     /// The nodes that must not get new work.
     #[serde(default)]
     pub drained: Vec<NodeId>,
@@ -67,7 +72,7 @@ fn next_authority(state: &ClusterState) -> Option<String> {
 }
 
 impl Inspection {
-    fn from_state(consensus: &Consensus, state: &ClusterState) -> Self {
+    pub(crate) fn from_state(consensus: &Consensus, state: &ClusterState) -> Self {
         // Just after an election, the published leadership may still lack the leader that confirmed this state.
         let raft = consensus.raft_status();
         Self {
@@ -86,8 +91,14 @@ impl Inspection {
                 .map(|token| (token.id.0.clone(), token.expires_at))
                 .collect(),
             database: state.database().clone(),
+            files_version: Some(state.files().version()),
             certificate_generation: state.certificate_generation(),
             next_authority: next_authority(state),
+            agent_addresses: state
+                .nodes()
+                .values()
+                .map(|node| (node.id, state.node_networks(node).into_values().collect()))
+                .collect(),
             // The status reports a setting that cannot be decoded.
             backup_target: state.setting(&BACKUP_TARGET).ok().flatten(),
             restore_hold: state.setting(&RESTORE_HOLD).ok().flatten(),

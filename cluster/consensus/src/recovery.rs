@@ -8,6 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use conclave_cluster_state::database_identity::DatabaseAcceptance;
+use conclave_cluster_state::settings::DATABASE_ACCEPTANCE;
 use conclave_cluster_state::{ClusterState, Command, NodeId, NodePorts, Proposal, RequestId, Response};
 use conclave_net::{CaBundle, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
 use conclave_runtime::clock;
@@ -17,13 +19,14 @@ use openraft::{BasicNode, EntryPayload, Membership};
 
 use crate::addresses::with_pending_moves;
 use crate::bootstrap::{ensure_no_identity, identity_dir, pending_proposal};
+use crate::evidence::contact;
 use crate::key_generations::NodeCertificates;
 use crate::log_store::LogStore;
 use crate::offload::Offload;
 use crate::snapshot::SnapshotStore;
 use crate::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::wire::log_id_from_proto;
-use crate::{Backup, ConsensusError, incarnation};
+use crate::{Backup, ConsensusError, IrreversibleStep, MemberResponses, StepKind, incarnation};
 
 /// Result of recovering a node as a single-node cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +58,8 @@ pub struct RestoredCluster {
 /// same ID.
 ///
 /// # Errors
-/// Fails if the node has no identity, its files cannot be read, or it was never a full member.
+/// Fails if the node has no identity, its files cannot be read, it was never a full member, or the other members'
+/// responses show that the majority may not be lost.
 pub async fn recover_single_node(data_dir: &Path, peer_address: &str) -> Result<RecoveredCluster, ConsensusError> {
     let identity = NodeIdentity::load(&identity_dir(data_dir))?;
     let me = NodeId(identity.node_id);
@@ -64,6 +68,8 @@ pub async fn recover_single_node(data_dir: &Path, peer_address: &str) -> Result<
     let index = applied.map_or(0, |applied| applied.index);
     let mut state = with_pending_moves(&identity.addresses, &state, index);
     let removed_nodes = node_names(&state, Some(me));
+    let responses = contact::members(&identity, &state).await?;
+    responses.check_majority_lost()?;
     if !state.force_single_node(me, index) {
         return Err(ConsensusError::Setup(format!(
             "the state in {} does not list this node as a member: it never caught up, or was removed; use another \
@@ -72,6 +78,18 @@ pub async fn recover_single_node(data_dir: &Path, peer_address: &str) -> Result<
         )));
     }
     check_address(&state, me, peer_address)?;
+    if !removed_nodes.is_empty() {
+        let action = format!(
+            "{} became the only member, without {}",
+            identity.name,
+            removed_nodes.join(", ")
+        );
+        let evidence = format!(
+            "the operator confirmed that the majority is lost; {}",
+            responses.describe()
+        );
+        IrreversibleStep::new(StepKind::ClusterRecovered, &identity.name, &action, &evidence).add_to(&mut state, index);
+    }
     storage
         .write_single_node_snapshot(me, peer_address, applied, state)
         .await?;
@@ -142,6 +160,14 @@ impl StoppedNode {
         }
     }
 
+    /// Contacts the members that this node knows.
+    ///
+    /// # Errors
+    /// Fails if the identity or an address is unusable.
+    pub async fn contact_members(&self, identity: &NodeIdentity) -> Result<MemberResponses, ConsensusError> {
+        contact::members(identity, &self.state).await
+    }
+
     /// Returns the names of the other nodes.
     pub fn other_nodes(&self) -> Vec<String> {
         node_names(&self.state, Some(self.me))
@@ -180,7 +206,8 @@ impl StoppedNode {
 }
 
 /// Restores a lost cluster from a backup onto a new node. The CA and its certificate are kept. The old nodes are
-/// removed, and new nodes join with tokens. Start the node's manager afterwards.
+/// removed, and new nodes join with tokens. Start the node's manager afterwards. The history records `responses`, the
+/// result of [`Backup::contact_members`].
 ///
 /// # Errors
 /// Fails if the node already belongs to a cluster, or the files cannot be written.
@@ -190,6 +217,7 @@ pub async fn restore(
     address: &str,
     ports: NodePorts,
     backup: Backup,
+    responses: &MemberResponses,
 ) -> Result<RestoredCluster, ConsensusError> {
     ensure_no_identity(data_dir)?;
     let raft_dir = data_dir.join("raft");
@@ -213,6 +241,12 @@ pub async fn restore(
         clock::now(),
     );
     incarnation::start_new(&mut state, metadata.index);
+    let action = format!(
+        "{node_name} restored the cluster state of {} as the only member",
+        metadata.made_at
+    );
+    let evidence = format!("the operator chose a node without data; {}", responses.describe());
+    IrreversibleStep::new(StepKind::ClusterRestored, node_name, &action, &evidence).add_to(&mut state, metadata.index);
     let (key_pem, request) = new_key_and_request(node_name)?;
     let certificates = NodeCertificates::new(&cluster_key, &state, me, &request)?;
     let ca_certificate = certificates.trusted_cas;
@@ -309,13 +343,20 @@ impl OfflineStorage {
         me: NodeId,
         peer_address: &str,
         applied: Option<LogId>,
-        state: ClusterState,
+        mut state: ClusterState,
     ) -> Result<(), ConsensusError> {
         let term = applied.map_or(1, |applied| applied.leader_id.term.max(1));
         let last = log_id_from_proto(conclave_proto::consensus::LogId {
             term,
             index: applied.map_or(1, |applied| applied.index + 1),
         });
+        // The operator has chosen this node's managed database, which may be older than the cluster state.
+        let acceptance = DATABASE_ACCEPTANCE.put(&DatabaseAcceptance {
+            id: uuid::Uuid::now_v7(),
+            fingerprint: None,
+        });
+        let request = RequestId(uuid::Uuid::now_v7());
+        let _stored = state.apply(last.index, Proposal::new(request, clock::now(), acceptance));
         // The vote's term must not be lower than the log's, or this node could reuse log IDs.
         if self.log.vote().is_none_or(|vote| vote.leader_id.term < term) {
             let vote = Vote::new(term, me.0);

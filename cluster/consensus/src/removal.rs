@@ -1,45 +1,156 @@
-//! Removes a node from the cluster. Changing the Raft voters or the PostgreSQL quorum members requires a majority of
-//! the old set, so such a majority must remain.
+//! Removes a node from the cluster. The CLI, the REST API and the Consul API all use this path.
 
-use conclave_cluster_state::{Command, NodeId, NodeRecord};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use crate::{AdminClient, ConsensusError, Inspection};
+use conclave_cluster_state::{Command, NodeId, NodeRecord, Rejection};
+use futures::future::join_all;
+use tokio::time::Instant;
 
-impl Inspection {
-    fn can_remove(&self, node: NodeId) -> bool {
-        let Some(voters) = &self.voters else { return false };
-        let quorum_members = self
-            .database
-            .replication_config
-            .iter()
-            .flat_map(|config| &config.quorum_members)
-            .copied();
-        let stays = |id: &&NodeId| **id != node && self.nodes.iter().any(|other| other.id == **id && other.alive);
-        let keeps_majority = |group: &[NodeId]| {
-            group.len() == 1 || !group.contains(&node) || group.iter().filter(stays).count() > group.len() / 2
+use crate::evidence::contact;
+use crate::evidence::copies::{DataLoss, Objection, RemovalFacts};
+use crate::evidence::report::MemberReport;
+use crate::{AdminClient, Consensus, ConsensusError, Inspection, IrreversibleStep, StepKind};
+
+/// How long a command waits until the node can be spared, for example after a previous removal or a switchover.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The connection through which a removal reaches the cluster.
+#[derive(Clone, Copy)]
+enum Connection<'a> {
+    Client(&'a AdminClient),
+    Member(&'a Consensus),
+}
+
+impl Connection<'_> {
+    async fn inspect(self) -> Result<Inspection, ConsensusError> {
+        match self {
+            Self::Client(client) => client.inspect().await,
+            Self::Member(member) => {
+                let state = member.linearizable().await?;
+                Ok(Inspection::from_state(member, &state))
+            }
+        }
+    }
+
+    async fn report(self, node: &NodeRecord) -> Result<Option<MemberReport>, ConsensusError> {
+        match self {
+            Self::Client(client) => contact::report(&client.identity, node).await,
+            Self::Member(member) => {
+                let report = member.report_of(node.id).await.ok();
+                Ok(report.as_ref().map(MemberReport::decode))
+            }
+        }
+    }
+
+    async fn propose(self, command: Command) -> Result<(), ConsensusError> {
+        match self {
+            Self::Client(client) => client.propose(command).await.map(drop),
+            Self::Member(member) => member.propose(command).await.map(drop),
+        }
+    }
+
+    async fn collect_facts(self, leaving: NodeId) -> Result<RemovalFacts, ConsensusError> {
+        let before = self.inspect().await?;
+        let responses = join_all(before.nodes.iter().map(|node| self.report(node))).await;
+        let mut reports = BTreeMap::new();
+        for (node, response) in before.nodes.iter().zip(responses) {
+            reports.extend(response?.map(|report| (node.id, report)));
+        }
+        // Another node may have been removed while the reports were outstanding.
+        let current = self.inspect().await?;
+        if !current.nodes.iter().any(|node| node.id == leaving) {
+            return Err(Rejection::UnknownNode(leaving).into());
+        }
+        let newest_seen = reports.values().filter_map(|report| Some(report.files()?.seen)).max();
+        Ok(RemovalFacts {
+            leaving,
+            nodes: current.nodes,
+            voters: current.voters,
+            replication: current.database.replication_config,
+            files_version: before.files_version.or(newest_seen).unwrap_or_default(),
+            reports,
+        })
+    }
+
+    /// Polls the nodes until `decide` returns its evidence.
+    async fn wait_for_evidence(
+        self,
+        node: &NodeRecord,
+        timeout: Duration,
+        decide: impl Fn(&RemovalFacts) -> Result<String, ConsensusError>,
+    ) -> Result<String, ConsensusError> {
+        let deadline = Instant::now() + timeout;
+        let mut first_files_version = None;
+        loop {
+            let decision = self.collect_facts(node.id).await.and_then(|mut facts| {
+                facts.files_version = *first_files_version.get_or_insert(facts.files_version);
+                decide(&facts)
+            });
+            let is_final = matches!(decision, Ok(_) | Err(ConsensusError::Rejected(_)));
+            if is_final || Instant::now() >= deadline {
+                return decision;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    #[tracing::instrument(name = "remove_node", skip_all, fields(node = %node.id, node_name = node.name.as_str()))]
+    async fn remove(self, node: &NodeRecord, data_loss: DataLoss, timeout: Duration) -> Result<(), ConsensusError> {
+        let decide = |facts: &RemovalFacts| {
+            if facts.nodes.len() == 1 {
+                return Err(Rejection::LastNode(node.id).into());
+            }
+            if facts
+                .replication
+                .as_ref()
+                .is_some_and(|config| config.primary == node.id)
+            {
+                return Err(Rejection::HoldsPrimary(node.id).into());
+            }
+            facts.decide(data_loss).map_err(|objection| refusal(node, &objection))
         };
-        keeps_majority(voters) && keeps_majority(&quorum_members.collect::<Vec<_>>())
+        let evidence = self.wait_for_evidence(node, timeout, decide).await?;
+        // The record comes first, because a node that has removed itself cannot commit anything.
+        let action = format!("an operator is removing {} from the cluster", node.name);
+        let step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, &evidence);
+        self.propose(step.command()).await?;
+        self.propose(Command::RemoveNode(node.id)).await
     }
 }
 
+fn refusal(node: &NodeRecord, objection: &Objection) -> ConsensusError {
+    ConsensusError::Setup(format!("cannot remove {}: {objection}", node.name))
+}
+
 impl AdminClient {
-    /// Removes a node, after waiting until the cluster can tolerate its loss, for example after a previous removal.
+    /// Removes a node, after waiting until the cluster can spare its vote, its database and its files.
     ///
     /// # Errors
-    /// [`ConsensusError::Setup`] if no majority would remain. The state machine rejects the removal of the primary's
-    /// node and of the last node.
-    #[tracing::instrument(name = "remove_node", skip_all, fields(node = %node.id, node_name = node.name.as_str()))]
-    pub async fn remove(&self, node: &NodeRecord) -> Result<(), ConsensusError> {
-        match self
-            .poll_until(|inspection| inspection.is_primary(node.id) || inspection.can_remove(node.id))
-            .await
-        {
-            Ok(_) => self.propose(Command::RemoveNode(node.id)).await.map(drop),
-            Err(ConsensusError::NotMoved(_)) => Err(ConsensusError::Setup(format!(
-                "removing {} would leave no majority: start the nodes that are down, or remove them first",
-                node.name
-            ))),
-            Err(error) => Err(error),
-        }
+    /// [`ConsensusError::Setup`] if the node cannot be spared, and [`ConsensusError::Rejected`] for the primary's node
+    /// and the last node.
+    pub async fn remove(&self, node: &NodeRecord, data_loss: DataLoss) -> Result<(), ConsensusError> {
+        Connection::Client(self).remove(node, data_loss, COMMAND_TIMEOUT).await
+    }
+
+    /// Waits until another node has all files, so that the active node does not hand over before it can leave.
+    ///
+    /// # Errors
+    /// [`ConsensusError::Setup`] if the node's files cannot be spared.
+    pub async fn wait_for_file_copies(&self, node: &NodeRecord) -> Result<(), ConsensusError> {
+        let decide = |facts: &RemovalFacts| facts.check_files().map_err(|objection| refusal(node, &objection));
+        let waiting = Connection::Client(self).wait_for_evidence(node, COMMAND_TIMEOUT, decide);
+        waiting.await.map(drop)
+    }
+}
+
+impl Consensus {
+    /// Removes a node like [`AdminClient::remove`], but waits only for `timeout`, and never accepts data loss.
+    ///
+    /// # Errors
+    /// The same as [`AdminClient::remove`].
+    pub async fn remove_node(&self, node: &NodeRecord, timeout: Duration) -> Result<(), ConsensusError> {
+        Connection::Member(self).remove(node, DataLoss::Refuse, timeout).await
     }
 }

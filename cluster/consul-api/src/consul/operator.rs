@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use conclave_cluster_state::NodeRecord;
 use conclave_cluster_state::consul::member_uuid;
-use conclave_cluster_state::{NodeId, NodeRecord};
-use conclave_consensus::Role;
+use conclave_consensus::{ConsensusError, Role};
 use conclave_runtime::FailureTimeout;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -15,6 +15,8 @@ use super::request::ApiRequest;
 use super::response::ApiResponse;
 use super::{Api, duration};
 
+/// How long the removal of a peer waits until the cluster can spare it.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Autopilot's thresholds. A server is unhealthy if it lags by more entries or has been out of contact for longer.
 const MAX_TRAILING_LOGS: u64 = 250;
 const LAST_CONTACT_THRESHOLD: FailureTimeout = FailureTimeout::from_millis(700);
@@ -97,23 +99,11 @@ fn find_member(api: &Api, request: &ApiRequest) -> Result<NodeRecord, ApiError> 
 
 pub(super) async fn remove_peer(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let node = find_member(api, request)?;
-    let facts = api.consensus.raft_status();
-    let voters = facts.members.iter().filter(|(_, member)| member.voter);
-    let state = api.state();
-    let others: Vec<NodeId> = voters.map(|(id, _)| *id).filter(|id| *id != node.id).collect();
-    let alive = others
-        .iter()
-        .filter(|id| state.nodes().get(id).is_some_and(|node| node.alive))
-        .count();
-    // The remaining voters must have a quorum without the nodes that are already dead.
-    if others.is_empty() || alive < others.len() / 2 + 1 {
-        return Err(ApiError::Failed(format!(
-            "cannot remove {}: the remaining servers would have no quorum",
-            node.name
-        )));
-    }
-    api.propose_command(conclave_cluster_state::Command::RemoveNode(node.id))
-        .await?;
+    let removed = api.consensus.remove_node(&node, REMOVAL_TIMEOUT).await;
+    removed.map_err(|error| match error {
+        ConsensusError::Unavailable(_) if api.leader().is_none() => ApiError::NoLeader,
+        other => ApiError::Failed(other.to_string()),
+    })?;
     request.json(&true)
 }
 

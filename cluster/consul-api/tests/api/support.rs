@@ -86,7 +86,7 @@ impl Node {
                     identity: identity.clone(),
                     peer_address: format!("127.0.0.1:{peer}"),
                     profile: Profile::Cautious,
-                    report: Arc::new(|| Value::Null),
+                    report: Arc::new(report),
                 };
                 let (consensus, routes) = start(options, &tasks).await.unwrap();
                 let registry = prometheus::Registry::new();
@@ -344,4 +344,9 @@ impl Client {
         assert_eq!(response.status, 200, "{key}: {}", response.text());
         response.json()[0].clone()
     }
+}
+
+/// Returns the health report of a node that lacks no files, which the removal of a peer requires.
+fn report() -> Value {
+    serde_json::json!({"parts": {"files": {"details": {"seen": 0, "missing": 0, "edits": 0}}}})
 }

@@ -1,0 +1,256 @@
+//! Decides from the nodes' reports whether the cluster can spare a node's vote, database, files and metrics.
+
+use std::collections::BTreeMap;
+
+use conclave_cluster_state::database::ReplicationConfig;
+use conclave_cluster_state::{NodeId, NodeRecord};
+
+use super::report::{DatabaseCopy, MemberReport};
+
+/// Whether a removal may discard data that no other node is known to have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DataLoss {
+    Refuse,
+    Accept,
+}
+
+/// The reason why a node cannot be removed now.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Objection {
+    #[error(
+        "that would leave no majority, so the cluster would have no quorum: start the nodes that are down, or remove \
+         them first"
+    )]
+    NoMajority,
+    #[error(
+        "{0}. Retry when `conclave status` shows that the other nodes have caught up. If they never can, run \
+         `conclave cluster remove --accept-data-loss` on another node"
+    )]
+    NeededCopy(String),
+}
+
+/// The state of the cluster before a removal.
+pub(crate) struct RemovalFacts {
+    pub(crate) leaving: NodeId,
+    pub(crate) nodes: Vec<NodeRecord>,
+    /// The voters, or `None` during a membership change.
+    pub(crate) voters: Option<Vec<NodeId>>,
+    /// It is absent if the database is external.
+    pub(crate) replication: Option<ReplicationConfig>,
+    /// The manifest version when the removal was requested. A later write is stored on at least two nodes.
+    pub(crate) files_version: u64,
+    /// The reports of the nodes that responded.
+    pub(crate) reports: BTreeMap<NodeId, MemberReport>,
+}
+
+impl RemovalFacts {
+    /// Returns the evidence that the node can be removed.
+    pub(crate) fn decide(&self, data_loss: DataLoss) -> Result<String, Objection> {
+        let mut evidence = vec![self.check_majority()?];
+        for check in [self.check_database(), self.check_files(), self.check_metrics()] {
+            evidence.push(match check {
+                Err(Objection::NeededCopy(reason)) if data_loss == DataLoss::Accept => {
+                    format!("the operator accepted that {reason}")
+                }
+                other => other?,
+            });
+        }
+        Ok(evidence.join("; "))
+    }
+
+    /// Returns the nodes that stay and have responded.
+    fn remaining(&self) -> impl Iterator<Item = (&NodeRecord, &MemberReport)> {
+        let staying = self.nodes.iter().filter(|node| node.id != self.leaving && node.alive);
+        staying.filter_map(|node| Some((node, self.reports.get(&node.id)?)))
+    }
+
+    /// Changing the Raft voters or the PostgreSQL quorum members requires a majority of the old set.
+    fn keeps_majority(&self, group: &[NodeId], working: &[&NodeRecord]) -> bool {
+        let count = working.iter().filter(|node| group.contains(&node.id)).count();
+        group.len() == 1 || !group.contains(&self.leaving) || count > group.len() / 2
+    }
+
+    fn quorum_members(&self) -> Vec<NodeId> {
+        self.replication
+            .iter()
+            .flat_map(|config| &config.quorum_members)
+            .copied()
+            .collect()
+    }
+
+    fn check_majority(&self) -> Result<String, Objection> {
+        let voters = self.voters.as_ref().ok_or(Objection::NoMajority)?;
+        let responding: Vec<&NodeRecord> = self.remaining().map(|(node, _)| node).collect();
+        let keeps_voters = self.keeps_majority(voters, &responding);
+        let keeps_quorum_members = self.keeps_majority(&self.quorum_members(), &responding);
+        if responding.is_empty() || !keeps_voters || !keeps_quorum_members {
+            return Err(Objection::NoMajority);
+        }
+        Ok(format!("{} responded", names(&responding)))
+    }
+
+    fn check_database(&self) -> Result<String, Objection> {
+        let Some(config) = &self.replication else {
+            return Ok("the nodes store no database".to_owned());
+        };
+        let mut working = Vec::new();
+        let mut intact = Vec::new();
+        for (node, report) in self.remaining() {
+            let works = |copy: &&DatabaseCopy| match node.id == config.primary {
+                true => copy.serving.is_some(),
+                false => copy.streaming,
+            };
+            let Some(copy) = report.database().filter(works) else {
+                continue;
+            };
+            working.push(node);
+            if !copy.is_damaged() {
+                intact.push(node);
+            }
+        }
+        let reason = if !working.iter().any(|node| node.id == config.primary) {
+            "no primary is serving, so the node may have the only copy of the latest commits"
+        } else if intact.is_empty() {
+            "no other node has an intact database"
+        } else if !self.keeps_majority(&self.quorum_members(), &working) {
+            "too few other standbys are streaming to acknowledge commits"
+        } else {
+            return Ok(format!("the database is intact on {}", names(&intact)));
+        };
+        Err(Objection::NeededCopy(reason.to_owned()))
+    }
+
+    pub(crate) fn check_files(&self) -> Result<String, Objection> {
+        let own_files = self.reports.get(&self.leaving).and_then(MemberReport::files);
+        if own_files.is_some_and(|files| files.edits > 0) {
+            return Err(Objection::NeededCopy(
+                "the node has changed files that are not replicated yet".to_owned(),
+            ));
+        }
+        let mut complete = Vec::new();
+        let mut gaps = Vec::new();
+        for (node, report) in self.remaining() {
+            match self.file_gap(report) {
+                Some(gap) => gaps.push(format!("{} {gap}", node.name)),
+                None => complete.push(node),
+            }
+        }
+        if !complete.is_empty() {
+            return Ok(format!("all files are stored on {}", names(&complete)));
+        }
+        if gaps.is_empty() {
+            return Err(Objection::NoMajority);
+        }
+        let gaps = gaps.join(", ");
+        Err(Objection::NeededCopy(format!(
+            "the node may have the only copy of some files ({gaps})"
+        )))
+    }
+
+    fn check_metrics(&self) -> Result<String, Objection> {
+        let is_source = self
+            .reports
+            .get(&self.leaving)
+            .is_some_and(|report| !report.is_copying_metrics());
+        if is_source && self.remaining().all(|(_, report)| report.is_copying_metrics()) {
+            return Err(Objection::NeededCopy(
+                "all other nodes are still copying the metric history".to_owned(),
+            ));
+        }
+        Ok("no copy of the metric history is waiting for this node".to_owned())
+    }
+
+    /// Returns the reason why a report does not prove a complete copy of the files.
+    fn file_gap(&self, report: &MemberReport) -> Option<String> {
+        match report.files() {
+            None => Some("has not reported its files".to_owned()),
+            Some(files) if files.missing > 0 => Some(format!("lacks {} of them", files.missing)),
+            Some(files) if files.seen < self.files_version => Some("lacks the latest changes".to_owned()),
+            Some(files) => files.error.as_ref().map(|error| format!("reports: {error}")),
+        }
+    }
+}
+
+fn names(nodes: &[&NodeRecord]) -> String {
+    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    names.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_cluster_state::ClusterState;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::evidence::presence::tests::node;
+
+    /// Describes the removal of node3 beside the primary node1. The `changed` nodes report `value` at `pointer`.
+    fn facts(changed: &[u64], pointer: &str, value: &Value) -> RemovalFacts {
+        let report = |id: u64| {
+            let mut parts = json!({
+                "files": {"details": {"seen": 7, "missing": 0, "edits": 0, "error": null}},
+                "metrics": {"details": {"is_copying_history": false}},
+                "postgres": {"details": {"serving": 1, "streaming": id != 1, "checksums": {"damaged": false}}},
+            });
+            if changed.contains(&id) {
+                *parts.pointer_mut(pointer).unwrap() = value.clone();
+            }
+            (NodeId(id), MemberReport::decode(&json!({"parts": parts})))
+        };
+        let mut state = ClusterState::default();
+        state.database_restored(NodeId(1), "7".into(), 1);
+        let mut replication = state.database().replication_config.clone().unwrap();
+        replication.quorum_members = (1..=3).map(NodeId).collect();
+        RemovalFacts {
+            leaving: NodeId(3),
+            nodes: (1..=3).map(node).collect(),
+            voters: Some((1..=3).map(NodeId).collect()),
+            replication: Some(replication),
+            files_version: 7,
+            reports: (1..=3).map(report).collect(),
+        }
+    }
+
+    #[test]
+    fn a_needed_copy_is_removed_only_if_the_operator_accepts_the_loss() {
+        let cases: [(&[u64], &str, Value, &str); 9] = [
+            (
+                &[1, 2],
+                "/metrics/details/is_copying_history",
+                json!(true),
+                "still copying",
+            ),
+            (&[1, 2], "/files/details/missing", json!(4), "node2 lacks 4"),
+            (&[1, 2], "/files/details/seen", json!(6), "the latest changes"),
+            (&[1, 2], "/files/details/error", json!("not mounted"), "not mounted"),
+            (&[1, 2], "/files", Value::Null, "has not reported"),
+            (&[3], "/files/details/edits", json!(1), "not replicated yet"),
+            (&[1], "/postgres/details/serving", Value::Null, "no primary"),
+            (&[2], "/postgres/details/streaming", json!(false), "too few"),
+            (
+                &[1, 2],
+                "/postgres/details/checksums/damaged",
+                json!(true),
+                "an intact database",
+            ),
+        ];
+        for (changed, pointer, value, reason) in cases {
+            let needed = facts(changed, pointer, &value);
+            let objection = needed.decide(DataLoss::Refuse).unwrap_err().to_string();
+            assert!(objection.contains(reason), "{objection}");
+            let evidence = needed.decide(DataLoss::Accept).unwrap();
+            assert!(evidence.contains("accepted") && evidence.contains(reason), "{evidence}");
+            let spare = facts(&changed[1..], pointer, &value);
+            assert!(spare.decide(DataLoss::Refuse).is_ok(), "{pointer}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_is_listed_as_alive_counts_only_if_it_responds() {
+        let mut facts = facts(&[], "", &Value::Null);
+        facts.reports.remove(&NodeId(3));
+        assert!(facts.decide(DataLoss::Refuse).is_ok());
+        facts.reports.remove(&NodeId(2));
+        assert_eq!(facts.decide(DataLoss::Accept), Err(Objection::NoMajority));
+    }
+}
