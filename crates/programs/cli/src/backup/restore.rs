@@ -13,7 +13,7 @@ use conclave_cluster_state::backup::RestoreHold;
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::settings::{BACKUP_PROGRESS, BACKUP_PRUNE_ERROR, RESTORE_HOLD};
 use conclave_config::NodeConfig;
-use conclave_consensus::{StoppedNode, cluster_incarnation};
+use conclave_consensus::{IrreversibleStep, MemberResponses, StepKind, StoppedNode, cluster_incarnation};
 use conclave_net::{NetError, NodeIdentity};
 use conclave_node::{DataDirectoryLock, describe_missing_files, describe_undecryptable};
 use conclave_postgres::{REPLICATION_USER, SUPERUSER, StoppedDatabase};
@@ -97,10 +97,26 @@ impl RestoreCommand {
         conclave_node::programs_for(config, &source.manifest)?;
         let keys = state::read_keys(&source.repository, source.system_id()).await?;
         let dir = lock_new_data_dir(config).await?;
+        // A rehearsal beside the original cluster is allowed, because the restored cluster is held.
+        let responses = keys.backup.contact_members().await?;
+        if let Some(running) = responses.running() {
+            eprintln!(
+                "warning: the original cluster is still running: {running} responded. Use this copy only for a \
+                 rehearsal, and do not run `conclave backup claim`"
+            );
+        }
         open_database(config)?.begin_replacing()?;
         let address = config.node.address.to_string();
         let ports = conclave_node::advertised_ports(config);
-        conclave_consensus::restore(&config.data_dir, &config.node.name, &address, ports, keys.backup).await?;
+        conclave_consensus::restore(
+            &config.data_dir,
+            &config.node.name,
+            &address,
+            ports,
+            keys.backup,
+            &responses,
+        )
+        .await?;
         Ok((dir, keys.skipped))
     }
 
@@ -188,12 +204,30 @@ impl RestoreCommand {
             .await?;
         let data = std::fs::File::open(&restored.data)?;
         nix::unistd::syncfs(data).context("write the restored database to disk")?;
+        // The download can take hours, during which a node may have started.
+        let responses = ensure_cluster_stopped(config, stopped).await?;
+        let name = &config.node.name;
+        let action = format!(
+            "{name} restored backup {} up to {}",
+            source.plan.backup, restored.reached
+        );
+        let evidence = format!(
+            "the operator's chosen backup was recovered and checked; {}",
+            responses.describe()
+        );
+        stopped.apply(IrreversibleStep::new(StepKind::BackupRestored, name, &action, &evidence).command())?;
         Ok(Prepared {
             database: restored,
             files,
             lost_values,
         })
     }
+}
+
+async fn ensure_cluster_stopped(config: &NodeConfig, stopped: &StoppedNode) -> Result<MemberResponses> {
+    let responses = stopped.contact_members(&identity(config)?).await?;
+    responses.check_all_stopped("Stop all nodes first, because the restore would create a second cluster")?;
+    Ok(responses)
 }
 
 fn open_database(config: &NodeConfig) -> Result<StoppedDatabase> {
@@ -218,6 +252,7 @@ pub(super) async fn run(command: RestoreCommand) -> Result<()> {
     let mut stopped = StoppedNode::open(&config.data_dir).await?;
     let database = open_database(&config)?;
     command.check_confirmed(&config, &stopped, &database)?;
+    ensure_cluster_stopped(&config, &stopped).await?;
     let own_database = stopped.state().database().system_id.clone();
     let source = command.source(&config, own_database.as_deref()).await?;
     let owner = source.repository.owner(source.system_id()).await?;

@@ -10,14 +10,17 @@ use conclave_auth::{hash_password, new_secret};
 use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, CLUSTER_VERSION, EXTRA_CERTIFICATE_NAMES};
 use conclave_cluster_state::{Command, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
-use conclave_consensus::{BootstrapOptions, JoinOptions, bootstrap_cluster_with_key, identity_dir, join};
+use conclave_consensus::{BootstrapOptions, DataLoss, JoinOptions, bootstrap_cluster_with_key, identity_dir, join};
 use serde_json::json;
 
 use super::NodeArgs;
+use super::stranded_agents::{self, AgentArgs};
 
 /// Timeout for switching to the next CA. Every member checks for the request at least once a second.
 const CA_SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The directories below `data_dir` that hold the Raft state, the database and the contents of the files.
+const REPLICATED_DIRECTORIES: [&str; 3] = ["raft", "postgres/data", "files"];
 
 /// Checks the configuration, and creates the data directory with mode 0755, because PostgreSQL's account must traverse
 /// it to reach its own directory.
@@ -29,6 +32,30 @@ pub(super) fn prepare_data_dir(config: &NodeConfig) -> Result<()> {
     let permissions = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(path, permissions).with_context(|| format!("open {}", path.display()))?;
     conclave_node::check_data_dir_access(config)
+}
+
+/// Fails if the directory has a node's data but not its identity, because a new member would overwrite that data. An
+/// existing identity is rejected later, with a specific error.
+fn ensure_no_orphaned_data(data_dir: &Path) -> Result<()> {
+    if conclave_net::NodeIdentity::exists(&identity_dir(data_dir)) {
+        return Ok(());
+    }
+    for name in REPLICATED_DIRECTORIES {
+        let path = data_dir.join(name);
+        let mut entries = match path.read_dir() {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            entries => entries.with_context(|| format!("list {}", path.display()))?,
+        };
+        // An empty mount point is not data.
+        if entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "lost+found")) {
+            bail!(
+                "{} contains the data of an earlier node, which may be its only copy: move it away, or wipe {} first",
+                path.display(),
+                data_dir.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Appends the default peer port to an address that has no port.
@@ -43,6 +70,7 @@ fn with_default_port(peer: &str) -> String {
 
 pub(super) fn init(node: &NodeArgs) -> Result<()> {
     let config = node.load()?;
+    ensure_no_orphaned_data(&config.data_dir)?;
     prepare_data_dir(&config)?;
     let password = new_secret(crate::admin::PASSWORD_LENGTH);
     let cluster_key = conclave_net::ClusterKey::generate()?;
@@ -76,6 +104,7 @@ pub(super) fn init(node: &NodeArgs) -> Result<()> {
 
 pub(super) async fn join_cluster(node: &NodeArgs, token: String, peer: String) -> Result<()> {
     let config = node.load()?;
+    ensure_no_orphaned_data(&config.data_dir)?;
     prepare_data_dir(&config)?;
     let identity = join(&JoinOptions {
         data_dir: config.data_dir.clone(),
@@ -105,9 +134,10 @@ pub(super) async fn leave(node: &NodeArgs) -> Result<()> {
                 local.name
             );
         };
+        admin.wait_for_file_copies(&local).await?;
         admin.make_active(&successor).await?;
     }
-    admin.remove(&local).await?;
+    admin.remove(&local, DataLoss::Refuse).await?;
     let text = format!(
         "{} has left the cluster and is stopping; wipe {} before it joins a cluster again",
         local.name,
@@ -117,14 +147,19 @@ pub(super) async fn leave(node: &NodeArgs) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn remove(node: &NodeArgs, name: &str) -> Result<()> {
+pub(super) async fn remove(node: &NodeArgs, name: &str, accepts_data_loss: bool) -> Result<()> {
     let (config, admin) = node.connect()?;
     if name == config.node.name {
         bail!("{name} is this node: use `conclave cluster leave`");
     }
     let inspection = admin.inspect().await?;
     let other = inspection.node(name)?;
-    admin.remove(other).await?;
+    let data_loss = if accepts_data_loss {
+        DataLoss::Accept
+    } else {
+        DataLoss::Refuse
+    };
+    admin.remove(other, data_loss).await?;
     node.print_result(
         &json!({"removed": name, "id": other.id}),
         &format!("{name} has been removed from the cluster; its certificate is no longer accepted"),
@@ -168,7 +203,7 @@ fn ca_file(data_dir: &Path) -> PathBuf {
     identity_dir(data_dir).join("ca.pem")
 }
 
-pub(super) async fn replace_ca(node: &NodeArgs) -> Result<()> {
+pub(super) async fn replace_ca(node: &NodeArgs, agents: &AgentArgs) -> Result<()> {
     let (config, admin) = node.connect()?;
     let Some(next) = admin.inspect().await?.next_authority else {
         bail!(
@@ -177,6 +212,7 @@ pub(super) async fn replace_ca(node: &NodeArgs) -> Result<()> {
             ca_file(&config.data_dir).display()
         );
     };
+    stranded_agents::before_ca_switch(&config, &next, agents).await?;
     admin.propose(request_client_facing_ca(&next)).await?;
     let deadline = Instant::now() + CA_SWITCH_TIMEOUT;
     while admin.inspect().await?.next_authority.as_ref() == Some(&next) {

@@ -10,6 +10,7 @@ mod recovery;
 mod restart;
 mod settings;
 mod status;
+mod stranded_agents;
 mod switchover;
 mod tokens;
 mod upgrade;
@@ -27,6 +28,7 @@ use conclave_types::Credential;
 use serde_json::Value;
 
 use crate::out::print_line;
+use stranded_agents::AgentArgs;
 
 pub(crate) use recovery::{lock_new_data_dir, lock_stopped_data_dir};
 pub(crate) use status::fetch_status;
@@ -53,8 +55,14 @@ pub(crate) enum ClusterCommand {
     },
     /// Remove this node from its cluster.
     ///
-    /// If it is the leader or the primary, another node takes over first.
-    Leave(NodeArgs),
+    /// If it is the leader or the primary, another node takes over first. The command fails unless the other nodes
+    /// have the database and all files.
+    Leave {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        agents: AgentArgs,
+    },
     /// Remove another node from the cluster, and stop accepting its certificate.
     #[command(after_help = "Example:\n  conclave cluster remove node3")]
     Remove {
@@ -62,6 +70,11 @@ pub(crate) enum ClusterCommand {
         node: NodeArgs,
         /// Name of the node to remove.
         name: String,
+        /// Remove the node even if it may have the only copy of some files or commits.
+        #[arg(long)]
+        accept_data_loss: bool,
+        #[command(flatten)]
+        agents: AgentArgs,
     },
     /// Make a node the Raft leader and the PostgreSQL primary (a planned switchover).
     #[command(after_help = "Example:\n  conclave cluster set-active node2")]
@@ -166,8 +179,13 @@ pub(crate) enum ClusterCommand {
         node: NodeArgs,
         /// A file written by `conclave cluster backup`.
         file: PathBuf,
+        /// Restore a separate copy for a test, although nodes of the original cluster respond.
+        #[arg(long)]
+        rehearsal: bool,
     },
     /// Turn this stopped node into a single-node cluster, after a majority was permanently lost.
+    ///
+    /// The command contacts the other nodes first, and fails if their responses show that a majority may still exist.
     Recover {
         #[command(flatten)]
         node: NodeArgs,
@@ -218,13 +236,16 @@ pub(crate) enum CertificateCommand {
     },
     /// Switch to the next CA.
     ///
-    /// Clients whose `ca.pem` predates the last `rotate` or node removal can no longer connect.
+    /// Clients whose `ca.pem` predates the last `rotate` or node removal can no longer connect. The command waits
+    /// until every agent has the next CA.
     ReplaceAuthority {
         #[command(flatten)]
         node: NodeArgs,
         /// Confirm that all clients trust the new CA.
         #[arg(long, required = true)]
         clients_know_it: bool,
+        #[command(flatten)]
+        agents: AgentArgs,
     },
 }
 
@@ -241,7 +262,10 @@ pub(crate) struct NodeArgs {
 
 impl NodeArgs {
     pub(crate) fn load(&self) -> Result<NodeConfig> {
-        Ok(conclave_config::load(&self.config)?)
+        let config = conclave_config::load(&self.config)?;
+        // A command must not take a node on a slow network for a stopped one.
+        conclave_runtime::set_timeout_scale(config.timeout_scale);
+        Ok(config)
     }
 
     /// Loads the configuration and creates an admin client for the running node.
@@ -276,10 +300,24 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Join { node, token, peer } => {
             lifecycle::join_cluster(&node, token.expose().to_owned(), peer).await?
         }
-        ClusterCommand::Leave(node) => lifecycle::leave(&node).await?,
-        ClusterCommand::Remove { node, name } => lifecycle::remove(&node, &name).await?,
+        ClusterCommand::Leave { node, agents } => {
+            stranded_agents::before_removal(&node, None, &agents).await?;
+            lifecycle::leave(&node).await?;
+        }
+        ClusterCommand::Remove {
+            node,
+            name,
+            accept_data_loss,
+            agents,
+        } => {
+            stranded_agents::before_removal(&node, Some(&name), &agents).await?;
+            lifecycle::remove(&node, &name, accept_data_loss).await?;
+        }
         ClusterCommand::SetActive { node, name } => switchover::set_active(&node, &name).await?,
-        ClusterCommand::SetAddresses { node, addresses } => lifecycle::set_addresses(&node, &addresses).await?,
+        ClusterCommand::SetAddresses { node, addresses } => {
+            lifecycle::set_addresses(&node, &addresses).await?;
+            stranded_agents::warn_about_move(&node, &addresses)?;
+        }
         ClusterCommand::Restart { node, cancel: true, .. } => restart::cancel(&node).await?,
         ClusterCommand::Restart {
             node,
@@ -299,19 +337,22 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::JoinToken(TokenCommand::List(node)) => tokens::list(&node).await?,
         ClusterCommand::JoinToken(TokenCommand::Revoke { node, id }) => tokens::revoke(&node, id).await?,
         ClusterCommand::Certificates(CertificateCommand::Rotate(node)) => lifecycle::rotate(&node).await?,
-        ClusterCommand::Certificates(CertificateCommand::ReplaceAuthority { node, .. }) => {
-            lifecycle::replace_ca(&node).await?;
+        ClusterCommand::Certificates(CertificateCommand::ReplaceAuthority { node, agents, .. }) => {
+            lifecycle::replace_ca(&node, &agents).await?;
         }
         ClusterCommand::Certificates(CertificateCommand::SetNames { node, names }) => {
             lifecycle::set_names(&node, &names).await?
         }
         ClusterCommand::Nodes(node) => status::nodes(&node).await?,
         ClusterCommand::Backup { node, file } => recovery::backup(&node, &file).await?,
-        ClusterCommand::Restore { node, file } => recovery::restore(&node, &file).await?,
+        ClusterCommand::Restore { node, file, rehearsal } => recovery::restore(&node, &file, rehearsal).await?,
         ClusterCommand::Recover {
             node,
             i_have_lost_the_majority,
-        } => recovery::recover(&node, i_have_lost_the_majority).await?,
+        } => {
+            recovery::recover(&node, i_have_lost_the_majority).await?;
+            stranded_agents::warn_about_recovery(&node)?;
+        }
         ClusterCommand::Watch(node) => watch::watch(&node).await?,
         ClusterCommand::Status(node) => return status::status(&node).await,
     }

@@ -61,18 +61,25 @@ pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
 }
 
 /// Restores a lost cluster on this node.
-pub(super) async fn restore(node: &NodeArgs, file: &Path) -> Result<()> {
+pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) -> Result<()> {
     let config = node.load()?;
     ensure_not_running(&config).await?;
     ensure_unused(&config.data_dir)?;
     let backup = read_backup(file).with_context(|| format!("{} cannot be restored", file.display()))?;
+    let responses = backup.contact_members().await?;
+    if !is_rehearsal {
+        responses.check_all_stopped(
+            "Join this node to that cluster, or stop all of its nodes first. To test the backup on a separate copy, \
+             add --rehearsal",
+        )?;
+    }
     let mut value = backup_json(&backup, None);
     let summary = summary(&backup);
     lifecycle::prepare_data_dir(&config)?;
     let _dir = DataDirectoryLock::acquire(&config.data_dir)?;
     let ports = conclave_node::advertised_ports(&config);
     let address = config.node.address.to_string();
-    let restored = restore_state(&config.data_dir, &config.node.name, &address, ports, backup).await?;
+    let restored = restore_state(&config.data_dir, &config.node.name, &address, ports, backup, &responses).await?;
     value["node_id"] = json!(restored.node);
     value["given_up"] = json!(restored.removed_nodes);
     value["ca_certificate"] = json!(restored.ca_certificate);

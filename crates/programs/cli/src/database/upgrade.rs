@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use conclave_cluster_state::Command;
 use conclave_cluster_state::database::DatabaseCommand;
 use conclave_config::NodeConfig;
-use conclave_consensus::{AdminClient, Inspection, StoppedNode};
+use conclave_consensus::{AdminClient, Inspection, IrreversibleStep, StepKind, StoppedNode};
 use conclave_postgres::{StoppedDatabase, superuser_password};
 use conclave_runtime::Retry;
 use conclave_runtime::account::Account;
@@ -96,6 +96,10 @@ async fn upgrade_through_standby(
         to: successor.id,
         version,
     };
+    let action = format!("an operator is upgrading the database to PostgreSQL {version}");
+    let evidence = "every node reported a healthy database, and has that version installed";
+    let step = IrreversibleStep::new(StepKind::DatabaseUpgraded, &successor.name, &action, evidence);
+    admin.propose(step.command()).await?;
     admin.propose(Command::Database(command)).await?;
     if wait_for_change_to_finish(admin).await?.database.system_id == before.database.system_id {
         let reason = upgrade_failure(config, &successor.name).await;
@@ -137,13 +141,16 @@ async fn upgrade_failure(config: &NodeConfig, name: &str) -> String {
 async fn upgrade_single_node(config: &NodeConfig) -> Result<(u32, String)> {
     let password = superuser_password(&identity(config)?);
     let _dir = lock_stopped_data_dir(config).await?;
-    let stopped = StoppedNode::open(&config.data_dir).await?;
+    let mut stopped = StoppedNode::open(&config.data_dir).await?;
     if !stopped.other_nodes().is_empty() {
         bail!("this node is part of a multi-node cluster: start it, and run this while the cluster is healthy");
     }
     let account = Account::for_children(&config.accounts.postgres)?;
     let mut database = StoppedDatabase::open(&config.data_dir, config.postgres_bin_dir.as_deref(), account)?;
     let upgraded = database.upgrade(password).await?;
+    let action = format!("an operator upgraded the database to PostgreSQL {}", upgraded.version);
+    let evidence = "the cluster has no other member, and the upgraded copy is complete";
+    stopped.apply(IrreversibleStep::new(StepKind::DatabaseUpgraded, &config.node.name, &action, evidence).command())?;
     database.begin_replacing()?;
     let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     stopped
