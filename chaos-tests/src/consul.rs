@@ -43,6 +43,14 @@ impl ConsulClient {
         Some((response.status, String::from_utf8_lossy(&response.body).into_owned()))
     }
 
+    /// Sends a DELETE request, and returns the status and the body.
+    pub async fn delete(&self, path: &str) -> Option<(u16, String)> {
+        let mut request = self.request(path);
+        *request.method_mut() = http::Method::DELETE;
+        let response = self.https.send(request, TIMEOUT).await.ok()?;
+        Some((response.status, String::from_utf8_lossy(&response.body).into_owned()))
+    }
+
     /// Sends a GET request and parses the body. Returns `None` unless the response is a 200 with a JSON body.
     pub async fn json(&self, path: &str) -> Option<Value> {
         let (status, text) = self.get(path).await?;

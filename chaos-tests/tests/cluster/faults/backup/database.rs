@@ -5,6 +5,8 @@ use std::time::Duration;
 use conclave_chaos_tests::{TestCluster, wait_for};
 use serde_json::Value;
 
+use crate::faults::nodes::irreversible::wait_for_steps;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Inserts a row and returns an LSN after its commit.
@@ -136,6 +138,7 @@ async fn database_is_restored_to_a_point_between_two_writes() {
         .await
         .unwrap();
     assert_eq!(response["items"][0]["id"], kept["id"]);
+    wait_for_steps(&test, 1, "backup_restored", 1).await;
 
     // A new machine tests the backups as a separate cluster. It does not write to the repository until it claims it.
     test.stop(1).await;

@@ -6,6 +6,8 @@ use std::time::Duration;
 use conclave_chaos_tests::{TestCluster, call, wait_for};
 use serde_json::Value;
 
+use crate::faults::nodes::irreversible::wait_for_steps;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `conclave cluster ARGUMENTS` on a node, and returns its output or its error message.
@@ -82,6 +84,7 @@ async fn cluster_recovers_from_losing_a_majority_and_then_all_nodes() {
         test.fail(&error);
     }
     write_tenant(&test, survivor, "alone").await;
+    wait_for_steps(&test, survivor, "cluster_recovered", 1).await;
     let nodes = cluster_command(&test, survivor, &["nodes"]).unwrap();
     assert_eq!(node_names(&nodes), [format!("node{survivor}")]);
     assert_eq!(
@@ -123,6 +126,7 @@ async fn cluster_recovers_from_losing_a_majority_and_then_all_nodes() {
         test.fail(&error);
     }
     assert_eq!(node_names(&cluster_command(&test, 1, &["nodes"]).unwrap()), ["node1"]);
+    wait_for_steps(&test, 1, "cluster_restored", 1).await;
     assert_eq!(test.consul(1).entry("kept").await.unwrap()["Value"], "dmFsdWU=");
     // Other nodes join the restored cluster in the normal way.
     let token = cluster_command(&test, 1, &["join-token", "create"]).unwrap()["token"]

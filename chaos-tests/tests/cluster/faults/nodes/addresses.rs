@@ -7,6 +7,8 @@ use conclave_chaos_tests::hosts::{Hosts, on_three_hosts};
 use conclave_chaos_tests::{TestCluster, poll_until};
 use serde_json::json;
 
+use crate::faults::nodes::irreversible::wait_for_steps;
+
 const TIMEOUT: Duration = Duration::from_secs(180);
 const IPV6: [(u8, &str); 3] = [(1, "fd77:1::2"), (2, "fd77:2::2"), (3, "fd77:3::2")];
 const BLUEPRINT: &str = "node_templates:
@@ -15,14 +17,14 @@ const BLUEPRINT: &str = "node_templates:
 const SCRIPT: &str =
     "from cloudify import ctx\nctx.instance.runtime_properties['script'] = len(ctx.get_resource('start.py'))\n";
 
-fn shell(script: &str) -> String {
+pub(crate) fn shell(script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// Gives host N the address `fd77:N::2`, and the name `nodeN.test` for its IPv4 address.
-fn add_addresses(test: &TestCluster, hosts: &Hosts) {
+pub(crate) fn add_addresses(test: &TestCluster, hosts: &Hosts) {
     let mut names = String::from("127.0.0.1 localhost\n");
     shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
     for number in 1..=3 {
@@ -40,7 +42,7 @@ fn add_addresses(test: &TestCluster, hosts: &Hosts) {
 }
 
 /// Stops nodes, gives them new addresses as the manual describes, and starts them.
-async fn move_nodes(test: &TestCluster, moves: &[(u8, &str)]) {
+pub(crate) async fn move_nodes(test: &TestCluster, moves: &[(u8, &str)]) {
     futures::future::join_all(moves.iter().map(|(number, _)| test.stop(*number))).await;
     let assignments: Vec<String> = moves
         .iter()
@@ -117,6 +119,7 @@ async fn move_to_names_and_ipv6(test: &TestCluster, hosts: &Hosts) {
 
     move_nodes(test, &[(3, "node3.test")]).await;
     install_through(test, "node3.test", "named").await;
+    assert_eq!(wait_for_steps(test, 1, "address_changed", 1).await.len(), 1);
 
     move_nodes(test, &IPV6).await;
     install_through(test, "[fd77:2::2]", "ipv6").await;
