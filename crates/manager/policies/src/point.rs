@@ -24,6 +24,8 @@ pub struct Point<'a> {
     pub metric: Option<f64>,
     /// Unix time in seconds, according to the sender's clock.
     pub time: Option<f64>,
+    /// Seconds for which the agent has buffered the point.
+    pub delay: Option<f64>,
     /// The state, used by custom policies.
     pub state: Option<String>,
     /// Seconds within which the next point is due.

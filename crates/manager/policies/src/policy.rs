@@ -21,9 +21,30 @@ pub struct Policy {
     pub interval: f64,
     /// The triggers, sorted by name.
     pub triggers: Vec<Trigger>,
-    pub(crate) nodes: BTreeSet<String>,
+    /// The members of the group and of its nested groups.
+    pub nodes: BTreeSet<String>,
     pub(crate) operates_on_group: bool,
     pub(crate) rule: PolicyRule,
+}
+
+impl Policy {
+    /// Returns the timeout in seconds, if this is a `host_failure` policy.
+    #[must_use]
+    pub fn silence_timeout(&self) -> Option<f64> {
+        match self.rule {
+            PolicyRule::Silence(_, timeout) => Some(timeout),
+            _ => None,
+        }
+    }
+
+    /// Returns the patterns of a `host_failure` policy.
+    #[must_use]
+    pub fn services(&self) -> Vec<String> {
+        match &self.rule {
+            PolicyRule::Silence(patterns, _) => patterns.iter().map(ToString::to_string).collect(),
+            _ => Vec::new(),
+        }
+    }
 }
 
 /// A workflow that a policy starts.
@@ -43,9 +64,9 @@ pub struct Trigger {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("groups.{group}.policies.{policy}: {reason}")]
 pub struct PolicyError {
-    group: String,
-    policy: String,
-    reason: String,
+    pub group: String,
+    pub policy: String,
+    pub reason: String,
 }
 
 /// Returns `value` with each call of the intrinsic `function` replaced by the result of `resolve`.

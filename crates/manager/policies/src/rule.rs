@@ -45,7 +45,7 @@ pub(crate) fn compile_pattern(text: &str) -> Result<Regex, String> {
 
 #[derive(Debug, Clone)]
 pub(crate) enum PolicyRule {
-    /// Fires if any pattern has no matching point within this many seconds.
+    /// Expects a point for each pattern within this many seconds. [`crate::healing`] decides when it fires.
     Silence(Vec<Regex>, f64),
     /// Fires if the bound has been breached for this many seconds.
     Threshold(Bound, f64),

@@ -1,11 +1,12 @@
-//! Tests how each policy type processes points, with examples and in simulated clusters.
+//! Tests how each policy type processes points.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use conclave_policies::{Engine, Instance, Point, Policy, PolicyError, parse_policies};
+use conclave_policies::healing::MetricStatus;
+use conclave_policies::{ContactLog, Engine, Firing, Instance, Point, Policy, PolicyError, parse_policies};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -28,7 +29,7 @@ fn policy(source: &str, properties: &Value) -> Result<Policy, PolicyError> {
     .remove(0)
 }
 
-fn instances(is_started: bool, has_agent: bool) -> BTreeMap<String, Instance> {
+fn instances(is_started: bool) -> BTreeMap<String, Instance> {
     ["a", "b"]
         .map(|id| {
             (
@@ -37,16 +38,15 @@ fn instances(is_started: bool, has_agent: bool) -> BTreeMap<String, Instance> {
                     node: "vm".into(),
                     host: id.into(),
                     is_started,
-                    has_agent,
                 },
             )
         })
         .into()
 }
 
-fn engine(source: &str, properties: &Value, now: f64) -> Engine {
+fn engine(source: &str, properties: &Value) -> Engine {
     let mut engine = Engine::new(vec![policy(source, properties).unwrap()]);
-    engine.set_instances(now, instances(true, true));
+    engine.set_instances(instances(true));
     engine
 }
 
@@ -61,11 +61,11 @@ fn point(instance: &str, metric: f64) -> Point<'_> {
 
 /// Returns the seconds at which the policy fires. One value is sent per second, and the senders alternate.
 fn firing_times(source: &str, properties: &Value, senders: &[&str], values: &[i32]) -> Vec<u32> {
-    let mut engine = engine(source, properties, 0.0);
+    let mut engine = engine(source, properties);
     let sent = (0..).zip(values.iter().zip(senders.iter().cycle()));
     sent.filter(|(at, (value, sender))| {
         !engine
-            .process_point((*at).into(), &point(sender, (**value).into()), false)
+            .process_point((*at).into(), &point(sender, (**value).into()))
             .is_empty()
     })
     .map(|(at, _)| at)
@@ -105,11 +105,6 @@ fn threshold_is_inclusive_and_waits_for_stability_time() {
         )
     };
     assert_eq!((alternating(false), alternating(true)), (vec![6], vec![]));
-    assert!(
-        engine("conclave:threshold", &with("stability_time", json!(0)), 0.0)
-            .process_point(0.0, &point("a", 99.0), true)
-            .is_empty()
-    );
 }
 
 #[test]
@@ -160,20 +155,48 @@ fn assert_scales_by_moving_average(source: &str) {
 }
 
 #[test]
-fn host_failure_fires_for_started_agent_that_never_reports() {
-    for (is_started, has_agent, count) in [(true, true, 2), (false, true, 0), (true, false, 0)] {
-        let mut engine = engine("conclave:host_failure", &json!({"service": ["cpu"]}), 0.0);
-        engine.set_instances(1.0, instances(is_started, has_agent));
-        assert!(engine.tick(59.0).is_empty());
-        let firings = engine.tick(60.0);
-        assert_eq!(firings.len(), count);
-        for firing in firings {
-            assert_eq!(firing.event["diagnose"], "heart-beat-failure");
-            assert_eq!(
-                firing.policy.triggers[0].parameters(&firing.event)["of"],
-                json!([firing.instance])
+fn host_failure_tracks_the_matching_services() {
+    let properties = json!({"service": ["cpu", "unheard"], "timeout": 30});
+    let mut log = ContactLog::new(&[policy("conclave:host_failure", &properties).unwrap()]);
+    log.record(1.0, 0.0, &point("a", 0.0));
+    let other_service = Point {
+        service: "d.memory".into(),
+        ..point("b", 0.0)
+    };
+    log.record(1.0, 0.0, &other_service);
+    assert!(log.contact("b").is_some() && log.next_due(0, "b").is_none());
+    let due = log.next_due(0, "a").unwrap();
+    assert_eq!(due.status(30.0), MetricStatus::Current);
+    assert_eq!(due.status(31.0), MetricStatus::Overdue);
+
+    let firing = Firing::new(&log.policies()[0], "vm", "a", &point("a", 0.0));
+    assert_eq!(firing.event["diagnose"], "heart-beat-failure");
+    assert_eq!(firing.policy.triggers[0].parameters(&firing.event)["of"], json!(["a"]));
+}
+
+#[test]
+fn a_backlog_is_stale_but_a_wrong_host_clock_is_not() {
+    for clock_error in [0, -90, 90, -1_000_000, 1_000_000] {
+        let mut log = ContactLog::new(&[]);
+        let mut is_stale = |arrival: i32, sent: i32| {
+            let timed = Point {
+                time: Some((sent + clock_error).into()),
+                ..point("a", 0.0)
+            };
+            log.record(arrival.into(), arrival.into(), &timed)
+        };
+        is_stale(0, 0);
+        assert!(!is_stale(10, 10), "{clock_error}");
+        for step in 0..50 {
+            assert!(
+                is_stale(1000 + step, 20 + 10 * step),
+                "{clock_error}: point {step} of the backlog"
             );
         }
+        assert!(!is_stale(1100, 1100), "{clock_error}");
+        // The host's clock is set back.
+        is_stale(1110, 610);
+        assert!(!is_stale(1120, 620), "{clock_error}");
     }
 }
 
@@ -199,8 +222,8 @@ fn policy_fires_for_an_unstarted_instance_only_if_it_does_not_require_a_started_
         assert_eq!(policy.needs_started, needs_started, "{properties}");
         let mut engine = Engine::new(vec![policy]);
         let is_started = false;
-        engine.set_instances(0.0, instances(is_started, true));
-        let firings = engine.process_point(1.0, &point("a", 99.0), false);
+        engine.set_instances(instances(is_started));
+        let firings = engine.process_point(1.0, &point("a", 99.0));
         assert_eq!(firings.len(), usize::from(!needs_started), "{properties}");
     }
 }
@@ -253,40 +276,5 @@ proptest! {
             }
             Err(error) => prop_assert!(error.to_string().contains("own.clj"), "{error}"),
         }
-    }
-
-    /// Two managers watch the deployment, and both lose points. Either may fail at any time, and its replacement starts
-    /// with no state.
-    #[test]
-    fn dead_host_is_detected_in_time_if_either_watcher_fails(
-        death in 1_u32..300,
-        (victim, failover) in (0_usize..2, 0_u32..400),
-        gaps in prop::collection::vec([1_u32..60, 1_u32..60], 400),
-    ) {
-        let watcher = |now: u32| engine("conclave:host_failure", &json!({"service": ["cpu", "unheard"]}), now.into());
-        let mut watchers = [watcher(0), watcher(0)];
-        let mut next = [0, 0];
-        let mut last = [0, 0];
-        let mut detected_at = None;
-        for (now, gaps) in (0..).zip(gaps) {
-            if now == failover {
-                watchers[victim] = watcher(now);
-            }
-            for (number, watcher) in watchers.iter_mut().enumerate() {
-                if now == next[number] {
-                    next[number] += gaps[number];
-                    watcher.process_point(now.into(), &point("b", 0.0), false);
-                    if now < death {
-                        watcher.process_point(now.into(), &point("a", 0.0), false);
-                        last[number] = now;
-                    }
-                }
-                for firing in watcher.tick(now.into()) {
-                    prop_assert!(firing.instance == "a" && now >= death && now >= last[number] + 60);
-                    detected_at.get_or_insert(now);
-                }
-            }
-        }
-        prop_assert!(detected_at.is_some_and(|at| at <= last[1 - victim] + 60));
     }
 }
