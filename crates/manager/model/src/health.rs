@@ -69,6 +69,11 @@ pub struct DeploymentSummary {
     pub last_change: Option<Execution>,
     /// The deployments of its components.
     pub components: Vec<DeploymentId>,
+    /// The hosts that should run, but whose agents do not respond.
+    #[serde(default)]
+    pub nonresponsive_hosts: Vec<String>,
+    /// The name and the reason of a policy that is held, if there is one.
+    pub policy_hold: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]

@@ -47,6 +47,15 @@ impl Store {
         rows.iter().map(decode).collect()
     }
 
+    /// Returns the number of hosts whose agents do not respond. It can rise without any commit.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn nonresponsive_hosts_count(&self) -> Result<i64, StoreError> {
+        let sql = "SELECT count(*) FROM nonresponsive_hosts";
+        Ok(self.client().await?.read_one(sql, &[]).await?.get(0))
+    }
+
     /// Stores the changes, and queues their events in the same transaction. A change is skipped
     /// if another manager has replaced its previous record. The records of deleted deployments are removed.
     ///

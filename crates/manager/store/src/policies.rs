@@ -5,6 +5,7 @@ use conclave_types::{EventRecord, ExecutionId};
 use serde_json::Value;
 
 use crate::authority::Bookkeeping;
+use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
 use crate::executions::insert_execution;
@@ -27,6 +28,9 @@ pub struct MetricSource {
 /// A deployment with policies.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PolicyDeployment {
+    pub row_id: i64,
+    /// A number that changes when the policies may have changed.
+    pub config_hash: i64,
     pub tenant: TenantName,
     pub id: DeploymentId,
     /// Row ID and name of the deployment's creator. Policies start workflows as this user.
@@ -42,6 +46,9 @@ pub struct PolicyDeployment {
 /// The conditions under which a policy may start workflows.
 #[derive(Debug, Clone, Copy)]
 pub struct PolicyConditions<'a> {
+    /// The group and the name of the policy, which must not be paused.
+    pub group: &'a str,
+    pub policy: &'a str,
     /// Key that identifies what the workflows are started for.
     pub subject: &'a str,
     /// Minimum time since the policy last fired for this subject, in seconds.
@@ -108,9 +115,7 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn policy_deployments_list(&self) -> Result<Vec<(i64, i64)>, StoreError> {
-        let sql = "SELECT row_id,
-                jsonb_hash_extended(jsonb_build_array(groups, inputs, tenant_name, id, created_by), blueprint_row_id)
-            FROM deployments WHERE groups @? '$.*.policies.*'";
+        let sql = "SELECT row_id, policy_config_hash(d) FROM deployments d WHERE groups @? '$.*.policies.*'";
         let rows = self.client().await?.read(sql, &[]).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
@@ -121,6 +126,7 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn policy_deployment_get(&self, row: i64) -> Result<Option<PolicyDeployment>, StoreError> {
         let sql = "SELECT d.tenant_name AS tenant, d.id, d.created_by, u.username, d.create_execution_id,
+                d.row_id, policy_config_hash(d) AS config_hash,
                 'blueprints/' || b.tenant_name || '/' || b.id AS files,
                 jsonb_build_object('groups', d.groups, 'inputs', d.inputs, 'policy_types', b.plan -> 'policy_types',
                     'policy_triggers', b.plan -> 'policy_triggers') AS plan
@@ -129,7 +135,7 @@ impl Store {
         let found = self.client().await?.read_opt(sql, &[&row]).await?;
         Ok(found.map(|row| {
             from_row! { row => PolicyDeployment,
-                tenant, id, files, plan, creator: (row.get("created_by"), row.get("username")),
+                row_id, config_hash, tenant, id, files, plan, creator: (row.get("created_by"), row.get("username")),
                 creation: row.get::<_, Option<_>>("create_execution_id").map(ExecutionId)
             }
         }))
@@ -144,8 +150,7 @@ impl Store {
         let sql = "SELECT r,
                 coalesce((SELECT json_object_agg(i.id,
                     json_build_object('node', i.node_id, 'host', coalesce(i.host_id, i.id),
-                    'is_started', i.state = 'started',
-                    'has_agent', coalesce(a.state = 'started' AND a.life IS NOT NULL, false)))
+                    'is_started', i.state = 'started'))
                 FROM node_instances i
                 LEFT JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.host_id
                 WHERE i.deployment_row_id = r AND coalesce(a.state, '') NOT IN ('restored', 'upgraded')
@@ -174,34 +179,56 @@ impl Store {
         let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         let row = lock_deployment(&transaction, first.deployment.tenant(), first.deployment.id()).await?;
-        let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2
-            WHERE ($4::text IS NULL
-                OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
-                AND NOT EXISTS (SELECT FROM maintenance) AND NOT EXISTS (SELECT FROM restoration)
-                AND NOT EXISTS (SELECT FROM recovery.hold)
-                AND NOT EXISTS (SELECT FROM executions
-                    WHERE deployment_row_id = $1 AND (extract(epoch FROM now() - ended_at) < $5::float8
-                        OR workflow_id = 'uninstall' AND status IN ('pending', 'started')))
-            ON CONFLICT (deployment_row_id, subject) DO UPDATE SET fired_at = now()
-            WHERE extract(epoch FROM now() - f.fired_at) >= $3::float8";
-        let PolicyConditions {
-            subject,
-            interval,
-            started,
-            quiet_period,
-        } = conditions;
-        if transaction
-            .write(sql, &[&row, &subject, &interval, &started, &quiet_period])
-            .await?
-            == 0
-        {
+        if !insert_firing(&transaction, row, conditions, executions, events).await? {
             return Ok(false);
         }
-        for execution in executions {
-            insert_execution(&transaction, execution).await?;
-        }
-        insert_events(&transaction, events).await?;
         transaction.commit().await?;
         Ok(true)
     }
+}
+
+/// Stores a firing with its executions and events, if `conditions` are met. The caller has locked the deployment `row`.
+pub(crate) async fn insert_firing(
+    transaction: &Transaction<'_>,
+    row: i64,
+    conditions: PolicyConditions<'_>,
+    executions: &[NewExecution],
+    events: &[EventRecord],
+) -> Result<bool, StoreError> {
+    let sql = "INSERT INTO policy_firings AS f (deployment_row_id, subject) SELECT $1, $2
+        WHERE ($4::text IS NULL
+            OR EXISTS (SELECT FROM node_instances WHERE deployment_row_id = $1 AND id = $4 AND state = 'started'))
+            AND NOT EXISTS (SELECT FROM maintenance) AND NOT EXISTS (SELECT FROM restoration)
+            AND NOT EXISTS (SELECT FROM recovery.hold)
+            AND NOT EXISTS (SELECT FROM policy_pauses WHERE (deployment_row_id, group_name, policy) = ($1, $6, $7))
+            AND NOT EXISTS (SELECT FROM executions
+                WHERE deployment_row_id = $1 AND (extract(epoch FROM now() - ended_at) < $5::float8
+                    OR workflow_id = 'uninstall' AND status IN ('pending', 'started')))
+        ON CONFLICT (deployment_row_id, subject) DO UPDATE SET fired_at = now()
+        WHERE extract(epoch FROM now() - f.fired_at) >= $3::float8";
+    let PolicyConditions {
+        group,
+        policy,
+        subject,
+        interval,
+        started,
+        quiet_period,
+    } = conditions;
+    if transaction
+        .write(
+            sql,
+            &[&row, &subject, &interval, &started, &quiet_period, &group, &policy],
+        )
+        .await?
+        == 0
+    {
+        return Ok(false);
+    }
+    for execution in executions {
+        insert_execution(transaction, execution).await?;
+    }
+    insert_events(transaction, events).await?;
+    let clear_error = "DELETE FROM health.policy_errors WHERE (deployment_row_id, group_name, policy) = ($1, $2, $3)";
+    transaction.write(clear_error, &[&row, &group, &policy]).await?;
+    Ok(true)
 }

@@ -63,7 +63,7 @@ impl Table {
 }
 
 pub const TABLES: &[Table] = &[
-    user_data("agents", Bound::Objects).repaired(&["last_seen"]),
+    user_data("agents", Bound::Objects).repaired(&["last_seen", "broker_checked_at", "broker_seen_at", "refused_at"]),
     cluster_data("audit_log", Bound::Retention),
     user_data("blueprints", Bound::Objects),
     user_data("blueprints_filters", Bound::Objects),
@@ -105,6 +105,7 @@ pub const TABLES: &[Table] = &[
     user_data("plugins_update_parts", Bound::Parent),
     user_data("plugins_updates", Bound::Parent),
     user_data("policy_firings", Bound::Objects).repaired(&["fired_at"]),
+    user_data("policy_pauses", Bound::Objects),
     cluster_data("provider_context", Bound::Fixed),
     cluster_data("refinery_schema_history", Bound::Fixed),
     cluster_data("remote_tasks", Bound::Fixed),
@@ -127,6 +128,7 @@ pub const TABLES: &[Table] = &[
     user_data("users", Bound::Objects).tolerated(&["locked_until"]),
     user_data("webhooks", Bound::Objects),
     // A snapshot contains the working directories as files.
+    cluster_data("directories.deletions", Bound::Pruned),
     cluster_data("directories.heads", Bound::Objects),
     cluster_data("directories.leases", Bound::Fixed),
     cluster_data("directories.objects", Bound::Pruned),
@@ -138,13 +140,17 @@ pub const TABLES: &[Table] = &[
     cluster_data("health.deployments", Bound::Objects),
     cluster_data("health.execution_counts", Bound::Pruned),
     cluster_data("health.execution_results", Bound::Pruned),
+    cluster_data("health.heal_records", Bound::Objects),
+    cluster_data("health.heal_rounds", Bound::Fixed),
     cluster_data("health.heartbeat", Bound::Fixed),
+    cluster_data("health.policy_errors", Bound::Objects),
     cluster_data("health.probes", Bound::Fixed),
     cluster_data("health.webhook_deliveries", Bound::Pruned)
         .repaired(&["created_at"])
         .tolerated(&["next_attempt_at"]),
     cluster_data("recovery.held_executions", Bound::Fixed),
     cluster_data("recovery.hold", Bound::Fixed),
+    cluster_data("recovery.identity", Bound::Fixed),
     cluster_data("requests.commit_markers", Bound::Pruned),
     cluster_data("requests.file_cleanups", Bound::Fixed).repaired(&["due_at"]),
     cluster_data("requests.id_locks", Bound::Fixed),

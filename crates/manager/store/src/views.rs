@@ -14,7 +14,9 @@ macro_rules! definitions {
 
 /// Each view comes after those that it uses.
 const VIEWS: &[(&str, &str)] = &definitions! {
-    tenant_roles managed_tenants deployment_parents deployment_states api_executions api_agents api_audit_log
+    agent_liveness
+    tenant_roles managed_tenants deployment_parents nonresponsive_hosts policy_states
+    deployment_states api_executions api_agents api_audit_log
     api_blueprints api_blueprints_filters api_deployment_groups api_deployment_modifications api_deployment_updates
     api_deployments api_deployments_filters api_event_counts api_events api_execution_groups api_execution_schedules
     api_inter_deployment_dependencies api_log_bundles api_node_instances api_nodes api_operations api_plugins

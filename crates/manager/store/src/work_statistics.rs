@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_model::HealthStatus;
+use conclave_model::{HealthStatus, PolicyState};
 use conclave_types::ExecutionStatus;
 use serde::Deserialize;
 
@@ -29,6 +29,10 @@ const STATISTICS_SQL: &str = concat!(
             WHERE is_queued),
         'deployments', (SELECT coalesce(jsonb_object_agg(status, count), '{}')
             FROM (SELECT status, count(*) FROM health.deployments GROUP BY 1) d),
+        'policies', (SELECT coalesce(jsonb_object_agg(state, count), '{}')
+            FROM (SELECT state, count(*) FROM policy_states GROUP BY 1) p),
+        'started_agents', (SELECT count(*) FROM agent_liveness WHERE state = 'started'),
+        'nonresponsive_agents', (SELECT count(*) FROM nonresponsive_hosts),
         'pending_deliveries', (SELECT count(*) FROM pending),
         'delivery_age_seconds',
             (SELECT greatest(extract(epoch FROM now() - min(created_at)), 0)::bigint FROM pending))"
@@ -75,6 +79,12 @@ pub struct WorkStatistics {
     pub queued: u64,
     pub queue_age_seconds: u64,
     pub deployments: BTreeMap<HealthStatus, u64>,
+    #[serde(default)]
+    pub policies: BTreeMap<PolicyState, u64>,
+    #[serde(default)]
+    pub started_agents: u64,
+    #[serde(default)]
+    pub nonresponsive_agents: u64,
     pub pending_deliveries: u64,
     pub delivery_age_seconds: u64,
 }

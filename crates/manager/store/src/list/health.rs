@@ -48,6 +48,10 @@ impl Store {
                 'components', ARRAY(SELECT DISTINCT target_id FROM inter_deployment_dependencies
                     WHERE source_row_id = d.row_id AND dependency_creator LIKE 'component.%'
                         AND target_id IS NOT NULL AND external_target IS NULL),
+                'nonresponsive_hosts',
+                    ARRAY(SELECT h.id FROM nonresponsive_hosts h WHERE h.deployment_row_id = d.row_id ORDER BY 1),
+                'policy_hold', (SELECT min(format('policy %s is held: %s', r.policy, r.record ->> 'reason'))
+                    FROM health.heal_records r WHERE r.deployment_row_id = d.row_id AND r.record ->> 'state' = 'held'),
                 'execution', (SELECT object FROM api_executions WHERE id_uuid = coalesce({running}, {queued}, {ended})),
                 'last_change', (SELECT object FROM api_executions WHERE id_uuid = {last_change}))
             FROM (SELECT tenant_name, id, blueprint_id FROM api_deployments{}) chosen

@@ -69,6 +69,8 @@ async fn startable(store: &Store) -> BTreeSet<&'static str> {
     let claimable = store.executions_claimable(&[]).await.unwrap();
     let probe = store.probe_session().await.unwrap();
     let conditions = PolicyConditions {
+        group: "hosts",
+        policy: "silent",
         subject: "host",
         interval: 0.0,
         started: None,
