@@ -1,4 +1,4 @@
-# A host that sends no metrics, so its policy fires as soon as its silence counts.
+# A host that sends no metrics, so its policy is misconfigured as soon as it watches the host.
 tosca_definitions_version: cloudify_dsl_1_5
 imports: [one.yaml]
 policy_types:

@@ -27,6 +27,7 @@ mod failed_ends;
 mod graphs;
 mod groups;
 mod handle;
+mod heal_check;
 mod hooks;
 mod hung_managers;
 mod in_flight;

@@ -8,7 +8,7 @@ use conclave_auth::Principal;
 use conclave_operations::{ErrorKind, OperationError, Outcome};
 use conclave_runtime::{Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, compute};
 use conclave_store::{ClaimedExecution, Store, StoreError};
-use conclave_types::{Credential, EventRecord, ExecutionStatus, GraphId, OperationId};
+use conclave_types::{Credential, EventRecord, ExecutionStatus, GraphId, OperationId, OperationState};
 use conclave_workflow::{
     Engine, Failure, FailureKind, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, WorkflowCall,
 };
@@ -353,6 +353,7 @@ impl Run {
             })
             .await?;
         }
+        let has_begun = graph.tasks.iter().any(|task| task.state != OperationState::Pending);
         let settings = self.settings();
         let (instances, mut engine) = compute(move || (graph.instances(), Engine::new(graph, settings))).await?;
         let make_phase = |outcome: GraphOutcome, engine: &Engine| Phase {
@@ -367,6 +368,9 @@ impl Run {
             return Ok(make_phase(GraphOutcome::Failed(reason), &engine));
         }
         let may_remove = engine.may_remove_instances() && !program.is_undoing(completed);
+        if may_remove && !has_begun && !engine.pending_removals().is_empty() {
+            self.confirm_host_is_dead(&engine).await?;
+        }
         // Without a topology, the engine does not undo a failed operation before it repeats that operation.
         if engine.needs_topology() && !self.protections(&self.claim.deployment).await?.covers_all_instances() {
             engine.set_topology(self.topology().await?, &mut RandomIds);

@@ -7,7 +7,7 @@ use conclave_executor::authorize_on_behalf;
 use conclave_executor::{StartError, StartExecutionRequest};
 use conclave_runtime::clock;
 use conclave_store::TenantUser;
-use conclave_store::{PolicyConditions, PolicyDeployment, StoreError};
+use conclave_store::{NewExecution, PolicyConditions, PolicyDeployment, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -17,7 +17,31 @@ use crate::watch::{POLL_INTERVAL, PolicyFiring};
 
 /// Minimum interval between firings, in seconds. Within it, firings from the two managers that watch a deployment count
 /// as the same incident.
-const MIN_FIRING_INTERVAL: f64 = 5.0;
+pub(crate) const MIN_FIRING_INTERVAL: f64 = 5.0;
+
+impl PolicyFiring {
+    pub(crate) fn conditions(&self) -> PolicyConditions<'_> {
+        let policy = &self.firing.policy;
+        PolicyConditions {
+            group: &policy.group,
+            policy: &policy.name,
+            subject: &self.firing.subject,
+            interval: policy.interval.max(MIN_FIRING_INTERVAL),
+            started: policy.needs_started.then_some(&self.firing.instance),
+            // The watching managers may not have loaded a recent workflow's changes yet.
+            quiet_period: (2 * POLL_INTERVAL).as_secs_f64(),
+        }
+    }
+
+    pub(crate) fn log_start(&self) {
+        tracing::info!(
+            deployment = %self.deployment.id,
+            policy = self.firing.policy.name,
+            instance = self.firing.instance,
+            "a policy has started a workflow"
+        );
+    }
+}
 
 impl Metrics {
     pub(crate) async fn run_triggers(&self, mut firings: mpsc::Receiver<PolicyFiring>) {
@@ -28,45 +52,47 @@ impl Metrics {
                 | Err(
                     StartError::Running(_) | StartError::Store(StoreError::Unavailable(_) | StoreError::UnknownOutcome),
                 ) => {}
-                Err(error) => {
-                    let policy = &fired.firing.policy;
-                    self.report_failure(
-                        &fired.deployment,
-                        format!(
-                            "Trigger failed: groups.{}.policies.{}: {error}",
-                            policy.group, policy.name
-                        ),
-                    )
-                    .await;
-                }
+                Err(error) => self.report_trigger_failure(&fired, &error.to_string()).await,
             }
         }
     }
 
-    async fn start_workflows(
+    async fn report_trigger_failure(&self, fired: &PolicyFiring, reason: &str) {
+        let policy = &fired.firing.policy;
+        let text = format!(
+            "Trigger failed: groups.{}.policies.{}: {reason}",
+            policy.group, policy.name
+        );
+        self.report_failure(&fired.deployment, text).await;
+        let store = &self.options.store;
+        if let Err(error) = store
+            .policy_error_set(&fired.deployment, &policy.group, &policy.name, reason)
+            .await
+        {
+            tracing::warn!(%error, deployment = %fired.deployment.id, "failed to store the error of a policy");
+        }
+    }
+
+    async fn start_workflows(&self, fired: &PolicyFiring) -> Result<(), StartError> {
+        let event = &fired.firing.event;
+        let observation = format!("{} is {}", event["service"], event["metric"]);
+        let (executions, events) = self.prepare_workflows(fired, &observation).await?;
+        let store = &self.options.store;
+        if store.policy_fire(fired.conditions(), &executions, &events).await? {
+            fired.log_start();
+        }
+        Ok(())
+    }
+
+    /// Returns the executions of a policy's triggers, and the events that give `observation` as their reason.
+    pub(crate) async fn prepare_workflows(
         &self,
-        PolicyFiring {
-            deployment,
-            firing,
-            may_have_missed_points,
-        }: &PolicyFiring,
-    ) -> Result<(), StartError> {
+        PolicyFiring { deployment, firing }: &PolicyFiring,
+        observation: &str,
+    ) -> Result<(Vec<NewExecution>, Vec<EventRecord>), StartError> {
         let store = &self.options.store;
         let policy = &firing.policy;
         let (creator, username) = &deployment.creator;
-        // This manager may have missed points. Heartbeats take a different route, so they show whether the host is
-        // really down.
-        if *may_have_missed_points {
-            let agent = store
-                .agent_get(&deployment.tenant, &firing.host)
-                .await?
-                .filter(|agent| agent.incarnation.is_some());
-            if agent.is_none_or(|agent| {
-                agent.since_last_seen.unwrap_or_default().as_secs_f64() < 2.0 * f64::from(agent.heartbeat)
-            }) {
-                return Ok(());
-            }
-        }
         let owner = TenantUser {
             tenant: deployment.tenant.clone(),
             user: username.as_str().into(),
@@ -97,10 +123,6 @@ impl Metrics {
                 wait_after_fail: 600,
             };
             let execution = self.options.executor.prepare(request).await?;
-            let observation = match firing.silence {
-                Some(seconds) => format!("no metrics were received for {seconds} s"),
-                None => format!("{} is {}", event["service"], event["metric"]),
-            };
             let reason = format!("{}: {observation}", event["diagnose"].as_str().unwrap_or("fired"));
             let processing = format!(
                 "Processing trigger {} of policy {} of group {} ({reason})",
@@ -117,22 +139,7 @@ impl Metrics {
             }
             executions.push(execution);
         }
-        let conditions = PolicyConditions {
-            subject: &firing.subject,
-            interval: policy.interval.max(MIN_FIRING_INTERVAL),
-            started: policy.needs_started.then_some(&firing.instance),
-            // The watching managers may not have loaded a recent workflow's changes yet.
-            quiet_period: (2 * POLL_INTERVAL).as_secs_f64(),
-        };
-        if store.policy_fire(conditions, &executions, &events).await? {
-            tracing::info!(
-                deployment = %deployment.id,
-                policy = policy.name,
-                instance = firing.instance,
-                "a policy has started a workflow"
-            );
-        }
-        Ok(())
+        Ok((executions, events))
     }
 
     fn event(&self, id: Uuid, execution: ExecutionId, kind: &str, message: String) -> EventRecord {

@@ -46,6 +46,8 @@ pub struct MetricsOptions {
     pub brokers: watch::Receiver<Vec<BrokerAddress>>,
     /// The port on which nodes serve their own Prometheus metrics.
     pub status_port: u16,
+    /// The port on which nodes serve their metric history to new nodes.
+    pub internal_port: u16,
     /// Names of the managers that are alive.
     pub live: watch::Receiver<Vec<String>>,
 }
@@ -70,6 +72,9 @@ pub struct Metrics {
     /// not block on it.
     pub(crate) rollups: Arc<tokio::sync::Mutex<RollupCache>>,
     pub(crate) awaited_rollups_loaded: Notify,
+    /// Tells the writer that InfluxDB has received copied points, which the rollups lack.
+    pub(crate) are_rollups_stale: AtomicBool,
+    pub(crate) is_copying_history: AtomicBool,
     /// Number of loaded rollups. The control-plane threads read this for the health report instead of taking the lock.
     pub(crate) rollup_count: AtomicU64,
     /// Number of queries served from rollups.
@@ -102,6 +107,8 @@ impl Metrics {
             watches: Mutex::default(),
             rollups: Arc::default(),
             awaited_rollups_loaded: Notify::new(),
+            are_rollups_stale: AtomicBool::new(false),
+            is_copying_history: AtomicBool::new(false),
             rollup_count: AtomicU64::new(0),
             rollup_hits: AtomicU64::new(0),
             stored: AtomicU64::new(0),
@@ -125,9 +132,11 @@ impl Metrics {
         tasks.spawn_event_loop("metrics consumer", ingest);
         metrics.start_writer(tasks);
         metrics.start_watches(tasks);
+        metrics.start_auto_heal(tasks);
         let triggers = metrics.once_ready(tasks, |this| async move { this.run_triggers(firings).await });
         tasks.spawn_event_loop("policy triggers", triggers);
         metrics.start_scraper(tasks);
+        metrics.start_history_copy(tasks);
         metrics
     }
 
@@ -190,6 +199,7 @@ impl Metrics {
             watched: count(&self.watched),
             rollups: count(&self.rollup_count),
             rollup_hits: count(&self.rollup_hits),
+            is_copying_history: self.is_copying_history.load(Ordering::Relaxed),
         };
         let cause = match state {
             crate::server::ServerState::Failed(reason) => Some(reason),

@@ -29,9 +29,6 @@ const CACHE_TTL: Duration = Duration::from_secs(300);
 /// TTL for messages that have no agent as their sender. It is short, because another tenant may install an agent that
 /// can publish under the same deployment ID.
 const CACHE_TTL_WITHOUT_SENDER: Duration = Duration::from_secs(1);
-/// Age in seconds after which a point is stale. A stale point was delayed on its way and does not reflect the current
-/// state.
-const STALE_AFTER_SECS: f64 = 60.0;
 /// Accepted range, in seconds, of a point's arrival time minus its timestamp. Outside this range the arrival time is
 /// used instead.
 const ACCEPTED_AGE_SECS: std::ops::Range<f64> = -60.0..86_400.0;
@@ -52,12 +49,14 @@ impl Metrics {
         let mut previous_brokers = consumer.brokers();
         let mut loaded = 0;
         loop {
-            let firings = tokio::select! {
+            tokio::select! {
                 Some(delivery) = deliveries.recv() => {
                     let firings = self.handle_delivery(&delivery, &mut cache).await;
                     delivery.ack().await;
+                    for firing in firings {
+                        let _dropped_if_full = fired.try_send(firing);
+                    }
                     tokio::task::yield_now().await;
-                    firings
                 }
                 _ = ticks.tick() => {
                     let brokers = consumer.brokers();
@@ -70,11 +69,8 @@ impl Metrics {
                         cache.clear();
                     }
                     let previous_tick = std::mem::replace(&mut last_tick, Instant::now());
-                    watches.tick(previous_tick.elapsed().min(MAX_TICK), is_fully_connected)
+                    watches.tick(previous_tick.elapsed().min(MAX_TICK), is_fully_connected);
                 }
-            };
-            for firing in firings {
-                let _dropped_if_full = fired.try_send(firing);
             }
         }
     }
@@ -166,11 +162,7 @@ impl Metrics {
                         .metric
                         .is_some_and(|value| line_protocol::add(&mut text, &name, &[], value, (time * 1000.0) as i64)),
                 );
-                firings.extend(lock(&self.watches).process_point(
-                    instance.deployment,
-                    point,
-                    arrival - time > STALE_AFTER_SECS,
-                ));
+                firings.extend(lock(&self.watches).process_point(instance.deployment, point, arrival));
             }
             self.enqueue_lines(&instance.tenant_key, &text, count).await;
         }

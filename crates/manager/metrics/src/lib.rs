@@ -6,8 +6,13 @@
 //!
 //! This crate must not depend on authorization of reads or on HTTP routes.
 
+mod auto_heal;
 mod firing;
 mod handle;
+mod heal_inputs;
+mod history_copy;
+mod history_protocol;
+mod history_source;
 mod influx;
 mod ingest;
 mod line_protocol;
@@ -24,5 +29,6 @@ mod write_buffer;
 mod writer;
 
 pub use handle::{Metrics, MetricsOptions, MetricsScope};
+pub use history_protocol::{HISTORY_PATH, HistoryRequest};
 pub use influx::{MetricsError, ResponseFormat};
 pub use scrape::MetricMetadata;

@@ -2,14 +2,15 @@
 //!
 //! Two managers watch each deployment: the first and the second on the hash ring. Both see all points and both fire,
 //! and the database accepts only one firing. If one manager fails, no window state is lost and no firing is delayed.
+//! Every manager tracks the arrival of all points, so that any of them can take over the auto-heal decision.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use conclave_executor::Ring;
-use conclave_policies::{Engine, Firing, Point};
+use conclave_policies::{ContactLog, Engine, Firing, Point, Policy};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Job};
 use conclave_store::{PolicyDeployment, StoreError};
@@ -23,59 +24,94 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct Watches {
     /// The policy clock: the number of seconds for which this manager has been receiving points.
-    now: f64,
+    pub(crate) now: f64,
     /// The last time on the policy clock at which this manager may have missed points.
-    last_gap: f64,
+    pub(crate) last_gap: f64,
     /// Number of times that a deployment's policies have been loaded.
     pub(crate) loaded: u64,
-    /// The watched deployments, by row ID.
-    deployments: HashMap<i64, Watch>,
+    /// The configuration hash of each deployment with policies, once the database has been read.
+    listed: Option<HashMap<i64, i64>>,
+    /// The deployments whose policies are loaded, by row ID.
+    pub(crate) deployments: HashMap<i64, DeploymentWatch>,
 }
 
-struct Watch {
-    config_hash: i64,
-    deployment: Arc<PolicyDeployment>,
+pub(crate) struct DeploymentWatch {
+    pub(crate) deployment: Arc<PolicyDeployment>,
+    /// The time on the policy clock at which the policies were loaded.
+    pub(crate) loaded_at: f64,
+    pub(crate) contacts: ContactLog,
+    /// The engine has no instances unless the deployment is assigned to this manager.
     engine: Engine,
 }
 
 pub(crate) struct PolicyFiring {
     pub(crate) deployment: Arc<PolicyDeployment>,
     pub(crate) firing: Firing,
-    /// Whether the host may only appear silent because this manager missed its points.
-    pub(crate) may_have_missed_points: bool,
 }
 
 impl Watches {
-    pub(crate) fn process_point(&mut self, deployment: i64, point: &Point<'_>, is_stale: bool) -> Vec<PolicyFiring> {
-        let Some(Watch { deployment, engine, .. }) = self.deployments.get_mut(&deployment) else {
+    /// Feeds a point to its deployment's policies. `arrival` is this manager's Unix time.
+    pub(crate) fn process_point(&mut self, deployment: i64, point: &Point<'_>, arrival: f64) -> Vec<PolicyFiring> {
+        let Some(watch) = self.deployments.get_mut(&deployment) else {
             return Vec::new();
         };
+        let is_stale = watch.contacts.record(self.now, arrival, point);
+        if is_stale {
+            return Vec::new();
+        }
+        let firings = watch.engine.process_point(self.now, point);
         let fired = |firing| PolicyFiring {
-            deployment: Arc::clone(deployment),
+            deployment: Arc::clone(&watch.deployment),
             firing,
-            may_have_missed_points: false,
         };
-        engine
-            .process_point(self.now, point, is_stale)
-            .into_iter()
-            .map(fired)
-            .collect()
+        firings.into_iter().map(fired).collect()
     }
 
-    pub(crate) fn tick(&mut self, elapsed: Duration, is_fully_connected: bool) -> Vec<PolicyFiring> {
+    pub(crate) fn tick(&mut self, elapsed: Duration, is_fully_connected: bool) {
         self.now += elapsed.as_secs_f64();
         if !is_fully_connected {
             self.last_gap = self.now;
         }
-        let mut firings = Vec::new();
-        for watch in self.deployments.values_mut() {
-            firings.extend(watch.engine.tick(self.now).into_iter().map(|firing| PolicyFiring {
-                deployment: Arc::clone(&watch.deployment),
-                may_have_missed_points: firing.silence.is_some_and(|seconds| self.now - self.last_gap < seconds),
-                firing,
-            }));
+    }
+
+    /// Returns the sorted row IDs of the loaded deployments that have a `host_failure` policy.
+    pub(crate) fn with_host_policies(&self) -> Vec<i64> {
+        let mut rows: Vec<i64> = self.deployments.keys().copied().collect();
+        rows.retain(|row| !self.has_no_host_policy(*row));
+        rows.sort_unstable();
+        rows
+    }
+
+    /// Returns whether a deployment is known to have no `host_failure` policy.
+    pub(crate) fn has_no_host_policy(&self, row: i64) -> bool {
+        match self.deployments.get(&row) {
+            Some(watch) => watch.contacts.policies().is_empty(),
+            None => self.listed.as_ref().is_some_and(|listed| !listed.contains_key(&row)),
         }
-        firings
+    }
+
+    /// Discards the state of changed and deleted deployments, and the windows of those that other managers watch.
+    fn discard_outdated(&mut self, listed: HashMap<i64, i64>, assigned: &HashSet<i64>) {
+        self.deployments
+            .retain(|row, watch| listed.get(row) == Some(&watch.deployment.config_hash));
+        self.listed = Some(listed);
+        for (row, watch) in &mut self.deployments {
+            watch.contacts.prune(self.now);
+            if !assigned.contains(row) {
+                watch.engine.reset();
+            }
+        }
+    }
+
+    fn insert(&mut self, deployment: PolicyDeployment, policies: Vec<Policy>) {
+        let watch = DeploymentWatch {
+            deployment: deployment.into(),
+            loaded_at: self.now,
+            contacts: ContactLog::new(&policies),
+            engine: Engine::new(policies),
+        };
+        self.deployments.insert(watch.deployment.row_id, watch);
+        self.loaded += 1;
     }
 }
 
@@ -102,46 +138,33 @@ impl Metrics {
             .iter()
             .map(|failed| Ring::of(live.iter().filter(|name| *name == me || *name != failed)))
             .collect();
-        let assigned: HashMap<i64, i64> = all
-            .into_iter()
-            .filter(|(row, _)| rings.iter().any(|ring| ring.owner_of(row) == Some(me)))
-            .collect();
-        lock(&self.watches)
-            .deployments
-            .retain(|row, watch| assigned.get(row) == Some(&watch.config_hash));
-        for (row, config_hash) in &assigned {
-            if !lock(&self.watches).deployments.contains_key(row)
-                && let Some(deployment) = store.policy_deployment_get(*row).await?
-                && let Some(engine) = self.build_engine(&deployment).await
+        let mut assigned: HashSet<i64> = all.iter().map(|(row, _)| *row).collect();
+        assigned.retain(|row| rings.iter().any(|ring| ring.owner_of(row) == Some(me)));
+        lock(&self.watches).discard_outdated(all.iter().copied().collect(), &assigned);
+        for (row, _) in all {
+            if !lock(&self.watches).deployments.contains_key(&row)
+                && let Some(deployment) = store.policy_deployment_get(row).await?
+                && let Some(policies) = self.load_policies(&deployment).await?
             {
-                let mut watches = lock(&self.watches);
-                watches.deployments.insert(
-                    *row,
-                    Watch {
-                        config_hash: *config_hash,
-                        deployment: deployment.into(),
-                        engine,
-                    },
-                );
-                watches.loaded += 1;
+                lock(&self.watches).insert(deployment, policies);
             }
         }
         self.watched.store(assigned.len() as u64, Relaxed);
-        for rows in Vec::from_iter(assigned.into_keys()).chunks(100) {
+        for rows in Vec::from_iter(assigned).chunks(100) {
             for (row, instances) in store.policy_deployment_instances(rows).await? {
                 let instances =
                     serde_json::from_value(instances).map_err(|error| StoreError::Internal(error.to_string()))?;
                 let watches = &mut *lock(&self.watches);
                 if let Some(watch) = watches.deployments.get_mut(&row) {
-                    watch.engine.set_instances(watches.now, instances);
+                    watch.engine.set_instances(instances);
                 }
             }
         }
         Ok(())
     }
 
-    /// Builds the policy engine of a deployment. Returns `None` while a source file is temporarily unavailable.
-    async fn build_engine(&self, deployment: &PolicyDeployment) -> Option<Engine> {
+    /// Loads the valid policies of a deployment. Returns `None` while a source file is temporarily unavailable.
+    async fn load_policies(&self, deployment: &PolicyDeployment) -> Result<Option<Vec<Policy>>, StoreError> {
         let mut files = HashMap::new();
         for source in conclave_policies::sources(&deployment.plan) {
             match self
@@ -159,7 +182,7 @@ impl Metrics {
                 Err(error) => {
                     let deployment = deployment.id.as_str();
                     tracing::info!(%error, deployment, source, "a policy is waiting for its source file");
-                    return None;
+                    return Ok(None);
                 }
             }
         }
@@ -168,11 +191,15 @@ impl Metrics {
             match policy {
                 Ok(policy) => policies.push(policy),
                 Err(error) => {
+                    let store = &self.options.store;
+                    store
+                        .policy_error_set(deployment, &error.group, &error.policy, &error.reason)
+                        .await?;
                     self.report_failure(deployment, format!("The policy is inactive: {error}"))
                         .await
                 }
             }
         }
-        Some(Engine::new(policies))
+        Ok(Some(policies))
     }
 }

@@ -1,12 +1,16 @@
 //! Agents on hosts that run their own `sshd`, and the policies that their metrics trigger.
 
+mod auto_heal;
+mod bastion;
 mod credentials;
 mod extended;
 mod installing;
 mod interruptions;
 mod metrics;
+mod networks;
 mod restored;
 mod restricted_host;
+mod sessions;
 mod shop;
 
 use std::collections::BTreeMap;

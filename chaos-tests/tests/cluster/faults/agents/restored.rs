@@ -1,7 +1,7 @@
 //! Agents of a cluster that was restored at another address.
 
 use conclave_chaos_tests::hosts::address;
-use conclave_chaos_tests::{Api, Quiet, Scripted};
+use conclave_chaos_tests::{Api, Quiet};
 use conclave_localcluster::RestClient;
 use serde_json::json;
 
@@ -12,8 +12,13 @@ const FIRINGS: &str = "/executions?workflow_id=execute_operation&deployment_id=a
 
 #[test]
 #[ignore = "extended suite `full`; it needs two clusters and a host"]
-fn a_host_is_healed_only_after_its_agent_has_reached_the_restored_cluster() {
+fn a_host_is_watched_only_after_its_agent_has_reached_the_restored_cluster() {
     with_testbed(1, 2, async |testbed| check(testbed).await);
+}
+
+async fn wait_for_policy(api: &Api, state: &str) {
+    let has_state = || async { (api.column("/deployments/app/policies", "state").await == [state]).then_some(()) };
+    conclave_chaos_tests::wait_for(&format!("the policy to be {state}"), TIMEOUT, has_state).await;
 }
 
 async fn check(testbed: &Testbed) {
@@ -27,9 +32,7 @@ async fn check(testbed: &Testbed) {
         .install("watched", "app", json!({"ip": address(2), "agent": agent}))
         .await;
     testbed.assert_ends_with(&install, "terminated").await;
-    testbed
-        .wait_for("the policy", async || lost.api(1).list(FIRINGS).await.pop())
-        .await;
+    wait_for_policy(&lost.api(1), "misconfigured").await;
     lost.conclave(1, &["backup", "create"]).unwrap();
     lost.cluster.down(false, &Quiet).await.unwrap();
 
@@ -52,14 +55,12 @@ async fn check(testbed: &Testbed) {
     let firings = api.list(FIRINGS).await.len();
     new.conclave(1, &["backup", "claim"]).unwrap();
 
-    // The policy has had time to fire twice when this script ends.
-    Scripted::create(&api.0, "waiting").await.run(&api.0, "sleep 12").await;
+    wait_for_policy(&api, "inactive").await;
     assert_eq!(api.column("/agents", "state").await, ["restored"]);
     assert_eq!(api.list(FIRINGS).await.len(), firings);
 
     // This is the workflow of `cfy agents install`.
     api.run("app", "install_new_agents", json!({})).await;
     assert_eq!(api.column("/agents", "state").await, ["started"]);
-    let has_fired = || async { (api.list(FIRINGS).await.len() > firings).then_some(()) };
-    conclave_chaos_tests::wait_for("the policy", TIMEOUT, has_fired).await;
+    wait_for_policy(&api, "misconfigured").await;
 }
