@@ -9,11 +9,12 @@ use super::properties::{SchemaKind, SchemaReader, to_map};
 use super::scalable;
 use super::templates::complete_properties;
 use crate::document::Named;
-use crate::schema::Properties;
+use crate::schema::{Properties, Property};
 use crate::{BlueprintError, ErrorClass, Map, Value};
 
 /// The only supported policy type for scaling groups.
 const SCALING: &str = "cloudify.policies.scaling";
+const HOST_FAILURE: &str = "cloudify.policies.types.host_failure";
 const TYPES: &str = "policy_types";
 const TRIGGERS: &str = "policy_triggers";
 
@@ -63,15 +64,30 @@ fn read_types(
     let mut types = Named::default();
     for (name, entry) in context.valid_entries(section) {
         let path = format!("{section}.{name}.{key}");
-        let properties = schemas.read_all(context, entry.value.get(key), name, &path);
+        let mut properties = schemas.read_all(context, entry.value.get(key), name, &path);
         let mut plan_form = Map::new();
         if !entry.value.is_null() {
             plan_form.insert(key, to_map(&properties));
             plan_form.insert("source", entry.value.get("source").map_or(Value::Null, Value::from));
         }
+        if name.ends_with(HOST_FAILURE) {
+            allow_timeout(&mut properties);
+        }
         types.insert(name.clone(), (plan_form, properties));
     }
     types
+}
+
+/// Adds Conclave's optional property `timeout` to Cloudify's `host_failure` type, whichever file defines that type.
+/// The type's plan form stays the same as in Cloudify.
+fn allow_timeout(properties: &mut Properties) {
+    if properties.get("timeout").is_none() {
+        let optional = Property {
+            required: false,
+            ..Property::from_plan(Map::new())
+        };
+        properties.insert("timeout".into(), optional);
+    }
 }
 
 /// Reads all groups.

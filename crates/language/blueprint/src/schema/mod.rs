@@ -79,7 +79,7 @@ impl DataTypes {
 
 impl Property {
     /// Creates a property from a schema in a plan, which is already complete.
-    fn from_plan(plan_form: Map) -> Self {
+    pub(crate) fn from_plan(plan_form: Map) -> Self {
         Self {
             type_name: plan_form.get("type").and_then(Value::as_str).map(Text::from),
             default: plan_form.get("default").cloned(),
