@@ -45,12 +45,28 @@ groups:
           description: "Run `conclave status` on any node for the cause and its remedy."
 
       - alert: ConclaveAtRisk
-        expr: max by (job, code) (conclave_cluster_causes{severity="warning"}) > 0
+        expr: max by (job, code) (conclave_cluster_causes{severity="warning", code!~"node_flapping|packet_loss"}) > 0
         for: 3m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} is at risk: {{ $labels.code }}"
           description: "Run `conclave status` on any node for the cause and its remedy."
+
+      # The nodes have already observed these faults over time, and a failed scrape must not reset the alert.
+      - alert: ConclaveNodeFlapping
+        expr: max by (job, code) (max_over_time(conclave_cluster_causes{code="node_flapping"}[2m])) > 0
+        labels: {severity: error}
+        annotations:
+          summary: "A node of {{ $labels.job }} keeps failing and returning"
+          description: "Run `conclave status` on any node for the cause and its remedy."
+
+      - alert: ConclavePacketLoss
+        expr: max by (job, code) (max_over_time(conclave_cluster_causes{code="packet_loss"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The network between the nodes of {{ $labels.job }} loses packets"
+          description: "conclave_peer_packet_loss_ratio shows the affected links."
 
       # This limit suits a daily backup. An absent age counts as too old, unless all nodes say that backups are off.
       - alert: ConclaveBackupTooOld
@@ -115,6 +131,30 @@ groups:
         annotations:
           summary: "{{ $value }} deployments of {{ $labels.job }} have failed"
           description: "The console's Overview page shows the causes."
+
+      - alert: ConclaveAgentsNonresponsive
+        expr: max by (job) (conclave_agents{state="nonresponsive"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} agents of {{ $labels.job }} do not respond"
+          description: "GET /api/v3.1/agents?state=nonresponsive&_all_tenants=true lists them."
+
+      - alert: ConclaveHealsHeld
+        expr: max by (job) (conclave_policies{state="held"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} policies of {{ $labels.job }} are held, because many hosts fell silent together"
+          description: "Check the network. If the hosts are dead, release the policies on the deployments' pages."
+
+      - alert: ConclavePoliciesFailing
+        expr: max by (job, state) (conclave_policies{state=~"misconfigured|metrics_missing|backoff"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} policies of {{ $labels.job }} are in the state {{ $labels.state }}"
+          description: "A deployment's Policies tab in the console shows the reason."
 
       - alert: ConclaveQueueStuck
         expr: max by (job) (conclave_execution_queue_age_seconds) > 600

@@ -30,6 +30,22 @@ tests:
         eval_time: 15m
         exp_samples: []
 
+  - name: packet loss and a flapping node appear in only half of the scrapes
+    interval: 1m
+    input_series:
+      - *up
+      - *no_backups
+      - series: 'conclave_cluster_causes{job="conclave", instance="a", severity="warning", code="packet_loss"}'
+        values: 1 0 1 0 1 0 1 0
+      - series: 'conclave_cluster_causes{job="conclave", instance="a", severity="warning", code="node_flapping"}'
+        values: 1 0 1 0 1 0 1 0
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="ConclaveNodeFlapping"}', value: 1}
+          - {labels: '{alertname="ConclavePacketLoss"}', value: 1}
+
   - name: archiving stops, although the newest backup is recent
     interval: 1m
     input_series:
@@ -117,6 +133,48 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 35m
         exp_samples: [{labels: '{alertname="ConclaveDeploymentsFailed"}', value: 1}]
+
+  - name: agents do not respond
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_agents{job="conclave", instance="a", state="nonresponsive"}'
+        values: 1x40
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="ConclaveAgentsNonresponsive"}', value: 1}]
+
+  - name: policies are held
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_policies{job="conclave", instance="a", state="held"}'
+        values: 1x40
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 1m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="ConclaveHealsHeld"}', value: 1}]
+
+  - name: a policy is misconfigured
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_policies{job="conclave", instance="a", state="misconfigured"}'
+        values: 1x40
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{labels: '{alertname="ConclavePoliciesFailing"}', value: 1}]
 
   - name: an execution stays queued
     interval: 1m

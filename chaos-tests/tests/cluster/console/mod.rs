@@ -6,6 +6,7 @@ mod estate;
 mod forms;
 mod health;
 mod jobs;
+mod policies;
 mod roles;
 mod run_form;
 mod webhooks;

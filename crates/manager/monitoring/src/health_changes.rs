@@ -33,10 +33,17 @@ pub(crate) fn start(services: &Arc<Services>, schema: &watch::Receiver<bool>, ta
     tasks.spawn_job(job, assessment);
 }
 
+/// A value that changes whenever the health of a deployment may have changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Revision {
+    database: i64,
+    nonresponsive_hosts: i64,
+}
+
 struct HealthAssessment {
     services: Arc<Services>,
     /// The revision of the database that the last round assessed, if it succeeded.
-    revision: Option<i64>,
+    revision: Option<Revision>,
     delay: Option<Duration>,
 }
 
@@ -57,9 +64,12 @@ impl Work for HealthAssessment {
 }
 
 /// Returns the revision of the database that is assessed. Nothing is read if it is still `previous`.
-async fn assess(services: &Services, previous: Option<i64>) -> Result<i64> {
+async fn assess(services: &Services, previous: Option<Revision>) -> Result<Revision> {
     let store = &services.store;
-    let revision = store.revision().await?;
+    let revision = Revision {
+        database: store.revision().await?,
+        nonresponsive_hosts: store.nonresponsive_hosts_count().await?,
+    };
     if previous == Some(revision) {
         return Ok(revision);
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_model::{ExecutionStatus, HealthStatus};
+use conclave_model::{ExecutionStatus, HealthStatus, PolicyState};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Job};
 use conclave_store::{ExecutionResults, Store, StoreError, WorkStatistics};
@@ -106,6 +106,19 @@ fn sample_gauges(samples: &mut Samples, statistics: &WorkStatistics) {
     ];
     for (name, help, value) in gauges {
         samples.gauge(name, help, &[], value as f64);
+    }
+    let agents = [
+        ("started", statistics.started_agents),
+        ("nonresponsive", statistics.nonresponsive_agents),
+    ];
+    for (state, count) in agents {
+        let help = "Number of agents that should run, by `state`: `started` or `nonresponsive`.";
+        samples.gauge("conclave_agents", help, &[("state", state)], count as f64);
+    }
+    for state in PolicyState::ALL {
+        let count = statistics.policies.get(&state).copied().unwrap_or_default();
+        let help = "Number of deployments' policies, by `state`.";
+        samples.gauge("conclave_policies", help, &[("state", state.as_str())], count as f64);
     }
     for health in HealthStatus::ALL {
         let count = statistics.deployments.get(&health).copied().unwrap_or_default();

@@ -160,6 +160,17 @@ fn sort(all: &mut [DeploymentHealth], (field, is_reversed): (&str, bool)) -> Res
     Ok(())
 }
 
+/// Describes the dead agents and the held policy of a deployment. The result is empty if it has neither.
+fn describe_host_problem(deployment: &DeploymentSummary) -> String {
+    let agents = match deployment.nonresponsive_hosts.as_slice() {
+        [] => None,
+        [host] => Some(format!("the agent of {host} is not responding")),
+        hosts => Some(format!("the agents of {} hosts are not responding", hosts.len())),
+    };
+    let problems: Vec<String> = agents.into_iter().chain(deployment.policy_hold.clone()).collect();
+    problems.join("; ")
+}
+
 fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
     let InstanceCounts {
         total,
@@ -187,6 +198,7 @@ fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
     // An installation can fail before it changes the state of any instance.
     let is_incomplete =
         started < total && (absent < total || failure.is_some_and(|execution| execution.workflow_id == "install"));
+    let host_problem = describe_host_problem(&deployment);
     let (status, reason, execution) = match active.map(|execution| (execution, &execution.retry)) {
         Some((_, Some(retry))) => (HealthStatus::Retrying, retry.summary(), active),
         Some((execution, _)) if execution.status != ExecutionStatus::Queued => {
@@ -216,6 +228,7 @@ fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
             let reason = error.unwrap_or_else(|| format!("{} failed to start or stop", share(interrupted + stopped)));
             (HealthStatus::Failed, reason, failure)
         }
+        _ if !host_problem.is_empty() => (HealthStatus::Failed, host_problem, None),
         _ if unavailable > 0 => (
             HealthStatus::Failed,
             format!("the status check failed on {}", share(unavailable)),

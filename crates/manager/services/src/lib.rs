@@ -44,6 +44,7 @@ mod plugin_catalog;
 mod plugin_upload;
 mod plugins;
 mod plugins_updates;
+mod policies;
 mod required_capabilities;
 mod resolver;
 pub mod rules;

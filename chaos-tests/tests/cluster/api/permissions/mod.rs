@@ -259,6 +259,7 @@ fn harmless_body(route: &Route) -> Option<Value> {
         ("PUT", "/deployments/{id}/inter-deployment-dependencies") => json!({"inter_deployment_dependencies": []}),
         ("POST" | "PUT", "/deployment-updates/{id}/update/initiate") => json!({"preview": true}),
         ("POST", "/plugins-updates/{id}/update/initiate") => json!({"plugin_names": ["nothing"]}),
+        ("POST", "/deployments/{id}/policies") => json!({"action": "resume"}),
         ("POST", "/sites/{name}" | "/deployments/{id}/set-site") => json!({}),
         ("POST", _) if path.ends_with("/update/finalize") => json!({}),
         ("POST", "/executions/{id}" | "/execution-groups/{id}") => json!({"action": "cancel"}),

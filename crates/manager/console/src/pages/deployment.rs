@@ -13,7 +13,7 @@ use maud::{Markup, html};
 
 use super::actions::{delete_button, force_delete, resume_button};
 use super::deployments::{render_labels, render_links};
-use super::{executions, instances, log};
+use super::{executions, instances, log, policies};
 use crate::api::{ApiError, encode, resource_path};
 use crate::components::{render_pairs, status_line};
 use crate::formatting::ago;
@@ -22,11 +22,13 @@ use crate::permissions::Permissions;
 use crate::status_icons::health_status;
 use crate::visitor::Visitor;
 
-const VIEWS: [(&str, &str); 4] = [
+const VIEWS: [(&str, &str); 6] = [
     ("", "Topology"),
     ("executions", "Executions"),
+    ("metrics", "Metrics"),
     ("log", "Logs"),
     ("values", "Inputs and outputs"),
+    ("policies", "Policies"),
 ];
 /// The path, caption and required permission of each list page that can be filtered by deployment.
 const RELATED_PAGES: [(&str, &str, Permission); 2] = [
@@ -59,8 +61,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let selected = visitor.param("show");
     let view = match selected {
         "executions" => render_executions(&visitor).await?,
+        "metrics" => super::host_metrics::view(&visitor).await?,
         "log" => log::section(&visitor, &[("deployment_id", &visitor.id)]).await?,
         "values" => render_inputs_and_outputs(&visitor, &deployment).await,
+        "policies" => policies::view(&visitor, permissions).await?,
         _ => instances::view(&visitor, &deployment, &health, &counts).await?,
     };
     let children = match deployment.has_sub_deployments {

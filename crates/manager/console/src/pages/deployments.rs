@@ -225,7 +225,7 @@ fn render_row(visitor: &Visitor, health: &DeploymentHealth, is_selectable: bool)
                 }
             }
         }
-        @if is_shown(visitor, "instances") { td.wideonly { (render_instances(deployment.instances, health.status)) } }
+        @if is_shown(visitor, "instances") { td.wideonly { (render_instances(health)) } }
         @if is_shown(visitor, "execution") { td.wideonly { @if let Some(execution) = &deployment.execution {
             @let (icon, caption) = execution_status(execution);
             (icon.with_aria_label(caption)) " "
@@ -250,7 +250,7 @@ pub(super) fn render_labels(visitor: &Visitor, labels: &[conclave_model::Label])
 }
 
 /// Renders a bar of the instances by state, and how many of them are started.
-fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
+fn render_instances(health: &DeploymentHealth) -> Markup {
     let InstanceCounts {
         total,
         started,
@@ -259,12 +259,13 @@ fn render_instances(counts: InstanceCounts, status: HealthStatus) -> Markup {
         interrupted,
         unavailable,
         drifted,
-    } = counts;
+    } = health.deployment.instances;
     let running = started - stopped - interrupted;
+    let unavailable = unavailable.max(health.deployment.nonresponsive_hosts.len());
     let parts = [
         ("bad", unavailable + interrupted),
         (
-            match status {
+            match health.status {
                 HealthStatus::Failed => "bad",
                 HealthStatus::Retrying => "late",
                 _ => "busy",

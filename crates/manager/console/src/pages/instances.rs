@@ -64,6 +64,7 @@ impl InstanceState {
             StatusIcon::Active if self.system_properties["service_state"] == "stopped" => StatusIcon::Stopped,
             StatusIcon::Active if self.system_properties["service_state"] == "failed" => StatusIcon::Failed,
             StatusIcon::Active if self.system_properties["status"]["ok"] == false => StatusIcon::Failed,
+            StatusIcon::Active if health.deployment.nonresponsive_hosts.contains(&self.id) => StatusIcon::Failed,
             StatusIcon::Active if self.has_configuration_drift => StatusIcon::Warning,
             icon => icon,
         }

@@ -23,6 +23,7 @@ mod execution;
 mod executions;
 mod failover_history;
 mod get_started;
+mod host_metrics;
 mod inputs;
 mod instances;
 mod lists;
@@ -31,6 +32,7 @@ mod loss;
 mod multipart;
 mod overview;
 mod password;
+mod policies;
 mod resources;
 mod run;
 mod search;
@@ -86,6 +88,10 @@ pub(crate) fn routes() -> Router<Console> {
         .route(
             "/deployments/{id}/edit",
             view(|visitor| deployment_edit::page(visitor).boxed()).post(deployment_edit::submit),
+        )
+        .route(
+            "/deployments/{id}/policies",
+            get(policies::redirect_to_tab).post(policies::submit),
         )
         .route("/audit", view(|visitor| audit::page(visitor).boxed()))
         .route(

@@ -50,6 +50,11 @@ pub(super) fn routes() -> Vec<Route> {
         /// Evaluates the capabilities of a deployment.
         GET "/deployments/{id}/capabilities", DeploymentCapabilities =>
             Session::deployment_capabilities(id: Path).errors(&[ErrorCode::FunctionsEvaluation]);
+        /// Lists the policies of a deployment, with their states and reasons.
+        GET "/deployments/{id}/policies", DeploymentGet => Session::deployment_policies(id: Path);
+        /// Pauses, resumes or releases policies of a deployment.
+        POST "/deployments/{id}/policies", ExecutionStart =>
+            Session::deployment_policies_change(id: Path, request: Body);
         /// Widens the visibility of a deployment.
         PATCH "/deployments/{id}/set-visibility", DeploymentSetVisibility =>
             Session::visibility_set<Deployment>(id: Path, request: Body);
