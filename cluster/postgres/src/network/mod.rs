@@ -237,8 +237,8 @@ fn start_upstream(
     let connections = tasks.clone();
     let shutdown = tasks.shutdown();
     tasks.spawn_event_loop("database upstream", async move {
-        while let Some(accepted) = shutdown.run_until(listener.accept()).await {
-            let Ok((stream, _)) = accepted else { continue };
+        let mut listener = conclave_net::Acceptor::new("database upstream", listener);
+        while let Some(stream) = shutdown.run_until(listener.next_connection()).await {
             if from_server {
                 context.driver.record_wal_request();
             }
@@ -252,9 +252,9 @@ fn start_upstream(
     Ok(())
 }
 
-async fn upstream(context: &ListenerContext, mut stream: UnixStream, wait_for_connection: bool, shutdown: &Shutdown) {
+async fn upstream(context: &ListenerContext, mut stream: UnixStream, from_server: bool, shutdown: &Shutdown) {
     let mut gates = context.driver.gates();
-    let connection = if wait_for_connection {
+    let connection = if from_server {
         let connecting = tokio::time::timeout(UPSTREAM_WAIT_TIMEOUT.get(), retry_connect_upstream(context, &mut gates));
         shutdown.run_until(connecting).await.and_then(Result::ok)
     } else {
@@ -263,6 +263,9 @@ async fn upstream(context: &ListenerContext, mut stream: UnixStream, wait_for_co
     let Some((node, mut peer)) = connection else {
         return;
     };
+    if from_server && !context.driver.may_stream(node).await {
+        return;
+    }
     let upstream_changed = async {
         let _closed_or_stopping = gates.wait_for(|gates| gates.upstream != Some(node)).await;
     };
@@ -297,11 +300,8 @@ fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
     tasks.spawn_event_loop("database route", update_route(consensus, route, shutdown.clone()));
     let connections = tasks.clone();
     tasks.spawn_event_loop("database proxy", async move {
-        while let Some(accepted) = shutdown.run_until(listener.accept()).await {
-            let Ok((stream, _)) = accepted else { continue };
-            if stream.set_nodelay(true).is_err() {
-                continue;
-            }
+        let mut listener = conclave_net::Acceptor::new("database proxy", listener);
+        while let Some((stream, _)) = shutdown.run_until(listener.next_connection()).await {
             let context = context.clone();
             let routes = routes.clone();
             let shutdown = shutdown.clone();

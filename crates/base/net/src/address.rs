@@ -1,6 +1,4 @@
-//! Formats and resolves addresses, which may be IPv4 addresses, IPv6 addresses or DNS names.
-
-use std::net::IpAddr;
+//! Formats and parses addresses, which may be IPv4 addresses, IPv6 addresses or DNS names.
 
 /// Returns a host as it appears in a URL: an IPv6 address is enclosed in brackets.
 pub fn url_host(host: &str) -> String {
@@ -20,17 +18,6 @@ pub fn host_port(host: &str, port: u16) -> String {
 pub fn split_host_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
-}
-
-/// Returns the IP addresses of a host.
-///
-/// # Errors
-/// Fails if the host is a name that cannot be resolved.
-pub async fn resolve(host: &str) -> std::io::Result<Vec<IpAddr>> {
-    Ok(tokio::net::lookup_host((host, 0))
-        .await?
-        .map(|address| address.ip())
-        .collect())
 }
 
 #[cfg(test)]

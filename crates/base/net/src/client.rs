@@ -1,6 +1,5 @@
 //! TLS and gRPC connections to peers, and TLS connections to external servers.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +7,17 @@ use std::time::Duration;
 use conclave_runtime::FailureTimeout;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::dialer::Dialer;
 use crate::identity::identity_name;
 use crate::server::MAX_FRAME_BYTES;
 use crate::tls::{external_client, joining_client, peer_client};
-use crate::{AddressBook, NetError, NodeIdentity, host_port};
+use crate::{AddressBook, NetError, NodeIdentity, host_port, split_host_port};
 
 /// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
 pub(crate) const CONNECT_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
@@ -37,30 +37,14 @@ pub struct PeerConnector {
     runtime: Handle,
     cluster_id: String,
     addresses: AddressBook,
-    grpc: Dialer,
-    raw: Dialer,
+    grpc: TlsDialer,
+    raw: TlsDialer,
 }
 
 #[derive(Clone)]
-struct Dialer {
+struct TlsDialer {
     tls: TlsConnector,
-    /// Source address for loopback connections. Nodes that share a machine connect from their own addresses, so that a
-    /// drill can partition one of them.
-    loopback: Option<Ipv4Addr>,
-}
-
-impl Dialer {
-    async fn dial(&self, address: &str) -> std::io::Result<TcpStream> {
-        let to = address.parse::<SocketAddrV4>().ok().filter(|to| to.ip().is_loopback());
-        let Some((from, to)) = self.loopback.zip(to) else {
-            return TcpStream::connect(address).await;
-        };
-        let socket = TcpSocket::new_v4()?;
-        // The ephemeral port may be one that the node is about to listen on.
-        socket.set_reuseaddr(true)?;
-        socket.bind((from, 0).into())?;
-        socket.connect(to.into()).await
-    }
+    tcp: Dialer,
 }
 
 impl PeerConnector {
@@ -73,9 +57,9 @@ impl PeerConnector {
     /// Panics if called outside a Tokio runtime.
     pub fn new(identity: &NodeIdentity) -> Result<Self, NetError> {
         let dialer = |protocols| {
-            peer_client(identity, protocols).map(|config| Dialer {
+            peer_client(identity, protocols).map(|config| TlsDialer {
                 tls: TlsConnector::from(Arc::new(config)),
-                loopback: identity.credentials.loopback_address(),
+                tcp: Dialer::new(identity.credentials.loopback_address()),
             })
         };
         Ok(Self {
@@ -100,6 +84,14 @@ impl PeerConnector {
         channel(&self.runtime, self.grpc.clone(), name, current)
     }
 
+    /// Returns a connector whose raw connections use only small packets, which pass an MTU black hole.
+    #[must_use]
+    pub fn with_small_packets(&self) -> Self {
+        let mut connector = self.clone();
+        connector.raw.tcp.uses_small_packets = true;
+        connector
+    }
+
     /// Opens a raw TLS connection to a node.
     ///
     /// # Errors
@@ -121,9 +113,9 @@ impl PeerConnector {
 /// # Errors
 /// Fails if the address (`host:port`) is malformed.
 pub fn join_channel(ca_fingerprint: &str, address: &str) -> Result<Channel, NetError> {
-    let connector = Dialer {
+    let connector = TlsDialer {
         tls: TlsConnector::from(Arc::new(joining_client(ca_fingerprint)?)),
-        loopback: None,
+        tcp: Dialer::default(),
     };
     // The peer may be given by any of its names, and every node's certificate includes this one.
     let address = address.to_owned();
@@ -143,7 +135,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Runtime
 
 fn channel(
     runtime: &Handle,
-    connector: Dialer,
+    connector: TlsDialer,
     server_name: String,
     current_address: impl Fn() -> String + Send + 'static,
 ) -> Result<Channel, NetError> {
@@ -171,15 +163,15 @@ fn channel(
     )
 }
 
-async fn connect(connector: &Dialer, server_name: &str, address: &str) -> Result<PeerStream, NetError> {
+async fn connect(connector: &TlsDialer, server_name: &str, address: &str) -> Result<PeerStream, NetError> {
     let failed = |reason: String| NetError::Connect {
         peer: format!("{server_name} at {address}"),
         reason,
     };
     let name = ServerName::try_from(server_name.to_owned()).map_err(|error| failed(error.to_string()))?;
+    let (host, port) = split_host_port(address).ok_or_else(|| failed("the address has no valid port".into()))?;
     let connecting = async {
-        let stream = connector.dial(address).await?;
-        stream.set_nodelay(true)?;
+        let stream = connector.tcp.dial(host, port).await?;
         connector.tls.connect(name, stream).await
     };
     match tokio::time::timeout(CONNECT_TIMEOUT.get(), connecting).await {

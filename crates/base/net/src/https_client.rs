@@ -120,6 +120,7 @@ impl HttpsClient {
             proxies: proxies.clone(),
             egress_filter,
             timeout: Some(EXTERNAL_CONNECT_TIMEOUT),
+            is_for_nodes: false,
         };
         let builder = HttpsConnectorBuilder::new().with_tls_config(external_client(bundle)?);
         let builder = if allow_http {
@@ -135,7 +136,13 @@ impl HttpsClient {
     /// # Errors
     /// Fails if TLS cannot be configured.
     pub fn trusting(authorities: &CaBundle) -> Result<Self, NetError> {
-        Self::for_cluster(authorities, ProxyRules::direct(), CONNECT_TIMEOUT.get())
+        let connector = Connector {
+            proxies: ProxyRules::direct(),
+            egress_filter: EgressFilter::default(),
+            timeout: Some(CONNECT_TIMEOUT.get()),
+            is_for_nodes: true,
+        };
+        Self::for_cluster(authorities, connector)
     }
 
     /// Like [`Self::trusting`], but for another cluster, which counts as an external server.
@@ -143,15 +150,17 @@ impl HttpsClient {
     /// # Errors
     /// Fails if TLS cannot be configured.
     pub fn for_other_cluster(authorities: &CaBundle) -> Result<Self, NetError> {
-        Self::for_cluster(authorities, ProxyRules::from_environment(), EXTERNAL_CONNECT_TIMEOUT)
+        let connector = Connector {
+            proxies: ProxyRules::from_environment(),
+            egress_filter: EgressFilter::default(),
+            timeout: Some(EXTERNAL_CONNECT_TIMEOUT),
+            is_for_nodes: false,
+        };
+        Self::for_cluster(authorities, connector)
     }
 
-    fn for_cluster(authorities: &CaBundle, proxies: ProxyRules, timeout: Duration) -> Result<Self, NetError> {
-        let connector = Connector {
-            proxies: proxies.clone(),
-            egress_filter: EgressFilter::default(),
-            timeout: Some(timeout),
-        };
+    fn for_cluster(authorities: &CaBundle, connector: Connector) -> Result<Self, NetError> {
+        let proxies = connector.proxies.clone();
         let mut tls = user_client(authorities)?;
         tls.alpn_protocols = vec![b"http/1.1".to_vec(), CLUSTER_CLIENT_PROTOCOL.to_vec()];
         let mut https = HttpsConnector::from((connector, tls));

@@ -126,7 +126,7 @@ impl NodeIdentity {
         write(dir, "node.json", 0o644, &text)
     }
 
-    /// Loads the identity from `dir`.
+    /// Loads the identity from `dir`, and adds the last known addresses of the nodes to the name cache.
     ///
     /// # Errors
     /// Fails if a file is missing or cannot be read.
@@ -158,6 +158,7 @@ impl NodeIdentity {
         } else {
             MemberKeys::from_json(&read_file(MEMBER_KEYS_FILE)?)?
         };
+        crate::name_cache::load(dir);
         Ok(Self {
             cluster_id: metadata.cluster_id,
             node_id: metadata.node_id,

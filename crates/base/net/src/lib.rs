@@ -7,6 +7,7 @@
 //! A node's certificate contains its identity as a DNS name, `node-<id>.<cluster id>.conclave.internal`. Clients verify
 //! that exact name, so the handshake fails if an address now belongs to another node.
 
+mod acceptor;
 mod address;
 mod address_book;
 mod aead;
@@ -15,6 +16,7 @@ mod certificate_authority;
 mod client;
 mod connection_limit;
 mod credentials;
+mod dialer;
 mod download;
 mod drain_body;
 mod egress_filter;
@@ -26,24 +28,28 @@ mod join_token;
 mod key;
 mod manager_client;
 mod member_keys;
+mod name_cache;
 mod probe;
 mod progress_body;
 mod proxy;
 mod public_certificate;
 mod read_ahead;
 mod server;
+mod socket_options;
 mod tls;
 mod trust;
 mod verifiers;
 mod webhook;
 
-pub use address::{host_port, resolve, split_host_port, url_host};
+pub use acceptor::{Acceptor, Listener};
+pub use address::{host_port, split_host_port, url_host};
 pub use address_book::{AddressBook, MovedAddress};
 pub use aead::EncryptionKey;
 pub use ca_bundle::CaBundle;
 pub use certificate_authority::{CertificateAuthority, HostName};
 pub use client::{ExternalConnector, PeerConnector, PeerStream, join_channel};
 pub use credentials::{Credentials, Validity};
+pub use dialer::{FULL_SIZE_PROBE_BYTES, dial};
 pub use download::{DownloadError, DownloadLimits, download, resolve_url};
 pub use egress_filter::EgressFilter;
 pub use error::NetError;
@@ -53,9 +59,11 @@ pub use join_token::{JoinSecret, sha256_hex};
 pub use key::ClusterKey;
 pub use manager_client::{ApiAccess, FailoverOptions, ManagerClient, ManagerError, ManagerRequest};
 pub use member_keys::{FIRST_GENERATION, Generation, Generations, MemberKeys};
+pub use name_cache::{ResolvedNames, last_known_addresses, resolve, resolve_uncached, store_resolved_names};
 pub use probe::{ProbeClient, ProbeTls};
 pub use public_certificate::PublicCertificate;
 pub use read_ahead::ReadAhead;
 pub use server::{AcceptedStream, accept_peers, bind, serve};
+pub use socket_options::configure_dialed;
 pub use tls::{ServerTls, external_client, install_crypto_provider, user_client};
 pub use webhook::{InvalidWebhook, WebhookFailure, WebhookMessage, WebhookReceiver};

@@ -87,6 +87,7 @@ impl ProbeClient {
             proxies: ProxyRules::from_environment(),
             egress_filter: EgressFilter::default(),
             timeout: None,
+            is_for_nodes: false,
         };
         http.proxies.authorize(&mut request);
         let config = if tls.skip_verify {

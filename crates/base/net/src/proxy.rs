@@ -83,6 +83,8 @@ pub(crate) struct Connector {
     pub(crate) proxies: ProxyRules,
     pub(crate) egress_filter: EgressFilter,
     pub(crate) timeout: Option<Duration>,
+    /// Whether the servers are nodes of this cluster, which the shared dialer connects to.
+    pub(crate) is_for_nodes: bool,
 }
 
 impl Connector {
@@ -95,7 +97,23 @@ impl Connector {
         tcp
     }
 
+    async fn connect_to_node(&self, url: &Uri) -> Result<Stream, BoxError> {
+        let host = url.host().ok_or("the URL has no host")?.trim_matches(['[', ']']);
+        // The first lookup of a name may be slow, and does not count toward the connect timeout.
+        crate::resolve(host).await?;
+        let dialing = crate::dial(host, url.port_u16().unwrap_or(443));
+        let dialed = tokio::time::timeout(self.timeout.unwrap_or(Duration::MAX), dialing).await;
+        let stream = dialed.map_err(io::Error::from)??;
+        Ok(Stream {
+            socket: TokioIo::new(stream),
+            is_proxy: false,
+        })
+    }
+
     async fn connect(self, url: Uri) -> Result<Stream, BoxError> {
+        if self.is_for_nodes {
+            return self.connect_to_node(&url).await;
+        }
         // IP literals bypass the resolver, which applies the egress filter to names.
         if let Some(address) = host_address(&url) {
             self.egress_filter.check(address)?;
@@ -254,6 +272,7 @@ mod tests {
             proxies: ProxyRules::new("http://127.0.0.1:9", "", ""),
             egress_filter: EgressFilter::external_only(Vec::new(), Vec::new()),
             timeout: None,
+            is_for_nodes: false,
         };
         let unknown = connector.clone().connect("http://name.invalid/".parse().unwrap()).await;
         assert!(unknown.err().unwrap().to_string().contains("uploads.trust_proxy"));

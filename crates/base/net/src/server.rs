@@ -17,13 +17,11 @@ use tokio_rustls::server::TlsStream;
 use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use crate::first_byte_timeout::FirstByteTimeout;
 use crate::tls::ClientAuth;
-use crate::{NetError, PeerIdentity, ServerTls, drain_body};
+use crate::{Acceptor, NetError, PeerIdentity, ServerTls, drain_body};
 
 /// Timeout for the TLS handshake. It is generous because an operation on a busy machine may need several seconds, and
 /// Cloudify's library treats a dropped connection as a missing file.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before retrying a failed `accept`, for example when no file descriptors are left.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval between HTTP/2 pings, which release the streams of a client that has disappeared.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum HTTP/2 frame size. With the default of 16 KiB, one file chunk would need sixteen frames.
@@ -105,30 +103,23 @@ async fn accept(
     // The limits are separate, so a client that holds all client permits cannot lock out a peer at the same address.
     let handshake_limiter = ConnectionLimiter::new(name);
     let client_limiter = ConnectionLimiter::new(name);
+    let mut acceptor = Acceptor::new(name, listener);
     loop {
         tokio::select! {
             () = shutdown.requested() => break,
-            accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => {
-                    // A socket that listens on all addresses reports IPv4 clients as IPv6 addresses.
-                    let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-                    let Some(permit) = handshake_limiter.try_acquire(from.ip()) else { continue };
-                    let tls = tls.clone();
-                    let sender = sender.clone();
-                    let client_limiter = client_limiter.clone();
-                    handshakes.spawn("tls handshake", async move {
-                        let _handshake_permit = permit;
-                        if let Some(done) = handshake(&tls, stream, from, name, &client_limiter).await {
-                            // Sending only fails when the accept loop has exited because the process is stopping.
-                            let _stopping = sender.send(done).await;
-                        }
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(listener = name, %error, "accept failed");
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                }
-            },
+            (stream, from) = acceptor.next_connection() => {
+                let Some(permit) = handshake_limiter.try_acquire(from.ip()) else { continue };
+                let tls = tls.clone();
+                let sender = sender.clone();
+                let client_limiter = client_limiter.clone();
+                handshakes.spawn("tls handshake", async move {
+                    let _handshake_permit = permit;
+                    if let Some(done) = handshake(&tls, stream, from, name, &client_limiter).await {
+                        // Sending only fails when the accept loop has exited because the process is stopping.
+                        let _stopping = sender.send(done).await;
+                    }
+                });
+            }
             Some(established) = established.recv() => on_connection(established),
         }
     }
@@ -151,10 +142,6 @@ async fn handshake(
     name: &'static str,
     client_limiter: &ConnectionLimiter,
 ) -> Option<Established> {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(listener = name, %from, %error, "connection lost before the handshake");
-        return None;
-    }
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.upgrade(stream)).await {
         Ok(Ok(stream)) => stream,
         // Port probes close the connection this way.

@@ -1,11 +1,12 @@
 //! A connection to one broker, with timeouts and immediate detection of connection loss.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
 use futures::StreamExt;
-use lapin::tcp::OwnedTLSConfig;
+use lapin::tcp::{AsyncTcpStream, OwnedTLSConfig};
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
 use lapin::{Channel, Connection, ConnectionProperties, Event};
 use tokio::sync::watch;
@@ -50,6 +51,27 @@ async fn with_timeout<T>(
         .await
         .map_err(timeout)?
         .map_err(MessagingError::amqp(action))
+}
+
+/// Connects with the name cache and the TCP options that all connections to nodes use.
+async fn connect(uri: AMQPUri, properties: ConnectionProperties, tls: OwnedTLSConfig) -> lapin::Result<Connection> {
+    let port = uri.authority.port;
+    let resolved = conclave_net::resolve(&uri.authority.host).await?;
+    let addresses: Vec<SocketAddr> = resolved.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
+    let runtime = lapin::runtime::default_runtime()?;
+    let connecting = Connection::connector(
+        uri,
+        runtime,
+        async move |uri, runtime| {
+            let stream = AsyncTcpStream::connect(&runtime, addresses.clone()).await?;
+            if let AsyncTcpStream::Plain(socket) = &stream {
+                conclave_net::configure_dialed(socket.get_ref())?;
+            }
+            Ok(stream.into_tls(&uri.authority.host, tls.as_ref()).await?)
+        },
+        properties,
+    );
+    connecting.await
 }
 
 /// An open connection with one channel, on which the topology has been declared.
@@ -104,8 +126,7 @@ impl Session {
             identity: None,
             cert_chain: Some(access.authorities.pem().to_string()),
         };
-        let runtime = lapin::runtime::default_runtime().map_err(MessagingError::amqp("find the runtime"))?;
-        let connecting = Connection::connect_uri_with_config(uri, properties, tls, runtime);
+        let connecting = connect(uri, properties, tls);
         let connection = with_timeout("connect to the broker", CONNECT_TIMEOUT, connecting).await?;
         let channel = with_call_timeout("open a channel", connection.create_channel()).await?;
         // Agents do not have permission to declare the topology.

@@ -48,14 +48,13 @@ pub(crate) async fn logs_probe(address: SocketAddr, is_healthy: impl Fn() -> boo
         let Some(listener) = listen("ports.logs_probe", address).await else {
             return;
         };
-        while is_healthy()
-            && matches!(
-                shutdown
-                    .run_until(tokio::time::timeout(POLL_INTERVAL, listener.accept()))
-                    .await,
-                Some(Err(_) | Ok(Ok(_)))
-            )
-        {}
+        let mut acceptor = conclave_net::Acceptor::new("logs probe", listener);
+        while is_healthy() {
+            let accepting = tokio::time::timeout(POLL_INTERVAL, acceptor.next_connection());
+            if shutdown.run_until(accepting).await.is_none() {
+                return;
+            }
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use axum::http::uri::Authority;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::{Json, Router};
-use conclave_net::{CaBundle, PublicCertificate};
+use conclave_net::{Acceptor, CaBundle, PublicCertificate};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Job};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -29,17 +29,14 @@ pub(crate) async fn redirect(address: SocketAddr, https_port: u16, own_host: Str
     let router =
         Router::new().fallback(async move |request: Request| redirect_response(&request, https_port, &own_host));
     let service = hyper_util::service::TowerToHyperService::new(router);
-    let connections = futures::stream::unfold(listener, async |listener| Some((listener.accept().await, listener)));
-    futures::StreamExt::for_each_concurrent(connections, MAX_CONNECTIONS, |accepted| {
+    let acceptor = Acceptor::new("redirect", listener);
+    let connections = futures::stream::unfold(acceptor, async |mut acceptor| {
+        Some((acceptor.next_connection().await, acceptor))
+    });
+    futures::StreamExt::for_each_concurrent(connections, MAX_CONNECTIONS, |(stream, _)| {
         let service = service.clone();
         async move {
-            let stream = match accepted {
-                Ok((stream, _)) => TokioIo::new(stream),
-                Err(error) => {
-                    tracing::debug!(%error, "failed to accept a connection on ports.redirect; retrying");
-                    return tokio::time::sleep(CONNECTION_TIMEOUT).await;
-                }
-            };
+            let stream = TokioIo::new(stream);
             let mut builder = hyper::server::conn::http1::Builder::new();
             let serving = builder
                 .timer(TokioTimer::new())

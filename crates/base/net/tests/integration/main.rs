@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod call_sites;
 mod early_rejection;
 mod handshake;
 mod manager_client;
