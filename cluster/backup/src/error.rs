@@ -97,7 +97,7 @@ pub enum BackupError {
     TargetNotReached(String),
     /// A restore would fill the disk.
     #[error(
-        "{path} has {} MiB free, but {purpose} needs {} MiB: free some space, or use another disk",
+        "{path} has {} MiB free, but {purpose} needs {} MiB: free some space or inodes, or use another disk",
         free >> 20, needed.div_ceil(1 << 20), path = path.display()
     )]
     NoSpace {

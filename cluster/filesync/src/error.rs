@@ -43,7 +43,7 @@ pub enum FileSyncError {
     /// The write would leave too little free disk space.
     #[error(
         "the disk of {path} has {free} bytes free, of which {reserve} are reserved for the database and Raft: free \
-         some space, and replication resumes automatically",
+         some space or inodes, and replication resumes automatically",
         path = path.display()
     )]
     DiskFull {

@@ -83,16 +83,19 @@ pub(crate) fn extract(archive: &Path, into: &Path, limits: &Limits) -> Result<Ar
     file.seek(SeekFrom::Start(0)).map_err(io_error)?;
     let kind = ArchiveKind::detect(&start).ok_or(ArchiveError::UnknownFormat)?;
     let free_space = std::fs::create_dir_all(into).and_then(|()| conclave_runtime::free_bytes(into));
-    let free = free_space.map_err(|source| ArchiveError::System {
+    let system_error = |source| ArchiveError::System {
         path: into.to_owned(),
         source,
-    })?;
+    };
+    let free = free_space.map_err(system_error)?;
+    let inodes = conclave_runtime::Inodes::of(into).map_err(system_error)?;
     let mut extractor = Extractor {
         root: into,
         limits,
         entries: 0,
         bytes: 0,
         free,
+        available_inodes: inodes.map_or(u64::MAX, conclave_runtime::Inodes::available),
     };
     let reader = BufReader::new(file);
     let outcome = match kind {
@@ -122,6 +125,8 @@ struct Extractor<'a> {
     limits: &'a Limits,
     /// Free disk space when extraction started, in bytes.
     free: u64,
+    /// The number of entries for which the disk still has inodes.
+    available_inodes: u64,
     entries: usize,
     bytes: u64,
 }
@@ -209,6 +214,14 @@ impl Extractor<'_> {
         if self.entries > self.limits.entries {
             return Err(ArchiveError::TooLarge(format!("{} entries", self.limits.entries)));
         }
+        if self.available_inodes == 0 {
+            let reason = "the disk has too few free inodes; delete some files and try again";
+            return Err(ArchiveError::System {
+                path: self.root.to_owned(),
+                source: std::io::Error::new(std::io::ErrorKind::StorageFull, reason),
+            });
+        }
+        self.available_inodes -= 1;
         let rejected = |reason: &'static str| ArchiveError::Rejected(name.to_owned(), reason.into());
         let mut path = self.root.to_owned();
         for component in Path::new(name).components() {

@@ -8,18 +8,61 @@ use tempfile::TempDir;
 
 /// Disk space that file writes must leave free. Raft and the database stop when the disk is full.
 pub const RESERVE_BYTES: u64 = 256 << 20;
+/// Inodes that file writes must leave free, unless that is more than 5 % of all inodes.
+const RESERVE_INODES: u64 = 2048;
 /// Number of bytes that are written before the first sync. Most files are smaller, and many are deleted before they
 /// reach the disk.
 const FIRST_SYNC_BYTES: u64 = 256 << 20;
 /// Number of bytes between syncs after that.
 const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
-/// Returns the free space available to non-root accounts on the file system of `dir`. This function blocks.
+/// The inodes of a file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Inodes {
+    pub free: u64,
+    pub total: u64,
+}
+
+impl Inodes {
+    /// Counts the inodes on the file system of `dir`. It returns `None` if they are unlimited, as on Btrfs. This
+    /// function blocks.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist or `statvfs` fails.
+    pub fn of(dir: &Path) -> io::Result<Option<Self>> {
+        Ok(Self::from_stats(&rustix::fs::statvfs(dir)?))
+    }
+
+    fn from_stats(disk: &rustix::fs::StatVfs) -> Option<Self> {
+        // Network and FUSE file systems without a limit report 0 or -1.
+        let is_limited = disk.f_files > 0 && disk.f_favail <= disk.f_files;
+        is_limited.then_some(Self {
+            free: disk.f_favail,
+            total: disk.f_files,
+        })
+    }
+
+    /// Returns the number of inodes that are reserved for Raft and the database.
+    pub fn reserved(self) -> u64 {
+        RESERVE_INODES.min(self.total / 20)
+    }
+
+    /// Returns the number of files that other components may still create.
+    pub fn available(self) -> u64 {
+        self.free.saturating_sub(self.reserved())
+    }
+}
+
+/// Returns the space that non-root accounts can use for new files on the file system of `dir`. That space is zero if
+/// only the reserved inodes are free. This function blocks.
 ///
 /// # Errors
 /// Fails if the directory does not exist or `statvfs` fails.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(dir)?;
+    if Inodes::from_stats(&disk).is_some_and(|inodes| inodes.available() == 0) {
+        return Ok(0);
+    }
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 

@@ -28,7 +28,7 @@ mod wait_timer;
 pub use backoff::Backoff;
 pub use compute::{allow_blocking, compute, spawn_blocking_future};
 pub use detached::{DetachedCall, DetachedThreads};
-pub use disk::{PacedWriter, RESERVE_BYTES, SyncPacer, TempWorkDir, free_bytes, remove_tree};
+pub use disk::{Inodes, PacedWriter, RESERVE_BYTES, SyncPacer, TempWorkDir, free_bytes, remove_tree};
 pub use failure_timeout::{FailureTimeout, set_timeout_scale, timeout_scale};
 pub use poll_monitor::{SlowPolls, Watched, watched};
 pub use retry::Retry;

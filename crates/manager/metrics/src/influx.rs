@@ -36,8 +36,8 @@ pub enum MetricsError {
     PartialWrite { dropped: u64, reason: String },
     /// The disk is nearly full, and the remaining space is reserved for other data.
     #[error(
-        "metrics are being dropped because the disk has less than {} MiB free: free some space, or lower \
-         retention.metrics_days",
+        "metrics are being dropped because the disk has less than {} MiB free: free some space or inodes, or \
+         lower retention.metrics_days",
         crate::writer::MIN_FREE_BYTES >> 20
     )]
     DiskFull,
@@ -157,6 +157,13 @@ impl Influx {
         }
     }
 
+    /// Returns the JSON response to a query, with times in milliseconds.
+    pub(crate) async fn query_as_admin(&self, database: &str, query: &str) -> Result<String, MetricsError> {
+        let form = form_encode([("db", database), ("epoch", "ms"), ("q", query)]);
+        let (_, response) = self.post("/query?", ADMIN_USER, form, ResponseFormat::Json).await?;
+        Ok(response)
+    }
+
     /// Initializes a server that has just started by creating the admin user.
     pub(crate) async fn initialize(&self) -> Result<(), MetricsError> {
         self.prepared.lock().await.clear();
@@ -179,34 +186,50 @@ impl Influx {
         .is_ok()
     }
 
-    /// Returns the name of a tenant's database and account. If necessary, this creates both and applies the configured
-    /// retention. The name cannot be guessed, so a query cannot refer to another tenant's database.
+    /// Returns the name of a tenant's database and account, which is the same on every node. The name cannot be
+    /// guessed, so a query cannot refer to another tenant's database.
+    pub(crate) fn database_name(&self, tenant_key: &str) -> String {
+        format!("t{:.32}", self.key.derive(&format!("influxdb/database/{tenant_key}")))
+    }
+
+    /// Prepares a tenant's database, and returns its name.
     pub(crate) async fn ensure_database(&self, tenant_key: &str) -> Result<String, MetricsError> {
+        let name = self.database_name(tenant_key);
+        self.prepare_database(&name).await?;
+        Ok(name)
+    }
+
+    /// Creates a database and its account if necessary, and applies the configured retention.
+    async fn prepare_database(&self, name: &str) -> Result<(), MetricsError> {
         let state = self.state.borrow().clone();
         if state != ServerState::Running {
             return Err(MetricsError::Unavailable(state.to_string()));
         }
-        let name = format!("t{:.32}", self.key.derive(&format!("influxdb/database/{tenant_key}")));
         let mut prepared = self.prepared.lock().await;
-        if !prepared.contains(&name) {
+        if !prepared.contains(name) {
             let retention_days = self.retention_days;
-            let password = self.password(&name);
+            let password = self.password(name);
             self.execute_as_admin(&format!(
                 "CREATE DATABASE {name}; \
                  ALTER RETENTION POLICY autogen ON {name} DURATION {retention_days}d SHARD DURATION 1d;
                 CREATE USER {name} WITH PASSWORD '{password}'; GRANT READ ON {name} TO {name}"
             ))
             .await?;
-            prepared.insert(name.clone());
+            prepared.insert(name.to_owned());
         }
-        Ok(name)
+        Ok(())
     }
 
     /// Writes points in line protocol, with timestamps in milliseconds.
     pub(crate) async fn write(&self, tenant_key: &str, lines: Bytes) -> Result<(), MetricsError> {
+        self.write_to_database(&self.database_name(tenant_key), lines).await
+    }
+
+    pub(crate) async fn write_to_database(&self, database: &str, lines: Bytes) -> Result<(), MetricsError> {
+        self.prepare_database(database).await?;
         match self
             .post(
-                &format!("/write?precision=ms&db={}", self.ensure_database(tenant_key).await?),
+                &format!("/write?precision=ms&db={database}"),
                 ADMIN_USER,
                 lines,
                 ResponseFormat::Json,

@@ -1,4 +1,4 @@
-//! Limits the total size of a tenant's directories on this machine.
+//! Limits the total size and the inodes of a tenant's directories on this machine.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,11 +13,18 @@ use crate::outcome::OperationError;
 
 /// The space that an operation of an uninstall may still add once its tenant is over the limit.
 const UNINSTALL_ALLOWANCE_BYTES: u64 = 1 << 30;
+const UNINSTALL_ALLOWANCE_INODES: u64 = 10_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A measurement is cached for this multiple of the time that it took.
 const CACHE_TTL_FACTOR: u32 = 20;
 
-/// A tenant's cached size in bytes, and the time at which it expires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Resource {
+    Bytes,
+    Inodes,
+}
+
+/// A tenant's cached use of a resource, and the time at which it expires.
 type Measurement = tokio::sync::Mutex<Option<(u64, Instant)>>;
 
 #[derive(Debug)]
@@ -25,7 +32,7 @@ pub(crate) struct DiskLimit {
     root: PathBuf,
     /// The limit for each tenant. The default is half of the file system.
     bytes: Option<u64>,
-    measurements: Mutex<HashMap<String, Arc<Measurement>>>,
+    measurements: Mutex<HashMap<(String, Resource), Arc<Measurement>>>,
 }
 
 impl DiskLimit {
@@ -38,11 +45,21 @@ impl DiskLimit {
         }
     }
 
-    /// Fails if the tenant is over its limit, and has more than `allowed` bytes.
-    pub(crate) async fn check(&self, tenant: &str, allowed: u64) -> Result<(), OperationError> {
-        match self.excess(tenant).await {
+    /// Fails if the tenant is over a limit.
+    pub(crate) async fn check(&self, tenant: &str) -> Result<(), OperationError> {
+        self.check_resource(tenant, Resource::Bytes, 0).await?;
+        self.check_resource(tenant, Resource::Inodes, 0).await
+    }
+
+    /// Fails if the tenant is over its limit, and uses more than `allowed`.
+    async fn check_resource(&self, tenant: &str, resource: Resource, allowed: u64) -> Result<(), OperationError> {
+        match self.excess(tenant, resource).await {
             Ok(None) => Ok(()),
             Ok(Some((size, _))) if size <= allowed => Ok(()),
+            Ok(Some((count, limit))) if resource == Resource::Inodes => Err(OperationError::non_recoverable(format!(
+                "the directories of tenant {tenant} take {count} inodes on this node, and the limit is {limit}: delete \
+                 unused deployments"
+            ))),
             Ok(Some((size, limit))) => Err(OperationError::non_recoverable(format!(
                 "the directories of tenant {tenant} take {} MB on this node, and the limit is {} MB: delete unused \
                  deployments, or raise `operations.tenant_disk`",
@@ -58,36 +75,54 @@ impl DiskLimit {
 
     /// Resolves when the tenant is over its limit.
     pub(crate) async fn exceeded(&self, tenant: &str, is_uninstall: bool) -> OperationError {
+        tokio::select! {
+            error = self.resource_exceeded(tenant, Resource::Bytes, is_uninstall) => error,
+            error = self.resource_exceeded(tenant, Resource::Inodes, is_uninstall) => error,
+        }
+    }
+
+    async fn resource_exceeded(&self, tenant: &str, resource: Resource, is_uninstall: bool) -> OperationError {
+        let allowance = match resource {
+            Resource::Bytes => UNINSTALL_ALLOWANCE_BYTES,
+            Resource::Inodes => UNINSTALL_ALLOWANCE_INODES,
+        };
         let mut allowed = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if is_uninstall && allowed.is_none() {
                 // Until a measurement succeeds and finds the tenant over its limit, there is nothing to enforce.
-                let excess = self.excess(tenant).await.unwrap_or_default();
-                allowed = excess.map(|(size, _)| size + UNINSTALL_ALLOWANCE_BYTES);
-            } else if let Err(error) = self.check(tenant, allowed.unwrap_or(0)).await {
+                let excess = self.excess(tenant, resource).await.unwrap_or_default();
+                allowed = excess.map(|(size, _)| size + allowance);
+            } else if let Err(error) = self.check_resource(tenant, resource, allowed.unwrap_or(0)).await {
                 return error;
             }
         }
     }
 
     /// Returns the size and the limit if the size exceeds the limit.
-    async fn excess(&self, tenant: &str) -> io::Result<Option<(u64, u64)>> {
+    async fn excess(&self, tenant: &str, resource: Resource) -> io::Result<Option<(u64, u64)>> {
         let disk = rustix::fs::statvfs(&self.root)?;
-        let limit = self.bytes.unwrap_or(disk.f_blocks * disk.f_frsize / 2);
-        if disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize <= limit {
+        let limit = match resource {
+            Resource::Bytes => self.bytes.unwrap_or(disk.f_blocks * disk.f_frsize / 2),
+            Resource::Inodes => disk.f_files / 2,
+        };
+        let used_by_all = match resource {
+            Resource::Bytes => disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize,
+            Resource::Inodes => disk.f_files.saturating_sub(disk.f_ffree),
+        };
+        if used_by_all <= limit {
             return Ok(None);
         }
         let measurement = {
             let mut all = self.measurements.lock();
-            Arc::clone(all.entry(tenant.to_owned()).or_default())
+            Arc::clone(all.entry((tenant.to_owned(), resource)).or_default())
         };
         let mut measurement = measurement.lock().await;
         let started = Instant::now();
         let size = match *measurement {
             Some((size, valid_until)) if started < valid_until => size,
             _ => {
-                let size = self.measure(tenant).await?;
+                let size = self.measure(tenant, resource).await?;
                 *measurement = Some((size, started + CHECK_INTERVAL.max(started.elapsed() * CACHE_TTL_FACTOR)));
                 size
             }
@@ -95,9 +130,13 @@ impl DiskLimit {
         Ok((size > limit).then_some((size, limit)))
     }
 
-    async fn measure(&self, tenant: &str) -> io::Result<u64> {
+    async fn measure(&self, tenant: &str, resource: Resource) -> io::Result<u64> {
+        let unit = match resource {
+            Resource::Bytes => "--block-size=1",
+            Resource::Inodes => "--inodes",
+        };
         let mut du = tokio::process::Command::new("du");
-        du.args(["--summarize", "--total", "--one-file-system", "--block-size=1", "--"]);
+        du.args(["--summarize", "--total", "--one-file-system", unit, "--"]);
         du.args(Area::ALL.map(|area| self.root.join(area.path()).join(tenant)));
         // `du` fails if a file disappears, but it still prints the total.
         let output = du

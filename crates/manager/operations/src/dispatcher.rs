@@ -104,7 +104,7 @@ impl Dispatcher {
         let Some(limit) = &self.disk_limit else {
             return work(shutdown.clone()).await;
         };
-        if !is_uninstall && let Err(error) = limit.check(tenant, 0).await {
+        if !is_uninstall && let Err(error) = limit.check(tenant).await {
             return Outcome::Failed(error);
         }
         let stop = shutdown.child();

@@ -1,16 +1,17 @@
-//! Monitors the disk that holds the data directory: whether it completes a sync, and its free space. It also keeps a
-//! reserve for when the disk fills up.
+//! Monitors the disk that holds the data directory: whether it creates a file and completes a sync, and its free space
+//! and inodes. It also keeps a reserve for when the disk fills up.
 //!
-//! The reserve is a file. Deleting it gives Raft and PostgreSQL enough space to hand their roles to another node.
+//! The reserve is one large file and many empty ones. Deleting them lets Raft and PostgreSQL hand their roles to
+//! another node.
 
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
-use conclave_runtime::{FailureTimeout, Tasks, WaitTimer};
+use conclave_runtime::{FailureTimeout, Inodes, Tasks, WaitTimer};
 use nix::errno::Errno;
 use tokio::sync::watch;
 
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 pub(crate) const TASK: &str = "disk probe";
 const HUNG_AFTER: FailureTimeout = FailureTimeout::from_secs(3);
 const PROBE_FILE: &str = "disk-probe";
+const NEW_PROBE_FILE: &str = "disk-probe.new";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESERVE_FILE: &str = "reserve";
 /// The size of four WAL segments.
@@ -28,6 +30,10 @@ const RELEASE_BELOW_BYTES: u64 = 32 << 20;
 const CREATE_ABOVE_BYTES: u64 = 768 << 20;
 /// Free space that a node needs to start.
 const MIN_START_BYTES: u64 = 16 << 20;
+const INODE_RESERVE_DIR: &str = "inode-reserve";
+const RESERVE_INODES: u64 = 128;
+/// The number of free inodes that a node needs to start. Below it, the reserved inodes are released.
+const MIN_INODES: u64 = 32;
 
 /// Free and total disk space, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +42,9 @@ pub(crate) struct DiskSpace {
     pub(crate) free: u64,
     pub(crate) total: u64,
     /// Whether the disk is nearly full.
-    pub(crate) is_low: bool,
+    is_low: bool,
+    pub(crate) inodes: Option<Inodes>,
+    has_few_inodes: bool,
 }
 
 impl DiskSpace {
@@ -48,6 +56,8 @@ impl DiskSpace {
             free,
             total,
             is_low: free < threshold,
+            inodes: None,
+            has_few_inodes: false,
         }
     }
 
@@ -55,6 +65,12 @@ impl DiskSpace {
         let threshold = (total / 50).clamp(192 << 20, 1 << 30);
         if was_low { threshold + threshold / 2 } else { threshold }
     }
+}
+
+/// Returns whether a disk is nearly out of inodes. Like a lack of space, that lasts until half as much again is free.
+pub(crate) fn has_few_inodes(inodes: Inodes, had_few: bool) -> bool {
+    let factor = if had_few { 3 } else { 2 };
+    inodes.free < inodes.reserved() * factor
 }
 
 /// Returns the free space with which the disk of `dir` is safely above the limit for a low disk.
@@ -102,6 +118,30 @@ impl DiskProbe {
         self.last.borrow().space
     }
 
+    /// Returns whether the last probe failed for lack of space, inodes or quota.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(&self.last.borrow().sync, Some(Err(error)) if is_full(error))
+    }
+
+    /// Returns whether operations and uploads may no longer create files.
+    pub(crate) fn is_out_of_inodes(&self) -> bool {
+        let inodes = self.space().and_then(|space| space.inodes);
+        inodes.is_some_and(|inodes| inodes.available() == 0)
+    }
+
+    /// Describes a disk that is full or nearly full.
+    pub(crate) fn shortage(&self) -> Option<String> {
+        let space = self.space()?;
+        if space.is_low {
+            return Some(format!("only {} MB are free on the data disk", space.free >> 20));
+        }
+        if let Some(Inodes { free, total }) = space.inodes.filter(|_| space.has_few_inodes) {
+            return Some(format!("only {free} of {total} inodes are free on the data disk"));
+        }
+        let error = self.last.borrow().sync.clone()?.err()?;
+        is_full(&error).then(|| format!("failed to create a file on the data disk: {error}"))
+    }
+
     pub(crate) fn sync_time(&self) -> Option<Duration> {
         self.last.borrow().sync.clone()?.ok()
     }
@@ -129,10 +169,10 @@ struct Prober {
 
 impl Work for Prober {
     async fn round(&mut self) -> RoundResult {
-        let was_low = self.publish.borrow().space.is_some_and(|space| space.is_low);
+        let previous = self.publish.borrow().space;
         let dir = self.dir.clone();
         let timer = self.timer.clone();
-        let measurement = tokio::task::spawn_blocking(move || measure(&dir, was_low, &timer)).await?;
+        let measurement = tokio::task::spawn_blocking(move || measure(&dir, previous, &timer)).await?;
         let sync = measurement.sync.clone();
         self.publish.send_replace(measurement);
         sync.ok_or("the disk was not synced")??;
@@ -142,12 +182,11 @@ impl Work for Prober {
 
 /// A disk that returns errors is as unusable as one that hangs, so its wait continues. A full disk has its own
 /// handling.
-fn measure(dir: &Path, was_low: bool, timer: &WaitTimer) -> Measurement {
+fn measure(dir: &Path, previous: Option<DiskSpace>, timer: &WaitTimer) -> Measurement {
     timer.set_waiting(true);
-    let space = check(dir, was_low);
+    let space = check(dir, previous);
     let started = Instant::now();
-    let sync = write_and_sync(&dir.join(PROBE_FILE));
-    let is_full = |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    let sync = write_and_sync(&dir.join(PROBE_FILE)).and_then(|()| create_and_remove(&dir.join(NEW_PROBE_FILE)));
     timer.set_waiting(
         sync.as_ref()
             .is_err_and(|error| !is_full(error) && !is_out_of_files(error)),
@@ -156,6 +195,10 @@ fn measure(dir: &Path, was_low: bool, timer: &WaitTimer) -> Measurement {
         space,
         sync: Some(sync.map(|()| started.elapsed()).map_err(Arc::new)),
     }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 fn is_out_of_files(error: &io::Error) -> bool {
@@ -167,14 +210,25 @@ fn is_out_of_files(error: &io::Error) -> bool {
 
 /// Overwrites the same block each time, which needs no free space on most file systems.
 fn write_and_sync(path: &Path) -> io::Result<()> {
-    let file = std::fs::File::options()
+    let file = open_private(path)?;
+    file.write_all_at(b"conclave\n", 0)?;
+    file.sync_data()
+}
+
+/// Allocates an inode and a block. The file is not synced, because that would commit the journal every second.
+fn create_and_remove(path: &Path) -> io::Result<()> {
+    let written = open_private(path)?.write_all_at(b"conclave\n", 0);
+    std::fs::remove_file(path)?;
+    written
+}
+
+fn open_private(path: &Path) -> io::Result<std::fs::File> {
+    std::fs::File::options()
         .write(true)
         .create(true)
         .truncate(false)
         .mode(0o600)
-        .open(path)?;
-    file.write_all_at(b"conclave\n", 0)?;
-    file.sync_data()
+        .open(path)
 }
 
 /// Returns whether a full disk caused an error. The components wrap system errors in different ways, but all keep their
@@ -185,10 +239,11 @@ pub(crate) fn is_out_of_space(error: &anyhow::Error) -> bool {
 
 /// Waits until the disk has enough space for the node to start, or cannot be measured.
 pub(crate) async fn wait_for_space(dir: &Path) {
-    let is_full = || check(dir, true).is_some_and(|space| space.free < MIN_START_BYTES);
+    let lacks_inodes = |space: DiskSpace| space.inodes.is_some_and(|inodes| inodes.free < MIN_INODES);
+    let is_full = || check(dir, None).is_some_and(|space| space.free < MIN_START_BYTES || lacks_inodes(space));
     // The first check may delete the reserve.
     if is_full() && is_full() {
-        tracing::error!(dir = %dir.display(), "the disk is full; the node starts again when you free some space");
+        tracing::error!(dir = %dir.display(), "the disk is full; the node starts again when you free space or inodes");
     }
     while is_full() {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -196,14 +251,41 @@ pub(crate) async fn wait_for_space(dir: &Path) {
 }
 
 /// Measures the disk, and then creates or deletes the reserve if that is due.
-fn check(dir: &Path, was_low: bool) -> Option<DiskSpace> {
+fn check(dir: &Path, previous: Option<DiskSpace>) -> Option<DiskSpace> {
     let stats = nix::sys::statvfs::statvfs(dir).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
-    let space = DiskSpace::new(bytes(stats.blocks_available()), bytes(stats.blocks()), was_low);
+    let was_low = previous.is_some_and(|space| space.is_low);
+    let mut space = DiskSpace::new(bytes(stats.blocks_available()), bytes(stats.blocks()), was_low);
     if let Err(error) = update_reserve(&dir.join(RESERVE_FILE), space.free) {
         tracing::warn!(%error, "failed to update the disk space reserve");
     }
+    space.inodes = Inodes::of(dir).ok()?;
+    if let Some(inodes) = space.inodes {
+        let had_few = previous.is_some_and(|space| space.has_few_inodes);
+        space.has_few_inodes = has_few_inodes(inodes, had_few);
+        // A disk without free blocks has no room for the reserve's directory.
+        if (!space.is_low || space.has_few_inodes)
+            && let Err(error) = update_inode_reserve(&dir.join(INODE_RESERVE_DIR), inodes)
+        {
+            tracing::warn!(%error, "failed to update the inode reserve");
+        }
+    }
     Some(space)
+}
+
+fn update_inode_reserve(dir: &Path, inodes: Inodes) -> io::Result<()> {
+    let file = |number: u64| dir.join(number.to_string());
+    let has_ample_inodes = inodes.free > inodes.reserved() * 3 + RESERVE_INODES * 2;
+    if inodes.free < MIN_INODES && dir.try_exists()? {
+        tracing::warn!("the data disk is out of inodes; releasing the reserved inodes");
+        std::fs::remove_dir_all(dir)?;
+    } else if has_ample_inodes && !file(RESERVE_INODES).try_exists()? {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        for number in 1..=RESERVE_INODES {
+            open_private(&file(number))?;
+        }
+    }
+    Ok(())
 }
 
 fn update_reserve(path: &Path, free: u64) -> io::Result<()> {
@@ -227,6 +309,20 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+
+    #[test]
+    fn inodes_have_a_threshold_and_a_reserve_like_bytes() {
+        let inodes = |free| Inodes { free, total: 20_000 };
+        assert!(has_few_inodes(inodes(1900), false) && !has_few_inodes(inodes(2100), false));
+        assert!(has_few_inodes(inodes(2100), true) && !has_few_inodes(inodes(3100), true));
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = dir.path().join(INODE_RESERVE_DIR);
+        let reserved_after = |free| {
+            update_inode_reserve(&reserve, inodes(free)).unwrap();
+            reserve.read_dir().map_or(0, Iterator::count)
+        };
+        assert_eq!([500, 9000, 500, 0, 500].map(reserved_after), [0, 128, 128, 0, 0]);
+    }
 
     #[test]
     fn disk_stays_low_until_it_has_clearly_recovered() {

@@ -18,13 +18,17 @@ pub(crate) struct Monitors {
 impl Monitors {
     /// Returns whether a request to this node would succeed.
     pub(crate) fn is_ready(&self) -> bool {
-        let can_store_files = self.disk.hung_for().is_none() && !*self.is_file_port_blocked.borrow();
+        let does_disk_work = self.disk.hung_for().is_none() && !self.disk.is_full();
+        let can_store_files = does_disk_work && !*self.is_file_port_blocked.borrow();
         self.store.is_ready() && self.api.failing_for().is_none() && can_store_files
     }
 
     /// Returns whether other nodes should take over this node's executions.
     pub(crate) fn cannot_commit(&self) -> bool {
         let is_disk_lost = self.disk.hung_for().is_some_and(|time| time >= UNREACHABLE_AFTER.get());
-        self.store.is_unreachable() || *self.is_file_port_blocked.borrow() || is_disk_lost
+        self.store.is_unreachable()
+            || *self.is_file_port_blocked.borrow()
+            || is_disk_lost
+            || self.disk.is_out_of_inodes()
     }
 }

@@ -129,6 +129,20 @@ pub(super) fn disk(config: &NodeConfig) -> [Check; 3] {
     let dir = nearest_dir(config);
     let space = || {
         crate::check_data_dir_access(config)?;
+        if let Some(inodes) = conclave_runtime::Inodes::of(dir)? {
+            ensure!(
+                !crate::disk::has_few_inodes(inodes, true),
+                "only {} of {} inodes are free in {}: delete some files",
+                inodes.free,
+                inodes.total,
+                dir.display()
+            );
+        }
+        // Before the installation, the nearest directory may belong to another account.
+        if dir == config.data_dir {
+            let created = tempfile::tempfile_in(dir).and_then(|mut file| file.write_all(&[0; 4096]));
+            created.with_context(|| format!("failed to create a file in {}", dir.display()))?;
+        }
         let free = conclave_runtime::free_bytes(dir)?;
         let text = format!("{} MB free in {}", free >> 20, dir.display());
         ensure!(
