@@ -12,9 +12,17 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 
+use crate::packet_loss::LossMeter;
+
 /// Number of recent heartbeats per peer that are remembered. An echo of one of them proves that the peer's heartbeat is
 /// fresh.
 const SENT_HISTORY_LEN: usize = 32;
+/// A link fault is reported after this many timeouts. The nodes' views differ briefly whenever one starts or stops.
+const LINK_FAULT_TIMEOUTS: u32 = 2;
+/// A silence of this many timeouts counts as a disconnection.
+const DISCONNECTION_TIMEOUTS: u32 = 2;
+/// The period over which a peer's failures count as recent.
+const FAILURE_WINDOW: Duration = Duration::from_secs(600);
 
 /// The detector's intervals and timeout.
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +63,10 @@ pub struct Heartbeat {
     pub incarnation: u64,
     /// Number that increases with every heartbeat of an incarnation.
     pub sequence: u64,
+    /// Counts the datagrams to this recipient. It is 0 over TCP, and from releases 1 to 4.
+    pub datagram_number: u64,
+    /// Whether the sender has begun a planned stop or restart.
+    pub is_stopping: bool,
     /// The last heartbeat that the sender received from the recipient.
     pub echo: Option<Echo>,
     /// The peers from which the sender receives heartbeats.
@@ -75,9 +87,10 @@ pub struct Echo {
 }
 
 /// The detected state of a peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Liveness {
     /// No heartbeat has arrived yet, and the timeout has not expired.
+    #[default]
     Unknown,
     /// The peer's heartbeats arrive.
     Alive,
@@ -88,6 +101,17 @@ pub enum Liveness {
     Suspected,
     /// The peer's machine refuses the connection, so the process has exited.
     Gone,
+}
+
+/// A fault of the network between this node and a running peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkFault {
+    /// The peer responds over TCP, but its datagrams do not arrive.
+    DatagramsBlocked,
+    /// The peer's heartbeats reach the witness, but not this node. The state of the other direction is unknown.
+    NotReceiving { witness: NodeId },
+    /// The peer's heartbeats arrive, but it does not receive this node's.
+    OneWay,
 }
 
 /// Result of a TCP probe.
@@ -112,6 +136,12 @@ pub enum Input {
     Health(HealthSummary),
     /// A heartbeat datagram arrived.
     Received(Heartbeat),
+    /// Whether a drill is running. Its faults do not count as failures of a peer.
+    Drill(bool),
+    /// This node has begun a planned stop or restart.
+    Stopping,
+    /// A probe with full-size packets finished.
+    PacketSizeProbed { peer: NodeId, result: Option<bool> },
     /// A TCP probe finished.
     ProbeFinished { peer: NodeId, result: ProbeResult },
 }
@@ -126,7 +156,7 @@ pub enum Output {
 }
 
 /// One node's view of a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerView {
     /// The detected state of the peer.
     pub verdict: Liveness,
@@ -139,11 +169,23 @@ pub struct PeerView {
     pub hears: BTreeSet<NodeId>,
     /// The latest round-trip time from a heartbeat to its echo.
     pub round_trip: Option<Duration>,
+    /// A fault that has lasted too long to be the effect of a start or a stop.
+    pub link_fault: Option<LinkFault>,
+    /// The share of the peer's recent datagrams that were lost.
+    pub loss_percent: Option<u64>,
+    /// Whether the peer is reachable, and its datagrams keep being lost.
+    pub has_packet_loss: bool,
+    /// Whether full-size packets reach the peer and return, if that is known.
+    pub full_size_packets: Option<bool>,
+    /// The number of recent restarts that the peer did not announce.
+    pub recent_crashes: usize,
+    /// How often the peer has recently been unreachable, and has returned without a restart.
+    pub recent_disconnections: usize,
     /// The peer's latest health summary.
     pub facts: HealthSummary,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Peer {
     /// When this node learned of the peer.
     known_since: Duration,
@@ -162,24 +204,58 @@ struct Peer {
     hears: BTreeSet<NodeId>,
     round_trip: Option<Duration>,
     facts: HealthSummary,
+    datagrams_sent: u64,
+    loss: LossMeter,
+    full_size_packets: Option<bool>,
+    /// The apparent fault of the link, and how long this node has observed it.
+    link_fault: Option<LinkFault>,
+    link_fault_duration: Duration,
+    /// The arrival time of the last trusted heartbeat, over UDP or TCP.
+    last_contact: Duration,
+    /// Whether a probe has failed since the last contact. A silence without one may be this node's own pause.
+    has_failed_probe: bool,
+    is_stopping: bool,
+    /// The times at which the peer returned from its recent failures.
+    crashes: Vec<Duration>,
+    disconnections: Vec<Duration>,
 }
 
 impl Peer {
     fn new(now: Duration) -> Self {
         Self {
             known_since: now,
-            liveness: Liveness::Unknown,
             liveness_since: now,
-            trusted: None,
-            last_received: None,
-            received_at: None,
-            probed_at: None,
-            is_probing: false,
-            sent: VecDeque::new(),
-            hears: BTreeSet::new(),
-            round_trip: None,
-            facts: HealthSummary::default(),
+            ..Self::default()
         }
+    }
+
+    /// Counts the failure, if any, from which the peer returns with this trusted heartbeat.
+    fn count_failure(&mut self, now: Duration, heartbeat: &Heartbeat, timing: Timing) {
+        let Some((incarnation, _)) = self.trusted else { return };
+        let silence = now.saturating_sub(self.last_contact);
+        if incarnation != heartbeat.incarnation {
+            // The releases that do not number their datagrams do not announce a stop either.
+            if self.loss.has_numbers() && !self.is_stopping {
+                self.crashes.push(now);
+            }
+        } else if self.has_failed_probe && silence >= timing.timeout * DISCONNECTION_TIMEOUTS {
+            self.disconnections.push(now);
+        }
+    }
+
+    fn record_contact(&mut self, now: Duration, heartbeat: &Heartbeat) {
+        if self
+            .trusted
+            .is_some_and(|(incarnation, _)| incarnation != heartbeat.incarnation)
+        {
+            self.loss = LossMeter::default();
+            self.link_fault = None;
+        }
+        self.trusted = Some((heartbeat.incarnation, heartbeat.sequence));
+        self.last_contact = now;
+        self.has_failed_probe = false;
+        self.is_stopping = heartbeat.is_stopping;
+        self.loss.record(heartbeat.datagram_number);
     }
 
     fn set_liveness(&mut self, liveness: Liveness, now: Duration) {
@@ -199,6 +275,8 @@ pub struct Detector {
     sequence: u64,
     last_heartbeat: Option<Duration>,
     facts: HealthSummary,
+    is_stopping: bool,
+    is_drill_running: bool,
     peers: BTreeMap<NodeId, Peer>,
 }
 
@@ -213,6 +291,8 @@ impl Detector {
             sequence: 0,
             last_heartbeat: None,
             facts: HealthSummary::default(),
+            is_stopping: false,
+            is_drill_running: false,
             peers: BTreeMap::new(),
         }
     }
@@ -241,6 +321,20 @@ impl Detector {
                 }
                 Vec::new()
             }
+            Input::Drill(is_running) => {
+                self.is_drill_running = is_running;
+                Vec::new()
+            }
+            Input::Stopping => {
+                self.is_stopping = true;
+                self.datagrams(now)
+            }
+            Input::PacketSizeProbed { peer, result } => {
+                if let Some(peer) = self.peers.get_mut(&peer) {
+                    peer.full_size_packets = result;
+                }
+                Vec::new()
+            }
             Input::ProbeFinished { peer, result } => {
                 self.handle_probe_result(now, peer, &result);
                 Vec::new()
@@ -260,12 +354,19 @@ impl Detector {
     pub fn view(&self, now: Duration) -> BTreeMap<NodeId, PeerView> {
         let view = |peer: &Peer| {
             let is_reachable = matches!(peer.liveness, Liveness::Alive | Liveness::Lossy);
+            let is_fault_established = peer.link_fault_duration >= self.timing.timeout * LINK_FAULT_TIMEOUTS;
             PeerView {
                 verdict: peer.liveness,
                 state_duration: now.saturating_sub(peer.liveness_since),
                 hears_us: is_reachable.then(|| peer.hears.contains(&self.me)),
                 hears: peer.hears.clone(),
                 round_trip: peer.round_trip,
+                link_fault: peer.link_fault.filter(|_| is_fault_established),
+                loss_percent: peer.loss.percent().filter(|_| is_reachable),
+                has_packet_loss: is_reachable && peer.loss.is_significant(),
+                full_size_packets: peer.full_size_packets.filter(|_| is_reachable),
+                recent_crashes: peer.crashes.len(),
+                recent_disconnections: peer.disconnections.len(),
                 facts: peer.facts,
             }
         };
@@ -280,7 +381,8 @@ impl Detector {
             .is_none_or(|last| now.saturating_sub(last) >= self.timing.heartbeat_interval)
         {
             self.last_heartbeat = Some(now);
-            outputs.extend(ids.iter().map(|id| Output::Send(self.heartbeat(now, *id))));
+            outputs.extend(self.datagrams(now));
+            self.update_links(now);
         }
         let due: Vec<NodeId> = ids
             .into_iter()
@@ -292,6 +394,54 @@ impl Detector {
             .collect();
         outputs.extend(due.into_iter().map(|id| Output::Probe(self.heartbeat(now, id))));
         outputs
+    }
+
+    /// Returns a numbered heartbeat for each peer.
+    fn datagrams(&mut self, now: Duration) -> Vec<Output> {
+        let mut numbers = Vec::new();
+        for (id, peer) in &mut self.peers {
+            peer.datagrams_sent += 1;
+            numbers.push((*id, peer.datagrams_sent));
+        }
+        let datagram = |(id, datagram_number)| Heartbeat {
+            datagram_number,
+            ..self.heartbeat(now, id)
+        };
+        numbers.into_iter().map(datagram).map(Output::Send).collect()
+    }
+
+    /// Ages the link faults and the failures. A fault ages by one interval, so a pause of this node does not count.
+    fn update_links(&mut self, now: Duration) {
+        let faults: Vec<_> = self
+            .peers
+            .iter()
+            .map(|(id, peer)| self.apparent_fault(*id, peer))
+            .collect();
+        for (peer, fault) in self.peers.values_mut().zip(faults) {
+            if peer.link_fault == fault {
+                peer.link_fault_duration += self.timing.heartbeat_interval;
+            } else {
+                peer.link_fault = fault;
+                peer.link_fault_duration = Duration::ZERO;
+            }
+            let is_recent = |at: &Duration| now.saturating_sub(*at) < FAILURE_WINDOW;
+            peer.crashes.retain(is_recent);
+            peer.disconnections.retain(is_recent);
+        }
+    }
+
+    /// Returns the fault that the latest heartbeats suggest. A peer that no node hears is not a fault of this link.
+    fn apparent_fault(&self, id: NodeId, peer: &Peer) -> Option<LinkFault> {
+        match peer.liveness {
+            Liveness::Unknown | Liveness::Gone => None,
+            Liveness::Lossy => Some(LinkFault::DatagramsBlocked),
+            Liveness::Alive => (!peer.hears.contains(&self.me)).then_some(LinkFault::OneWay),
+            Liveness::Suspected => {
+                let is_witness = |other: &Peer| other.liveness == Liveness::Alive && other.hears.contains(&id);
+                let (witness, _) = self.peers.iter().find(|(_, other)| is_witness(other))?;
+                Some(LinkFault::NotReceiving { witness: *witness })
+            }
+        }
     }
 
     fn heartbeat(&mut self, now: Duration, to: NodeId) -> Heartbeat {
@@ -320,6 +470,8 @@ impl Detector {
             to,
             incarnation: self.incarnation,
             sequence,
+            datagram_number: 0,
+            is_stopping: self.is_stopping,
             echo,
             hears,
             facts: self.facts,
@@ -354,9 +506,19 @@ impl Detector {
             _ => echoed.is_some(),
         };
         if !is_trusted {
+            // A datagram that another heartbeat has overtaken was not lost.
+            if peer
+                .trusted
+                .is_some_and(|(incarnation, _)| incarnation == heartbeat.incarnation)
+            {
+                peer.loss.record(heartbeat.datagram_number);
+            }
             return false;
         }
-        peer.trusted = Some((heartbeat.incarnation, heartbeat.sequence));
+        if !self.is_drill_running {
+            peer.count_failure(now, heartbeat, self.timing);
+        }
+        peer.record_contact(now, heartbeat);
         peer.hears.clone_from(&heartbeat.hears);
         peer.facts = heartbeat.facts;
         if let Some((sent_at, held_for)) = echoed {
@@ -376,6 +538,7 @@ impl Detector {
             // The peer's heartbeats resumed during the probe.
             return;
         }
+        peer.has_failed_probe |= !is_accepted;
         let liveness = match result {
             ProbeResult::Heartbeat(_) if is_accepted => Liveness::Lossy,
             ProbeResult::ConnectionRejected => Liveness::Gone,

@@ -3,7 +3,8 @@
 //! Every node sends a UDP heartbeat to every other node a few times a second, encrypted with a key derived from the
 //! cluster's keys. A peer that has been silent for too long is probed over TCP with mutual TLS, which distinguishes
 //! between lost datagrams, an exited process and an unreachable machine. Each heartbeat lists the peers from which its
-//! sender receives heartbeats, so both ends detect a one-way partition.
+//! sender receives heartbeats, so both ends detect a broken link. The detector also measures packet loss, counts each
+//! peer's recent failures, and checks that full-size packets arrive.
 //!
 //! The results are advisory and are meant for operators, dashboards and hints. Correctness never depends on them: only
 //! consensus elects leaders and promotes primaries.
@@ -13,8 +14,11 @@
 
 pub mod detector;
 mod error;
+mod packet_loss;
+mod packet_size;
 mod service;
 mod wire;
 
 pub use error::GossipError;
+pub use packet_size::carries_full_size_packets;
 pub use service::{Gossip, GossipOptions, PORT_DEFAULT};

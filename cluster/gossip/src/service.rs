@@ -2,14 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::{ClusterState, NodeId};
+use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
 use conclave_consensus::Consensus;
-use conclave_net::{AcceptedStream, NetError, NodeIdentity, PeerConnector, PeerIdentity, ServerTls, accept_peers};
+use conclave_net::{
+    AcceptedStream, NetError, NodeIdentity, PeerConnector, PeerIdentity, ResolvedNames, ServerTls, accept_peers,
+};
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{FailureTimeout, Shutdown, Tasks, progress};
+use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
@@ -18,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::GossipError;
 use crate::detector::{Detector, HealthSummary, Heartbeat, Input, Output, PeerView, ProbeResult, Timing};
+use crate::packet_size::{self, ECHO_REQUEST, ECHO_TIMEOUT, carries_full_size_packets};
 use crate::wire::{Codec, MESSAGE_BYTES_MAX};
 
 /// The default port, which is the same as Consul's gossip port.
@@ -25,10 +30,15 @@ pub const PORT_DEFAULT: u16 = 8301;
 /// Timeout for a TCP probe, including connecting and the response.
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(900);
 const NAME_RESOLUTION_INTERVAL: Duration = Duration::from_secs(2);
+const PACKET_SIZE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Options for [`Gossip::start`].
 pub struct GossipOptions {
     pub identity: NodeIdentity,
+    /// The directory in which the last known addresses of the nodes are stored.
+    pub identity_dir: PathBuf,
+    /// Returns whether a drill is running.
+    pub is_drill_running: fn(&ClusterState) -> bool,
     /// Socket for heartbeat datagrams.
     pub socket: UdpSocket,
     /// Listener for TCP probes, on the same port.
@@ -52,6 +62,7 @@ struct Shared {
     state: watch::Receiver<Arc<ClusterState>>,
     /// The IP addresses of the nodes whose address is a DNS name, by that name.
     resolved: watch::Sender<BTreeMap<String, IpAddr>>,
+    is_drill_running: fn(&ClusterState) -> bool,
     tasks: Tasks,
 }
 
@@ -79,6 +90,7 @@ impl Gossip {
             connector: PeerConnector::new(&options.identity)?,
             state: consensus.state(),
             resolved: watch::Sender::default(),
+            is_drill_running: options.is_drill_running,
             tasks: tasks.child("gossip"),
         });
         let tls = ServerTls::for_peers(&options.identity)?;
@@ -93,8 +105,24 @@ impl Gossip {
             receive_datagrams(Arc::clone(&shared), tasks.shutdown()),
         );
         let resolution = Job::new("gossip name resolution").every(NAME_RESOLUTION_INTERVAL);
-        tasks.spawn_job(resolution, NameResolver(Arc::clone(&shared)));
+        let resolver = NameResolver {
+            shared: Arc::clone(&shared),
+            identity_dir: options.identity_dir,
+            stored: ResolvedNames::new(),
+        };
+        tasks.spawn_job(resolution, resolver);
+        let packet_size_probe = Job::new("packet size probe").every(PACKET_SIZE_INTERVAL);
+        tasks.spawn_job(packet_size_probe, PacketSizeProber(Arc::clone(&shared)));
         Ok(Self { shared })
+    }
+
+    /// Tells the peers that this node's stop is planned, so that they do not count it as a crash.
+    pub async fn announce_stop(&self) {
+        for output in self.shared.step(Input::Stopping) {
+            if let Output::Send(heartbeat) = output {
+                self.shared.send(&heartbeat).await;
+            }
+        }
     }
 
     /// Returns this node's view of every other node.
@@ -161,7 +189,8 @@ impl Shared {
                 .connect(heartbeat.to.0, &address.ip().to_string(), address.port())
                 .await?;
             write_message(&mut stream, &self.codec.encode(heartbeat)?).await?;
-            self.codec.decode(&read_message(&mut stream).await?)
+            let length = stream.read_u16().await?;
+            self.codec.decode(&read_message(&mut stream, length).await?)
         };
         match tokio::time::timeout(PROBE_TIMEOUT.get(), exchange).await {
             Ok(Ok(response)) => ProbeResult::Heartbeat(response),
@@ -174,9 +203,18 @@ impl Shared {
         }
     }
 
+    async fn probe_packet_size(&self, node: &NodeRecord) {
+        let result = carries_full_size_packets(&self.connector, node.id.0, &node.address, node.ports.gossip).await;
+        self.step(Input::PacketSizeProbed { peer: node.id, result });
+    }
+
     async fn reply(&self, mut stream: AcceptedStream, peer: &PeerIdentity) {
         let exchange = async {
-            let request = self.codec.decode(&read_message(&mut stream).await?)?;
+            let length = stream.read_u16().await?;
+            if length == ECHO_REQUEST {
+                return packet_size::respond(&mut stream).await;
+            }
+            let request = self.codec.decode(&read_message(&mut stream, length).await?)?;
             let now = self.now();
             let reply = (request.from.0 == peer.node_id)
                 .then(|| self.detector().handle_probe(now, &request))
@@ -187,7 +225,7 @@ impl Shared {
             }
             Ok::<_, GossipError>(())
         };
-        match tokio::time::timeout(PROBE_TIMEOUT.get(), exchange).await {
+        match tokio::time::timeout(ECHO_TIMEOUT.get(), exchange).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(peer = peer.node_id, %error, "failed to respond to a TCP probe"),
             Err(_) => tracing::debug!(peer = peer.node_id, "a TCP probe timed out"),
@@ -217,6 +255,8 @@ impl Work for HeartbeatSender {
             let peers: BTreeSet<NodeId> = self.state.borrow_and_update().nodes().keys().copied().collect();
             shared.step(Input::Peers(peers));
         }
+        let is_drill_running = (shared.is_drill_running)(&self.state.borrow());
+        shared.step(Input::Drill(is_drill_running));
         shared.step(Input::Health((self.facts)()));
         for output in shared.step(Input::Tick) {
             match output {
@@ -239,19 +279,42 @@ impl Work for HeartbeatSender {
     }
 }
 
-/// Resolves the nodes' names in the background, so that a slow DNS server does not delay heartbeats. The last result
-/// stays in use while the server is down.
-struct NameResolver(Arc<Shared>);
+struct PacketSizeProber(Arc<Shared>);
+
+impl Work for PacketSizeProber {
+    async fn round(&mut self) -> RoundResult {
+        let shared = &self.0;
+        let state = shared.state.borrow().clone();
+        let peers = shared.detector().view(shared.now());
+        let mut probes = Vec::new();
+        for id in peers.keys() {
+            if let Some(node) = state.nodes().get(id) {
+                probes.push(shared.probe_packet_size(node));
+            }
+        }
+        progress::allow(progress::MAX_AGE, join_all(probes)).await;
+        Ok(Round::Done)
+    }
+}
+
+/// Keeps the nodes' names fresh in the name cache, and stores their addresses for a start without the name server.
+struct NameResolver {
+    shared: Arc<Shared>,
+    identity_dir: PathBuf,
+    stored: ResolvedNames,
+}
 
 impl Work for NameResolver {
     async fn round(&mut self) -> RoundResult {
-        let shared = &self.0;
+        let shared = &self.shared;
+        let mut current = ResolvedNames::new();
         let is_ipv6 = shared.socket.local_addr().is_ok_and(|own| own.is_ipv6());
         let state = shared.state.borrow().clone();
         let names = state.nodes().values().map(|node| &node.address);
         for name in names.filter(|address| address.parse::<IpAddr>().is_err()) {
             match progress::allow(progress::MAX_AGE, conclave_net::resolve(name)).await {
                 Ok(addresses) => {
+                    current.insert(name.clone(), addresses.clone());
                     let usable = addresses.into_iter().find(|ip| is_ipv6 || ip.is_ipv4());
                     shared
                         .resolved
@@ -260,6 +323,14 @@ impl Work for NameResolver {
                 // The name of a stopped node may not resolve. The status reports a node that gets no heartbeats.
                 Err(error) => tracing::debug!(name, %error, "failed to resolve a node's name; retrying"),
             }
+        }
+        // A name server may rotate the addresses of a name.
+        current.values_mut().for_each(|addresses| addresses.sort());
+        if current != self.stored {
+            let dir = self.identity_dir.clone();
+            let names = current.clone();
+            tokio::task::spawn_blocking(move || conclave_net::store_resolved_names(&dir, &names)).await??;
+            self.stored = current;
         }
         Ok(Round::Done)
     }
@@ -299,8 +370,8 @@ async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -
     Ok(())
 }
 
-async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, GossipError> {
-    let length = usize::from(stream.read_u16().await?);
+async fn read_message(stream: &mut (impl AsyncRead + Unpin), length: u16) -> Result<Vec<u8>, GossipError> {
+    let length = usize::from(length);
     if length > MESSAGE_BYTES_MAX {
         return Err(GossipError::TooLong(length, MESSAGE_BYTES_MAX));
     }

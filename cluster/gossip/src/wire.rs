@@ -41,6 +41,8 @@ impl Codec {
             to: heartbeat.to.0,
             incarnation: heartbeat.incarnation,
             sequence: heartbeat.sequence,
+            datagram_number: heartbeat.datagram_number,
+            is_stopping: heartbeat.is_stopping,
             echo: heartbeat.echo.map(|echo| proto::Echo {
                 incarnation: echo.incarnation,
                 sequence: echo.sequence,
@@ -67,6 +69,8 @@ impl Codec {
             to: NodeId(heartbeat.to),
             incarnation: heartbeat.incarnation,
             sequence: heartbeat.sequence,
+            datagram_number: heartbeat.datagram_number,
+            is_stopping: heartbeat.is_stopping,
             echo: heartbeat.echo.map(|echo| Echo {
                 incarnation: echo.incarnation,
                 sequence: echo.sequence,
@@ -104,6 +108,8 @@ mod tests {
             to: NodeId(2),
             incarnation: u64::MAX,
             sequence: 7,
+            datagram_number: 4,
+            is_stopping: true,
             echo: Some(Echo {
                 incarnation: 3,
                 sequence: 9,

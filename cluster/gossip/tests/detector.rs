@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
-use conclave_gossip::detector::{Detector, Heartbeat, Input, Liveness, Output, ProbeResult, Timing};
+use conclave_gossip::detector::{Detector, Heartbeat, Input, LinkFault, Liveness, Output, ProbeResult, Timing};
 use proptest::prelude::*;
 
 const TICK: Duration = Duration::from_millis(50);
@@ -152,6 +152,38 @@ impl World {
         self.nodes[&NodeId(observer)].0.view(self.now)[&NodeId(subject)].clone()
     }
 
+    fn input(&mut self, id: u64, input: Input) {
+        let outputs = self.nodes.get_mut(&NodeId(id)).unwrap().0.step(self.now, input);
+        outputs.into_iter().for_each(|output| self.perform(output));
+    }
+
+    /// Runs the world, and checks at every tick that no node blames the network.
+    fn run_without_link_problems(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while self.now < end {
+            self.run(TICK);
+            for peer in self
+                .nodes
+                .values()
+                .flat_map(|(detector, _)| detector.view(self.now).into_values())
+            {
+                assert_eq!(peer.link_fault, None, "at {:?}", self.now);
+                assert_eq!(peer.loss_percent.unwrap_or(0), 0, "at {:?}", self.now);
+            }
+        }
+    }
+
+    /// Freezes or kills node 3, and brings it back.
+    fn interrupt(&mut self, state: State, duration: Duration) {
+        self.set(NodeId(3), state);
+        self.run_without_link_problems(duration);
+        match state {
+            State::Dead => self.start(NodeId(3), 3),
+            _ => self.set(NodeId(3), State::Running),
+        }
+        self.run_without_link_problems(SETTLE_TIME);
+    }
+
     fn all_alive(&self) -> bool {
         self.nodes.values().all(|(detector, _)| {
             let view = detector.view(self.now);
@@ -162,6 +194,64 @@ impl World {
 }
 
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+#[test]
+fn only_unplanned_failures_count_and_none_is_blamed_on_the_network() {
+    for seed in 1..20 {
+        let mut world = World::new(seed * 7919, 3);
+        world.run_without_link_problems(SETTLE_TIME);
+        world.input(3, Input::Stopping);
+        world.interrupt(State::Dead, SETTLE_TIME);
+        world.interrupt(State::Frozen, Duration::from_millis(1200));
+        for is_drill in [true, false] {
+            world.input(1, Input::Drill(is_drill));
+            world.interrupt(State::Dead, TICK * 3);
+            world.interrupt(State::Dead, SETTLE_TIME);
+            world.interrupt(State::Frozen, SETTLE_TIME);
+        }
+        assert_eq!(world.view(1, 3).recent_crashes, 2, "seed {seed}");
+        assert_eq!(world.view(1, 3).recent_disconnections, 1, "seed {seed}");
+        assert_eq!(world.view(3, 1).recent_disconnections, 0, "seed {seed}");
+        world.now += Duration::from_secs(600);
+        world.run(SETTLE_TIME);
+        assert_eq!(world.view(1, 3).recent_crashes, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn packet_loss_is_reported_for_as_long_as_it_lasts() {
+    for seed in 1..10 {
+        let mut world = World::new(seed * 7919, 2);
+        world.loss = 10;
+        world.run(Duration::from_secs(60));
+        for _ in 0..60 {
+            world.run(Duration::from_secs(1));
+            let peer = world.view(1, 2);
+            assert!(peer.has_packet_loss, "seed {seed}: {peer:?}");
+            assert!((3..=18).contains(&peer.loss_percent.unwrap()), "seed {seed}: {peer:?}");
+        }
+        world.loss = 0;
+        world.run(Duration::from_secs(65));
+        assert!(!world.view(1, 2).has_packet_loss, "seed {seed}");
+    }
+}
+
+#[test]
+fn only_a_cut_in_one_direction_is_called_one_way() {
+    let not_receiving = Some(LinkFault::NotReceiving { witness: NodeId(3) });
+    let mut world = World::new(1, 3);
+    world.run(SETTLE_TIME);
+    world.cut.insert((NodeId(1), NodeId(2)));
+    world.run(SETTLE_TIME * 2);
+    assert_eq!(world.view(1, 2).link_fault, Some(LinkFault::OneWay));
+    assert_eq!(world.view(2, 1).link_fault, not_receiving);
+    world.cut.insert((NodeId(2), NodeId(1)));
+    world.run(SETTLE_TIME * 2);
+    assert_eq!(world.view(1, 2).link_fault, not_receiving);
+    world.cut.clear();
+    world.run(SETTLE_TIME);
+    world.run_without_link_problems(SETTLE_TIME);
+}
 
 proptest! {
     #[test]

@@ -146,7 +146,10 @@ impl Peers {
         let Ok(mut client) = self.client(node, TrafficClass::Small) else {
             return false;
         };
-        let request = client.missing(MissingRequest { hashes: Vec::new() });
+        let request = client.missing(MissingRequest {
+            hashes: Vec::new(),
+            padding: " ".repeat(conclave_net::FULL_SIZE_PROBE_BYTES),
+        });
         matches!(tokio::time::timeout(CALL_TIMEOUT.get(), request).await, Ok(Ok(_)))
     }
 
@@ -163,6 +166,7 @@ impl Peers {
             messages(chunks)
         } else {
             let request = MissingRequest {
+                padding: String::new(),
                 hashes: chunks.iter().map(|chunk| hash_to_proto(&chunk.hash)).collect(),
             };
             let missing = tokio::time::timeout(CALL_TIMEOUT.get(), client.missing(request))

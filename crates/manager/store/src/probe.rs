@@ -6,6 +6,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls};
 use uuid::Uuid;
 
+use crate::identity::check_connection;
 use crate::{Store, StoreError};
 
 /// Commits, and advances the horizon of `health.trusted_now()`. After a jump of the clock, the horizon advances only by
@@ -101,6 +102,7 @@ impl Store {
             .batch_execute("SET lock_timeout = '5s'")
             .await
             .map_err(StoreError::from_read)?;
+        check_connection(self.guard.as_deref(), &client).await?;
         Ok(ProbeSession(client))
     }
 }
@@ -109,6 +111,13 @@ impl ProbeSession {
     /// Makes one round trip to the server.
     pub async fn ping(&self) -> Result<(), StoreError> {
         self.0.batch_execute("").await.map_err(StoreError::from_read)
+    }
+
+    /// Makes one round trip with this many bytes in each direction.
+    pub async fn echo(&self, bytes: usize) -> Result<(), StoreError> {
+        let payload = vec![0_u8; bytes];
+        let echoed = self.0.query_typed("SELECT $1", &[(&payload, Type::BYTEA)]).await;
+        echoed.map(drop).map_err(StoreError::from_read)
     }
 
     /// Commits a change as durably as a user's change, without changing [`Store::revision`].

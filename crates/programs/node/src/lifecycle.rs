@@ -163,6 +163,9 @@ async fn run_until(
         StopCause::Signal(Request::Reload) | StopCause::RestartRequest | StopCause::CriticalFailure
     );
     let stopping = async {
+        if cause != StopCause::CriticalFailure {
+            node.gossip.announce_stop().await;
+        }
         if let StopCause::Signal(Request::HandOverAndStop | Request::Reload) = cause
             && let Err(error) = hand_over(&node).await
         {

@@ -3,46 +3,53 @@
 use std::collections::BTreeMap;
 
 use conclave_cluster_state::NodeId;
-use conclave_gossip::detector::{Liveness, PeerView};
+use conclave_gossip::detector::{LinkFault, Liveness, PeerView};
 use conclave_status::details::{LinkDetails, LinkState, PeerFacts};
+use conclave_status::{CauseCode, Problem};
 
-/// Returns a description of this node's network problems, if there are any.
-///
-/// A peer whose heartbeats reach no node is not reported here, because the problem is then the peer and not this node's
-/// network.
-pub(crate) fn cause(view: &BTreeMap<NodeId, PeerView>, name: impl Fn(NodeId) -> String) -> Option<String> {
-    let problems: Vec<String> = view
+/// Describes this node's network problems, with the code of the most severe one.
+pub(crate) fn problem(view: &BTreeMap<NodeId, PeerView>, name: impl Fn(NodeId) -> String) -> Option<Problem> {
+    let problems: Vec<Problem> = view
         .iter()
-        .filter_map(|(id, peer)| describe_problem(*id, peer, view, &name))
+        .filter_map(|(id, peer)| link_problem(*id, peer, &name))
         .collect();
-    (!problems.is_empty()).then(|| problems.join("; "))
+    let code = problems
+        .iter()
+        .map(|(code, _)| *code)
+        .max_by_key(|code| code.severity())?;
+    let descriptions: Vec<String> = problems.into_iter().map(|(_, description)| description).collect();
+    Some((code, descriptions.join("; ")))
 }
 
-fn describe_problem(
-    id: NodeId,
-    peer: &PeerView,
-    view: &BTreeMap<NodeId, PeerView>,
-    name: &impl Fn(NodeId) -> String,
-) -> Option<String> {
+fn link_problem(id: NodeId, peer: &PeerView, name: &impl Fn(NodeId) -> String) -> Option<Problem> {
     let peer_name = name(id);
-    match peer.verdict {
-        Liveness::Unknown | Liveness::Gone => None,
-        Liveness::Lossy => Some(format!(
-            "UDP heartbeats from {peer_name} are being lost, although it responds over TCP"
-        )),
-        Liveness::Suspected => {
-            let receives_heartbeats = |other: &PeerView| other.verdict == Liveness::Alive && other.hears.contains(&id);
-            let (witness, _) = view.iter().find(|(_, other)| receives_heartbeats(other))?;
-            Some(format!(
-                "one-way network partition from {peer_name}: its heartbeats reach {}, but not this node",
-                name(*witness)
-            ))
-        }
-        Liveness::Alive if peer.hears_us == Some(false) => Some(format!(
-            "one-way network partition to {peer_name}: it does not receive this node's heartbeats"
-        )),
-        Liveness::Alive => None,
+    if let Some(fault) = peer.link_fault {
+        let description = match fault {
+            LinkFault::DatagramsBlocked => {
+                format!("UDP heartbeats from {peer_name} are being lost, although it responds over TCP")
+            }
+            LinkFault::NotReceiving { witness } => {
+                format!(
+                    "the heartbeats of {peer_name} reach {}, but not this node",
+                    name(witness)
+                )
+            }
+            LinkFault::OneWay => {
+                format!("one-way network partition to {peer_name}: it does not receive this node's heartbeats")
+            }
+        };
+        return Some((CauseCode::NetworkLink, description));
     }
+    // Random loss also fails a large probe more often than a small one, so it comes first.
+    if let Some(percent) = peer.loss_percent.filter(|_| peer.has_packet_loss) {
+        let description = format!("{percent} % of the recent heartbeats from {peer_name} were lost");
+        return Some((CauseCode::PacketLoss, description));
+    }
+    if peer.full_size_packets == Some(false) {
+        let description = format!("full-size packets to or from {peer_name} are lost, although small ones arrive");
+        return Some((CauseCode::MtuBlackHole, description));
+    }
+    None
 }
 
 pub(crate) fn details(peer: &PeerView) -> LinkDetails {
@@ -58,6 +65,10 @@ pub(crate) fn details(peer: &PeerView) -> LinkDetails {
         hears_us: peer.hears_us,
         hears: peer.hears.iter().map(|id| id.0).collect(),
         round_trip_us: peer.round_trip.and_then(|time| u64::try_from(time.as_micros()).ok()),
+        loss_percent: peer.loss_percent,
+        full_size_packets: peer.full_size_packets,
+        recent_crashes: peer.recent_crashes,
+        recent_disconnections: peer.recent_disconnections,
         facts: PeerFacts {
             load: peer.facts.load,
             faults: peer.facts.faults,
@@ -75,51 +86,27 @@ pub(crate) fn load_average() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-    use std::time::Duration;
-
-    use conclave_gossip::detector::HealthSummary;
-
     use super::*;
 
-    fn peer(verdict: Liveness, hears_us: Option<bool>, hears: &[u64]) -> PeerView {
-        PeerView {
-            verdict,
-            state_duration: Duration::ZERO,
-            hears_us,
-            hears: hears.iter().copied().map(NodeId).collect::<BTreeSet<_>>(),
-            round_trip: None,
-            facts: HealthSummary::default(),
-        }
-    }
-
-    fn cause_for(two: PeerView, three: PeerView) -> Option<String> {
-        cause(&[(NodeId(2), two), (NodeId(3), three)].into(), |id| format!("node{id}"))
+    fn problem_for(two: &PeerView, three: &PeerView) -> Option<Problem> {
+        let view = [(NodeId(2), two.clone()), (NodeId(3), three.clone())];
+        problem(&view.into(), |id| format!("node{id}"))
     }
 
     #[test]
-    fn only_network_problems_are_reported() {
-        let healthy = || peer(Liveness::Alive, Some(true), &[1, 3]);
-        let alone = || peer(Liveness::Alive, Some(true), &[1]);
-        assert_eq!(cause_for(healthy(), peer(Liveness::Alive, Some(true), &[1, 2])), None);
-        assert_eq!(cause_for(alone(), peer(Liveness::Gone, None, &[])), None);
-        assert_eq!(cause_for(alone(), peer(Liveness::Suspected, None, &[])), None);
-        assert_eq!(cause_for(healthy(), peer(Liveness::Gone, None, &[])), None);
-        let partition = cause_for(healthy(), peer(Liveness::Suspected, None, &[])).unwrap();
-        assert_eq!(
-            partition,
-            "one-way network partition from node3: its heartbeats reach node2, but not this node"
-        );
-        assert!(
-            cause_for(healthy(), peer(Liveness::Lossy, Some(true), &[]))
-                .unwrap()
-                .contains("UDP")
-        );
-        assert!(
-            cause_for(healthy(), peer(Liveness::Alive, Some(false), &[2]))
-                .unwrap()
-                .contains("one-way network partition to")
-        );
+    fn the_most_severe_link_problem_gives_the_code() {
+        let mut two = PeerView::default();
+        let mut three = PeerView::default();
+        assert_eq!(problem_for(&two, &three), None);
+        three.loss_percent = Some(9);
+        three.has_packet_loss = true;
+        assert_eq!(problem_for(&two, &three).unwrap().0, CauseCode::PacketLoss);
+        two.full_size_packets = Some(false);
+        assert_eq!(problem_for(&two, &three).unwrap().0, CauseCode::MtuBlackHole);
+        two.link_fault = Some(LinkFault::NotReceiving { witness: NodeId(3) });
+        let (code, description) = problem_for(&two, &three).unwrap();
+        assert_eq!(code, CauseCode::NetworkLink);
+        assert!(description.starts_with("the heartbeats of node2 reach node3, but not this node; 9 %"));
     }
 
     #[test]

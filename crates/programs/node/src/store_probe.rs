@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
-use conclave_runtime::{FailureTimeout, Tasks, WaitTimer};
+use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, clock};
 use conclave_status::details::StoreDetails;
 use conclave_store::{ProbeSession, Store, StoreError};
 use tokio::sync::watch;
@@ -22,6 +22,8 @@ const PROBES_PER_CONNECTION: u32 = 60;
 /// A probe that takes longer is abandoned together with its connection.
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(10);
 const DETAILS_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
+/// A probe that takes longer may mark the start of an outage.
+const HUNG_AFTER: Duration = Duration::from_secs(1);
 /// How long probes may fail or wait before the node stops being ready. Requests wait through a normal failover.
 const READY_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_secs(3);
 /// How long probes may fail before other nodes take over this node's executions.
@@ -83,7 +85,11 @@ impl StoreProbe {
 
     pub(crate) fn details(&self) -> StoreDetails {
         let results = self.results.borrow();
+        let wait = self.wait.current();
+        let is_failing = results.has_last_failed || wait >= HUNG_AFTER;
         StoreDetails {
+            failing_since: is_failing.then(|| clock::now() - wait),
+            has_committed: results.has_succeeded,
             commits_failing: results.has_succeeded && self.is_unreachable(),
             ..results.details.clone()
         }
@@ -156,6 +162,7 @@ impl ProbeTask {
             }
         };
         if self.probes.is_multiple_of(PROBES_PER_COMMIT) {
+            session.echo(conclave_net::FULL_SIZE_PROBE_BYTES).await?;
             session.commit().await?;
             self.wait.set_waiting(false);
             // A lock on a user's table must not make the node unready.

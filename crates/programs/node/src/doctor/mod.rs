@@ -1,9 +1,11 @@
 //! Checks whether a machine and its network can run a node. It works before and after the installation, and without
 //! quorum.
 
+mod links;
 mod machine;
 mod network;
 mod permissions;
+mod updates;
 
 use std::path::Path;
 
@@ -56,6 +58,7 @@ impl Check {
 pub async fn examine(config: &NodeConfig, peers: &[String], program: &Path) -> Result<Vec<Check>> {
     let is_running = crate::running_manager(&config.data_dir)?.is_some();
     let identity = crate::check_config(config);
+    let own_identity = identity.as_ref().ok().cloned().flatten();
     let mut members = Vec::new();
     let valid = identity.and_then(|identity| {
         if let Some(identity) = identity {
@@ -77,7 +80,13 @@ pub async fn examine(config: &NodeConfig, peers: &[String], program: &Path) -> R
     checks.push(machine::clock());
     checks.extend(machine::sandbox(config, program));
     if is_running {
-        checks.extend(permissions::deployment_files(config).await);
+        // Without a database, each of these checks waits for its timeout.
+        let (files, reinstalls) = tokio::join!(
+            permissions::deployment_files(config),
+            updates::reinstall_setting(config)
+        );
+        checks.extend(files);
+        checks.extend(reinstalls);
     }
     let others = peers
         .iter()
@@ -87,5 +96,8 @@ pub async fn examine(config: &NodeConfig, peers: &[String], program: &Path) -> R
     let results =
         futures::future::join_all(peers.map(|(host, is_member)| network::peer(config, host, is_member))).await;
     checks.extend(results.into_iter().flatten());
+    if let Some(identity) = &own_identity {
+        checks.extend(links::examine(config, identity, is_running).await);
+    }
     Ok(checks)
 }

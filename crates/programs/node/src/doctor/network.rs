@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use conclave_config::{NodeConfig, OPTIONAL_PORTS};
-use conclave_net::{HttpsClient, host_port};
-use tokio::net::{TcpListener, TcpStream};
+use conclave_net::{BufferedResponse, FULL_SIZE_PROBE_BYTES, HttpsClient, dial, host_port};
+use tokio::net::TcpListener;
 
-use super::{Check, Verdict};
+use super::{Check, Verdict, links};
 use crate::listeners::bind_advice;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,7 +21,7 @@ const MAX_CLOCK_DIFFERENCE_SECONDS: i64 = 2;
 pub(super) async fn ports(config: &NodeConfig, is_running: bool) -> Vec<Check> {
     if is_running {
         let address = host_port(&config.node.address, config.ports.peer);
-        let reached = connect(&address)
+        let reached = connect(&config.node.address, config.ports.peer)
             .await
             .map(|_| format!("the manager is listening at {address}"));
         let reached =
@@ -50,9 +50,9 @@ pub(super) async fn ports(config: &NodeConfig, is_running: bool) -> Vec<Check> {
 }
 
 /// Returns the time that connecting took.
-async fn connect(address: &str) -> std::io::Result<Duration> {
+async fn connect(host: &str, port: u16) -> std::io::Result<Duration> {
     let start = Instant::now();
-    tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+    tokio::time::timeout(CONNECT_TIMEOUT, dial(host, port)).await??;
     Ok(start.elapsed())
 }
 
@@ -71,7 +71,7 @@ pub(super) async fn peer(config: &NodeConfig, host: &str, is_member: bool) -> Ve
     ]
     .map(async |port| {
         let start = Instant::now();
-        match connect(&host_port(host, port)).await {
+        match connect(host, port).await {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused && !is_member => Ok(start.elapsed()),
             connected => connected.map_err(|error| (port, error)),
         }
@@ -121,14 +121,23 @@ pub(super) async fn peer(config: &NodeConfig, host: &str, is_member: bool) -> Ve
             ),
         };
         checks.push(Check::new(format!("clock of {host}"), verdict, detail));
+        if !is_member {
+            // The redirect repeats the path, so both directions carry full-size packets without a node identity.
+            let has_arrived = get(host, port, &"x".repeat(FULL_SIZE_PROBE_BYTES)).await.is_ok();
+            checks.push(links::packet_size_check(host, has_arrived));
+        }
     }
     checks
 }
 
+async fn get(host: &str, port: u16, path: &str) -> Result<BufferedResponse> {
+    let url = format!("http://{}/{path}", host_port(host, port));
+    let request = axum::http::Request::get(url).body(bytes::Bytes::new().into())?;
+    Ok(HttpsClient::without_proxy()?.send(request, CONNECT_TIMEOUT).await?)
+}
+
 async fn clock_difference(host: &str, port: u16) -> Result<i64> {
-    let request =
-        axum::http::Request::get(format!("http://{}/", host_port(host, port))).body(bytes::Bytes::new().into())?;
-    let response = HttpsClient::without_proxy()?.send(request, CONNECT_TIMEOUT).await?;
+    let response = get(host, port, "").await?;
     let date = response
         .headers
         .get("date")

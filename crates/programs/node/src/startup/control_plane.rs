@@ -69,6 +69,8 @@ impl ControlPlane {
         let facts_source = Arc::clone(&reporter);
         let gossip_options = GossipOptions {
             identity: identity.clone(),
+            identity_dir: conclave_consensus::identity_dir(&config.data_dir),
+            is_drill_running: |state| conclave_drill::is_drill_running(state, conclave_runtime::clock::now()),
             socket: sockets.datagrams,
             listener: sockets.gossip,
             facts: Arc::new(move || HealthSummary {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, Consensus};
+use conclave_gossip::Gossip;
 use conclave_messaging::Broker;
 use conclave_net::{NodeIdentity, ServerTls};
 use conclave_runtime::Tasks;
@@ -36,6 +37,7 @@ pub(crate) struct RunningNode {
     pub(crate) admin: Arc<AdminClient>,
     pub(crate) status: StatusCollector,
     pub(crate) database: DatabaseBackend,
+    pub(crate) gossip: Gossip,
     pub(crate) broker: Broker,
     /// Becomes `true` when an operator requests a restart.
     pub(crate) restart: watch::Receiver<bool>,
@@ -147,6 +149,7 @@ pub(crate) async fn start_node(
     Ok(RunningNode {
         consensus: components.control_plane.consensus,
         admin: health.admin,
+        gossip: components.control_plane.gossip,
         status: components.control_plane.status_api.collector(),
         database: components.control_plane.database,
         broker: components.storage.messaging.broker,
