@@ -85,6 +85,12 @@ pub enum Command {
     Consul(ConsulCommand),
     /// Stores a cluster setting.
     PutSetting { key: String, value: serde_json::Value },
+    /// Stores a cluster setting if it still has the expected value. Null stands for an absent setting.
+    SwapSetting {
+        key: String,
+        expected: serde_json::Value,
+        value: serde_json::Value,
+    },
 }
 
 impl Proposal {
@@ -115,6 +121,7 @@ impl std::fmt::Display for Proposal {
             Command::Files(_) => "files",
             Command::Consul(_) => "directory",
             Command::PutSetting { .. } => "put setting",
+            Command::SwapSetting { .. } => "swap setting",
         })
     }
 }
@@ -184,6 +191,9 @@ pub enum Rejection {
     #[error("{0}")]
     #[serde(rename = "Directory")]
     Consul(ConsulRejection),
+    /// A [`Command::SwapSetting`] expected another value.
+    #[error("the cluster setting {0:?} was changed concurrently; read it again and retry")]
+    SettingChanged(String),
     /// The proposing node kept the command out of the Raft log, because the previous release could not apply it.
     #[error(
         "this change needs cluster version {needed}, but the cluster has version {current}; upgrade all nodes and run \

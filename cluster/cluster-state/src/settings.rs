@@ -5,6 +5,8 @@
 //! type, a function declares the key and the owner binds it to the type.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::marker::PhantomData;
 
@@ -13,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::backup::{BackupProgress, BackupVerification, KnownTarget, RestoreHold};
+use crate::database_identity::{DatabaseAcceptance, DatabaseToken};
 use crate::{ClientFacingCa, ClusterState, Command, MemberGeneration, NodeCondition, NodeId, NodeMove};
 
 /// The password hash of the first administrator.
@@ -23,8 +26,12 @@ pub const CONSUL_ACL: Setting<String> = Setting::new("consul_acl");
 pub const CLUSTER_INCARNATION: Setting<String> = Setting::new("cluster.life");
 /// The node and the time of the last automatic repair of a Raft log.
 pub const LAST_REPAIR: Setting<String> = Setting::new("cluster.last_healed");
+/// The term and the index of the first Raft entry after each recent skip of terms.
+pub const RAFT_TERM_SKIPS: Setting<BTreeSet<(u64, u64)>> = Setting::new("history.term_skips");
 /// Additional subject alternative names for the client-facing certificates of all nodes.
 pub const EXTRA_CERTIFICATE_NAMES: Setting<Vec<String>> = Setting::new("certificates.further_names");
+/// Each node's address in the networks of agents, by network.
+pub const NODE_NETWORKS: SettingFamily<BTreeMap<String, String>> = SettingFamily::new("networks.");
 /// The latest generation of member keys.
 pub const MEMBER_GENERATION: Setting<MemberGeneration> = Setting::new("members.generation");
 /// The ID of the generation that each node has.
@@ -51,6 +58,8 @@ pub const SECRETS_ROTATION: Setting<uuid::Uuid> = Setting::new("secrets.rotation
 pub const ROLLING_RESTART_CANCELLED: Setting<String> = Setting::new("rolling_restart.cancelled");
 /// The last history event that each webhook has received, by a digest of its URL.
 pub const WEBHOOK_POSITION: SettingFamily<u64> = SettingFamily::new("history.webhook.");
+/// The ID of the latest irreversible step that the event history contains, by kind and subject.
+pub const STEP_IN_HISTORY: SettingFamily<uuid::Uuid> = SettingFamily::new("history.confirmed_step.");
 /// The time from which the outage history is complete.
 pub const OUTAGES_SINCE: Setting<jiff::Timestamp> = Setting::new("history.outages_since");
 /// The ID of the latest drill, and whether it passed.
@@ -67,6 +76,12 @@ pub const BACKUP_VERIFICATION: Setting<BackupVerification> = Setting::new("backu
 pub const BACKUP_PRUNE_ERROR: Setting<String> = Setting::new("backup.status.prune_error");
 /// The hold of a restored cluster, until an operator releases it.
 pub const RESTORE_HOLD: Setting<RestoreHold> = Setting::new("restore.hold");
+/// The newest token that the database is known to have committed.
+pub const DATABASE_TOKEN: Setting<DatabaseToken> = Setting::new("database.token");
+/// The ID of the last acceptance of a database that the leader has carried out.
+pub const DATABASE_LINEAGE: Setting<uuid::Uuid> = Setting::new("database.lineage");
+/// The acceptance of a database that the leader has not finished yet.
+pub const DATABASE_ACCEPTANCE: Setting<DatabaseAcceptance> = Setting::new("database.acceptance");
 /// The version whose formats the nodes may write.
 pub const CLUSTER_VERSION: Setting<u32> = Setting::new("version.cluster");
 /// The newest cluster version that each node supports.
@@ -94,6 +109,11 @@ pub const fn history_head<T>() -> Setting<T> {
     Setting::new("history.head")
 }
 
+/// The latest irreversible step, by kind and subject.
+pub const fn irreversible_step<T>() -> SettingFamily<T> {
+    SettingFamily::new("history.step.")
+}
+
 /// The slots of the event history.
 pub const fn history_event<T>() -> SettingFamily<T> {
     SettingFamily::new("history.event.")
@@ -116,7 +136,7 @@ pub const fn drill_lock<T>() -> Setting<T> {
 
 /// Returns whether a setting is a record that the cluster keeps, and not something that configures it.
 pub fn is_record(key: &str) -> bool {
-    key.starts_with("history.") || key.starts_with("drill.") || is_backup_status(key)
+    key.starts_with("history.") || key.starts_with("drill.") || is_backup_status(key) || key == DATABASE_TOKEN.key()
 }
 
 /// Returns whether a setting describes the backups, and so changes with every archived WAL segment.
@@ -178,6 +198,20 @@ impl<T: Serialize> Setting<T> {
         let (key, value) = self.entry(value);
         Command::PutSetting { key, value }
     }
+
+    /// Returns the command that stores a value unless the setting has changed since `state`. Below cluster version 5,
+    /// the nodes cannot check that, and the command stores the value unconditionally.
+    pub fn put_if_unchanged(&self, state: &ClusterState, value: &T) -> Command {
+        let swap = Command::SwapSetting {
+            key: self.key.to_string(),
+            expected: state.settings().get(self.key()).cloned().unwrap_or_default(),
+            value: serde_json::json!(value),
+        };
+        match state.check_command_version(&swap) {
+            Ok(()) => swap,
+            Err(_needs_newer_version) => self.put(value),
+        }
+    }
 }
 
 impl<T: DeserializeOwned> Setting<T> {
@@ -235,6 +269,7 @@ impl ClusterState {
         let mut errors = vec![
             self.setting(&CONSUL_ACL).err(),
             self.setting(&CLUSTER_INCARNATION).err(),
+            self.setting(&RAFT_TERM_SKIPS).err(),
             self.setting(&EXTRA_CERTIFICATE_NAMES).err(),
             self.setting(&MEMBER_GENERATION).err(),
             self.setting(&CLIENT_FACING_CA).err(),
@@ -250,6 +285,9 @@ impl ClusterState {
             self.setting(&BACKUP_VERIFICATION).err(),
             self.setting(&BACKUP_PRUNE_ERROR).err(),
             self.setting(&RESTORE_HOLD).err(),
+            self.setting(&DATABASE_TOKEN).err(),
+            self.setting(&DATABASE_LINEAGE).err(),
+            self.setting(&DATABASE_ACCEPTANCE).err(),
             self.setting(&CLUSTER_VERSION).err(),
             self.setting(&UPGRADE_HELD).err(),
         ];
@@ -262,8 +300,9 @@ impl ClusterState {
         errors.into_iter().flatten().collect()
     }
 
-    fn node_setting_errors(&self, node: NodeId) -> [Option<SettingError>; 6] {
-        [
+    fn node_setting_errors(&self, node: NodeId) -> Vec<Option<SettingError>> {
+        vec![
+            self.setting(&NODE_NETWORKS.of(node)).err(),
             self.setting(&NODE_GENERATION.of(node)).err(),
             self.setting(&NODE_VERSION.of(node)).err(),
             self.setting(&NODE_MOVE.of(node)).err(),

@@ -213,13 +213,24 @@ impl ClusterState {
                 Ok(Response::Consul(response))
             }
             Command::PutSetting { key, value } => {
-                match NodeMove::from_setting(&key, &value) {
-                    Some(next) => self.move_node(index, &next),
-                    None if self.is_premature_finalization(&key, &value) => {}
-                    None => drop(self.settings.insert(key, value)),
-                }
+                self.put_setting(index, key, value);
                 Ok(Response::Done)
             }
+            Command::SwapSetting { key, expected, value } => {
+                if *self.settings.get(&key).unwrap_or(&serde_json::Value::Null) != expected {
+                    return Err(Rejection::SettingChanged(key));
+                }
+                self.put_setting(index, key, value);
+                Ok(Response::Done)
+            }
+        }
+    }
+
+    fn put_setting(&mut self, index: u64, key: String, value: serde_json::Value) {
+        match NodeMove::from_setting(&key, &value) {
+            Some(next) => self.move_node(index, &next),
+            None if self.is_premature_finalization(&key, &value) => {}
+            None => drop(self.settings.insert(key, value)),
         }
     }
 

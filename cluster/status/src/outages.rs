@@ -74,7 +74,8 @@ impl Outage {
     }
 
     /// Returns the commands that record this outage and remove the oldest day if the history is full. They omit the
-    /// part that is already recorded, so a node may record an outage again after a crash.
+    /// part that is already recorded, so a node may record an outage again after a crash. A command is rejected if
+    /// another node has changed its day since `state`, and the caller then starts again.
     ///
     /// # Errors
     /// Fails if the outage history cannot be decoded.
@@ -92,7 +93,7 @@ impl Outage {
         }
         let mut commands: Vec<_> = changed
             .iter()
-            .map(|(date, entries)| DAYS.of(date).put(entries))
+            .map(|(date, entries)| DAYS.of(date).put_if_unchanged(state, entries))
             .collect();
         let days = recorded_days(state);
         if days.len() > MAX_DAYS {
@@ -196,6 +197,12 @@ pub(crate) mod tests {
         }
 
         pub(crate) fn add(&mut self, start: Timestamp, seconds: i64, cause: OutageCause) {
+            for command in self.commands(start, seconds, cause) {
+                self.apply(command);
+            }
+        }
+
+        fn commands(&self, start: Timestamp, seconds: i64, cause: OutageCause) -> Vec<Command> {
             let outage = Outage {
                 start,
                 end: start + SignedDuration::from_secs(seconds),
@@ -207,9 +214,7 @@ pub(crate) mod tests {
                 primary_before: "node1".into(),
                 primary_after: "node2".into(),
             };
-            for command in outage.record_commands(&self.state).unwrap() {
-                self.apply(command);
-            }
+            outage.record_commands(&self.state).unwrap()
         }
 
         fn all(&self) -> Vec<Outage> {
@@ -219,6 +224,32 @@ pub(crate) mod tests {
 
     fn at(seconds: i64) -> Timestamp {
         Timestamp::from_second(seconds).unwrap()
+    }
+
+    #[test]
+    fn concurrent_outage_records_do_not_overwrite_each_other() {
+        let mut record = Record::default();
+        record.apply(Command::Bootstrap {
+            cluster_id: "c".into(),
+            ca_certificate: String::new(),
+            sealed_ca_key: Vec::new(),
+            node_name: "node1".into(),
+            address: "192.0.2.1".into(),
+            ports: Default::default(),
+            settings: [conclave_cluster_state::settings::CLUSTER_VERSION.entry(&5)].into(),
+        });
+        assert_eq!(record.state.cluster_version(), 5);
+        // The first race creates the day, and the second one extends it.
+        for start in [100, 200] {
+            let delayed = record.commands(at(start), 1, OutageCause::Failover);
+            record.add(at(start + 50), 1, OutageCause::Failover);
+            for command in delayed {
+                record.apply(command);
+            }
+            record.add(at(start), 1, OutageCause::Failover);
+        }
+        let starts: Vec<Timestamp> = record.all().iter().map(|outage| outage.start).collect();
+        assert_eq!(starts, [100, 150, 200, 250].map(at));
     }
 
     #[test]
