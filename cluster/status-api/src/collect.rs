@@ -8,7 +8,9 @@ use conclave_cluster_state::{ClusterState, NodeRecord};
 use conclave_consensus::{Consensus, is_failover_paused};
 use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::clock_skew::skews;
-use conclave_status::{Assessment, CauseCode, ClusterStatus, Health, LeaderStatus, NodeStatus, UpgradeStatus};
+use conclave_status::{
+    Assessment, CauseCode, ClusterStatus, Health, LeaderStatus, NodeStatus, Severity, UpgradeStatus,
+};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared, join_all};
 use parking_lot::Mutex;
@@ -174,7 +176,7 @@ impl StatusCollector {
     }
 
     /// Gives each cause that has no start time of its own the time from the history, which is the same on all nodes.
-    /// The history cannot record the loss of the leader.
+    /// The history cannot record anything while Raft cannot commit.
     fn set_start_times(&self, status: &mut ClusterStatus, state: &ClusterState) {
         if status.causes.is_empty() {
             return;
@@ -183,11 +185,13 @@ impl StatusCollector {
         let leaderless_since = self.leaderless_since.borrow().map(|since| now - since.elapsed());
         // The status must work without the history. The recorder reports a head that cannot be decoded.
         let recorded = Head::read(state).unwrap_or_default().recorded;
+        let commits_failing_since = status.commits_failing_since();
         let node_causes = status.nodes.iter_mut().flat_map(|node| &mut node.causes);
         for cause in status.causes.iter_mut().chain(node_causes) {
             let is_leaderless = matches!(cause.code, CauseCode::NoQuorum | CauseCode::NoLeader);
             let known = cause.since.or(leaderless_since.filter(|_| is_leaderless));
-            cause.since = known.or_else(|| recorded.start_of(cause)).or(Some(now));
+            let measured = commits_failing_since.filter(|_| cause.severity == Severity::Critical);
+            cause.since = known.or_else(|| recorded.start_of(cause)).or(measured).or(Some(now));
         }
     }
 }

@@ -29,6 +29,8 @@ const REFRESH_AGE: Duration = Duration::from_secs(2);
 pub(crate) enum ReportError {
     #[error("the leader has marked it as down")]
     MarkedDown,
+    #[error("its manager is still starting")]
+    Starting,
     #[error("did not respond within {} ms", .0.as_millis())]
     Timeout(Duration),
     #[error(transparent)]
@@ -187,5 +189,8 @@ async fn request(consensus: &Consensus, node: NodeId) -> PeerResponse {
 }
 
 fn decode(report: serde_json::Value) -> Result<NodeReport, ReportError> {
+    if report.is_null() {
+        return Err(ReportError::Starting);
+    }
     serde_json::from_value(report).map_err(|error| ReportError::Undecodable(Arc::new(error)))
 }

@@ -6,6 +6,7 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::ReplicationConfig;
 
 use crate::details::{ManagedPostgres, PostgresDetails, Role};
+use crate::links::explain_unreachable_nodes;
 use crate::risks::cluster_problems;
 use crate::{Cause, CauseCode, ClusterStatus, Component, Health, NodeReport, NodeStatus, Severity};
 
@@ -23,6 +24,8 @@ impl Assessment {
         if !self.is_switching_over {
             mark_outdated_roles(status);
         }
+        explain_unreachable_nodes(status);
+        mark_lost_writes(status);
         let mut causes = self.outages(status);
         status.failure_tolerance = if causes.is_empty() {
             self.failure_tolerance(status)
@@ -41,6 +44,8 @@ impl Assessment {
 
     /// Sets the causes and the overall health of a status that lists only some of the nodes.
     pub fn apply_to_partial(status: &mut ClusterStatus) {
+        explain_unreachable_nodes(status);
+        mark_lost_writes(status);
         let mut causes = raft_outages(status);
         causes.extend(status.nodes.iter().flat_map(|node| node.causes.clone()));
         causes.extend(cluster_problems(status));
@@ -52,6 +57,11 @@ impl Assessment {
         let mut outages = raft_outages(status);
         let database_outage = if let Some(why) = hung_primary(status) {
             Some((CauseCode::PrimaryHung, why))
+        } else if has_wrong_database(status) {
+            Some((
+                CauseCode::WrongDatabase,
+                "no node has this cluster's current database".into(),
+            ))
         } else if self.is_switching_over {
             None
         } else if !has_primary(status) {
@@ -130,6 +140,17 @@ fn hung_primary(status: &ClusterStatus) -> Option<String> {
     ))
 }
 
+fn has_wrong_database(status: &ClusterStatus) -> bool {
+    let is_wrong = |report: &NodeReport| {
+        let code = report.parts.store.as_ref().and_then(|store| store.health.code);
+        matches!(
+            code,
+            Some(CauseCode::DatabaseEmpty | CauseCode::DatabaseForeign | CauseCode::DatabaseWentBack)
+        )
+    };
+    status.reports().next().is_some() && status.reports().all(is_wrong)
+}
+
 fn are_commits_failing(status: &ClusterStatus) -> bool {
     let is_failing = |report: &NodeReport| report.store().is_some_and(|store| store.commits_failing);
     status.reports().next().is_some() && status.reports().all(is_failing)
@@ -151,6 +172,24 @@ fn standbys<'a>(status: &'a ClusterStatus, config: &'a ReplicationConfig) -> imp
 
 fn is_on_earlier_timeline(details: &ManagedPostgres, config: &ReplicationConfig) -> bool {
     details.observation.timeline < config.timeline
+}
+
+/// Adds a cause to each node that keeps lost writes. The node's server works, so its component stays healthy.
+fn mark_lost_writes(status: &mut ClusterStatus) {
+    for node in &mut status.nodes {
+        let Some(details) = postgres(node).filter(|details| !details.lost_writes.is_empty()) else {
+            continue;
+        };
+        let directories = details.lost_writes.join(", ");
+        let why = format!(
+            "the cluster has lost acknowledged writes, which {} keeps in {directories}",
+            node.name
+        );
+        let what = format!("{}/postgres", node.name);
+        node.causes
+            .push(Cause::new(CauseCode::DatabaseWritesLost, what, why, None));
+        node.status = Health::Degraded;
+    }
 }
 
 /// Adds a cause to each node whose PostgreSQL contradicts the replication configuration but is reported as healthy.

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::outages::utc_date;
-use crate::{ClusterStatus, Outage, OutageCause, Severity};
+use crate::{ClusterStatus, NodeReport, Outage, OutageCause, Severity};
 
 /// A range of time. It includes its start, but not its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,9 +90,21 @@ impl FailoverTimes {
 impl ClusterStatus {
     /// Returns the time since which writes have been failing, if they are.
     pub fn unavailable_since(&self) -> Option<Timestamp> {
-        self.causes_from(Severity::Critical)
-            .filter_map(|cause| cause.since)
-            .min()
+        self.causes_from(Severity::Critical).next()?;
+        // A cause appears some time after the first failed write, and can be replaced by another one.
+        let cause_starts = self.causes_from(Severity::Critical).filter_map(|cause| cause.since);
+        cause_starts.chain(self.commits_failing_since()).min()
+    }
+
+    /// Returns the time since which the probe commits of all responding nodes have been failing, if they are.
+    pub fn commits_failing_since(&self) -> Option<Timestamp> {
+        let stores = || self.reports().filter_map(NodeReport::store);
+        let mut last_to_fail = None;
+        for store in stores().filter(|store| store.has_committed) {
+            last_to_fail = last_to_fail.max(Some(store.failing_since?));
+        }
+        // A manager that started during the outage has seen only a part of it.
+        last_to_fail.or_else(|| stores().filter_map(|store| store.failing_since).min())
     }
 }
 

@@ -62,8 +62,9 @@ macro_rules! cause_codes {
 cause_codes! {
     NoQuorum = "no_quorum", Critical,
         "This node cannot reach a majority of the nodes.",
-        "Start the nodes that are down, and check TCP port 8300 between the nodes. If a majority is permanently \
-         lost, run `conclave cluster recover`.";
+        "Start the nodes that are down, and check TCP port 8300 between the nodes. This node may only be cut \
+         off, so run `conclave status` on the other machines. Use `conclave cluster recover` only if a majority of \
+         them is permanently lost: beside a running majority, it would create a second cluster.";
     NoLeader = "no_leader", Critical,
         "The cluster has no Raft leader.",
         "An election takes about a second. If this persists, check the quorum, and the round-trip time against \
@@ -72,9 +73,13 @@ cause_codes! {
         "No PostgreSQL primary accepts clients.",
         "A failover takes a few seconds. If this persists, check whether failover is paused, and read \
          `postgres/postgres.log` in each `data_dir`.";
+    WrongDatabase = "wrong_database", Critical,
+        "No node has this cluster's current database.",
+        "Follow the remedy of the nodes' causes. `conclave database accept` shows the differences, and changes \
+         nothing.";
     CommitsBlocked = "commits_blocked", Critical,
         "The primary has too few standbys to acknowledge a commit.",
-        "Start the standbys, and allow TCP port 15432 from them to the primary.";
+        "Repair the other causes of the standbys, and allow TCP port 15432 from them to the primary.";
     PrimaryHung = "primary_hung", Critical,
         "The primary's disk or server has stopped making progress.",
         "A standby takes over within seconds. If this persists, check whether failover is paused, and repair the \
@@ -85,7 +90,8 @@ cause_codes! {
          a server that hangs.";
     NodeUnreachable = "node_unreachable", Error,
         "A node does not respond.",
-        "Start its manager, and check TCP port 8300. If the node is permanently lost, run `conclave cluster remove`.";
+        "Check that its manager is running, and that TCP port 8300 is open. If the node is permanently lost, \
+         run `conclave cluster remove`.";
     NodeMarkedDown = "node_marked_down", Error,
         "A node responds, but the leader gets no Raft responses from it.",
         "Check TCP port 8300 from the leader to the node.";
@@ -115,13 +121,25 @@ cause_codes! {
         "A node's PostgreSQL is not in its assigned role, or the external database does not respond.",
         "The node repairs its own PostgreSQL automatically. If this persists, read `postgres/postgres.log` in its \
          `data_dir`, or check the external database.";
+    DatabaseEmpty = "database_empty", Error,
+        "A node refuses an empty database, because the cluster has stored data before.",
+        "Correct `external_database`, or restore the database. To start again without the data, run \
+         `conclave database accept --confirm --force`.";
+    DatabaseForeign = "database_foreign", Error,
+        "A node refuses a database that does not have this cluster's ID.",
+        "Give each cluster its own database in `external_database`. If no other cluster uses this one, run \
+         `conclave database accept --confirm --force`.";
+    DatabaseWentBack = "database_went_back", Error,
+        "The database is an earlier state of this cluster's. The cluster rejects changes, and deletes nothing.",
+        "Connect the current database. If the restore was deliberate, review its effects with \
+         `conclave database accept`, and then add `--confirm`.";
     DatabaseUnreachable = "database_unreachable", Error,
         "A node cannot query the primary.",
         "If other nodes can, allow TCP port 15432 from this node to the primary. They take over its executions in \
          the meantime.";
     DiskLow = "disk_low", Error,
-        "A node's data disk is nearly full.",
-        "Free some space on the disk of `data_dir`. The node recovers automatically.";
+        "A node's data disk is nearly out of space or inodes.",
+        "Free some space or inodes on the disk of `data_dir`. The node recovers automatically.";
     DiskHung = "disk_hung", Error,
         "A node cannot write and sync a small file on its data disk.",
         "Check the kernel log and the storage of `data_dir`. The other nodes take over, and the node recovers \
@@ -133,6 +151,16 @@ cause_codes! {
         "A page in a node's copy of the database has failed its checksum.",
         "The node is rebuilt automatically from an intact one; check its disk. Without an intact node, stop the \
          cluster and run `conclave backup restore`.";
+    DatabaseRepair = "database_repair", Error,
+        "A node's copy of the database is being rewound or replaced, or is waiting for that.",
+        "Wait. If the message says that an attempt failed, repair the error that it names.";
+    DatabaseBehind = "database_behind", Error,
+        "A node lacks acknowledged writes, and the election is waiting for a node that has them.",
+        "Start the other nodes. Giving up a node that is down loses those writes.";
+    DatabaseWritesLost = "database_writes_lost", Error,
+        "A node has acknowledged writes that the cluster lost when another node's disk went back in time.",
+        "On that node, read the writes with `conclave database lost-writes dump`. Repeat those that you need, and \
+         then run `conclave database lost-writes release`.";
     ConnectionsExhausted = "connections_exhausted", Error,
         "More than 90 % of the database's connections are in use.",
         "Close the sessions that `pg_stat_activity` shows, or raise `max_connections`.";
@@ -144,6 +172,13 @@ cause_codes! {
         "A component or a background task has not succeeded for too long.",
         "Repair the other causes first. If this one remains, look for the task's name in the manager's log, and \
          restart the manager.";
+    RaftEntriesLost = "raft_entries_lost", Error,
+        "The cluster has lost committed changes of its state, and one node has kept them.",
+        "Repeat the changes of files, settings and Consul keys that were made after the image of the reverted node was \
+         taken. Then move the directory that the cause names out of the node's `data_dir`.";
+    DuplicateNode = "duplicate_node", Error,
+        "Another machine runs with this node's identity.",
+        "Stop the manager on this clone. To use the machine as a new node, wipe its `data_dir` and join it.";
     SettingUndecodable = "setting_undecodable", Error,
         "A node cannot decode a cluster setting.",
         "Upgrade the node to the release that the others run. Otherwise, repeat the command that sets the value.";
@@ -160,8 +195,11 @@ cause_codes! {
         "File replication has stopped on a node, or it cannot watch its files.",
         "Follow the advice in the cause. `conclave files status` shows the details.";
     NetworkLink = "network_link", Error,
-        "Heartbeats between two nodes are lost in one direction, or over UDP only.",
+        "Heartbeats between two running nodes do not arrive.",
         "Allow UDP and TCP port 8301, and check the routes in the direction that the cause names.";
+    MtuBlackHole = "mtu_black_hole", Error,
+        "Small packets pass between two nodes, but full-size packets are lost.",
+        "Give the nodes an MTU that the whole path supports, and allow the ICMP messages of path MTU discovery.";
     BrokerUnavailable = "broker_unavailable", Error,
         "A node's RabbitMQ accepts no messages.",
         "The manager restarts it automatically. If this persists, check the node's memory and disk, and RabbitMQ's \
@@ -212,12 +250,21 @@ cause_codes! {
         "No key of this cluster can decrypt some secrets.",
         "The leader's log names them. Create them again, or repeat the restore with a backup that has their key.";
     RestoreHeld = "restore_held", Warning,
-        "The cluster was restored from another cluster's backups, and starts nothing automatically.",
-        "If the other cluster is permanently gone, run `conclave backup claim`. `conclave backup hold list` shows the \
-         held work.";
+        "The cluster was restored from another cluster's backups, or its database went back in time. It starts \
+         nothing automatically.",
+        "If the other cluster is permanently gone, run `conclave backup claim`. For a database that went back, run \
+         `conclave database accept`. `conclave backup hold list` shows the held work.";
     FrequentElections = "frequent_elections", Warning,
         "Running leaders were replaced at least five times in five minutes.",
         "Check `conclave_threads_starved_total` and the round-trip time. Add CPU cores, or raise `timeout_scale`.";
+    PacketLoss = "packet_loss", Warning,
+        "The network keeps losing packets between two nodes.",
+        "Check the interfaces, cables and switches of the node that the causes have in common. The warning ends about \
+         a minute after the loss.";
+    NodeFlapping = "node_flapping", Warning,
+        "A node has failed and returned at least three times in ten minutes.",
+        "For restarts, read the manager's log and the kernel log. For disconnections, check the node's network, and \
+         whether its machine is being paused.";
     RestartLoop = "restart_loop", Warning,
         "A node's PostgreSQL, RabbitMQ, InfluxDB or management worker has failed at least three times in a row.",
         "Correct the failure that the cause names, and check the node's memory and disk. The manager keeps retrying, \

@@ -13,6 +13,7 @@ pub mod clock_skew;
 pub mod details;
 mod drills;
 pub mod example;
+mod links;
 mod outages;
 mod report;
 mod risks;

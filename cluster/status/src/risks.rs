@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::backup_risks::backup_problems;
 use crate::details::StoreDetails;
+use crate::links::flapping;
 use crate::{Cause, CauseCode, ClusterStatus, NodeReport};
 
 /// Number of unintended leadership losses in five minutes from which elections count as frequent.
@@ -19,6 +20,7 @@ pub(crate) fn cluster_problems(status: &ClusterStatus) -> Vec<Cause> {
         let why = format!("a running leader was replaced {losses} times in the last five minutes");
         problems.push(Cause::new(CauseCode::FrequentElections, "cluster/elections", why, None));
     }
+    problems.extend(status.nodes.iter().filter_map(|node| flapping(status, &node.name)));
     if status.failover_paused {
         let why = "automatic failover is paused, so a failed primary is not replaced";
         problems.push(Cause::new(CauseCode::FailoverPaused, "cluster/failover", why, None));

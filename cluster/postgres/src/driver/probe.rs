@@ -76,7 +76,8 @@ impl Waits {
         let (is_wal_stuck, is_replication_stuck) = before.zip(now).map_or((false, false), |(before, now)| {
             let is_silent = now.last_message.is_some() && now.last_message == before.last_message;
             let is_behind = now.last_message.is_some() && now.replayed < now.flushed;
-            let is_replay_stuck = is_behind && now.replayed == before.replayed;
+            // While no WAL arrives, the replay may be waiting for the rest of a record.
+            let is_replay_stuck = is_behind && now.flushed > before.flushed && now.replayed == before.replayed;
             (
                 now.is_writing_wal && now.flushed == before.flushed,
                 is_silent || is_replay_stuck,
@@ -218,6 +219,7 @@ mod tests {
         };
         let replication = Some("the replication of WAL");
         assert_eq!(hung_after(|second| standby(7, 7, second / 3)).await, None);
+        assert_eq!(hung_after(|second| standby(9, 7, second / 5)).await, None);
         assert_eq!(hung_after(|second| standby(1000, second, second)).await, None);
         assert_eq!(hung_after(|second| standby(second, 0, second)).await, replication);
         assert_eq!(hung_after(|_| standby(7, 7, 0)).await, replication);

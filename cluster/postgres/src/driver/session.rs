@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
 use conclave_runtime::FailureTimeout;
-use conclave_status::details::Lag;
+use conclave_status::details::{Lag, WalPosition};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_postgres::{Client, Config, NoTls, Row, Statement};
 
 use super::layout::{COPY_PORT, LOCAL_PORT, Layout};
+use super::timelines::SEGMENT_BYTES;
 use crate::{DatabaseError, RESERVED_USERS, SUPERUSER};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,7 +27,7 @@ const PROMOTE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// The state that the server reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServerState {
     pub(crate) in_recovery: bool,
     pub(crate) lsn: Lsn,
@@ -43,6 +44,18 @@ pub(crate) struct ServerState {
     pub(crate) system_id: String,
     /// Names of the standbys that stream from this server.
     pub(crate) standbys: BTreeSet<String>,
+    /// The position that each connected standby has replayed, by name.
+    pub(crate) replayed_by: BTreeMap<String, Lsn>,
+}
+
+impl ServerState {
+    /// Returns the end of a standby's replayed WAL. A partially received record will be overwritten and does not count.
+    pub(crate) fn replayed_position(&self) -> WalPosition {
+        WalPosition {
+            timeline: self.timeline,
+            lsn: self.replayed,
+        }
+    }
 }
 
 /// A sample of the server's work. Two consecutive samples show whether it makes progress.
@@ -78,6 +91,16 @@ pub(crate) struct CopySource {
     pub(crate) version: u32,
     /// Names of the standbys that stream from the primary.
     pub(crate) standbys: BTreeSet<String>,
+    /// The numbers of the primary's WAL segments.
+    segments: Vec<i64>,
+}
+
+impl CopySource {
+    /// Returns whether the primary has later WAL, but no longer the segment that contains `lsn`.
+    pub(crate) fn has_removed(&self, lsn: Lsn) -> bool {
+        let needed = (lsn.0 / SEGMENT_BYTES).cast_signed();
+        !self.segments.contains(&needed) && self.segments.iter().any(|segment| *segment > needed)
+    }
 }
 
 /// A connection to the local server.
@@ -95,7 +118,8 @@ pub(crate) struct Session {
 ///
 /// PostgreSQL shows a WAL receiver as streaming as soon as it connects, even if the primary then rejects its request
 /// for WAL that has been removed. A receiver therefore only counts once it has received a message, or has waited for
-/// one for a second. Until the first message, both message times are the time at which the receiver started.
+/// one for a second. Until the first message, both message times are the time at which the receiver started. A receiver
+/// that still waits for the response to a command does not count either.
 const OBSERVE_SQL: &str = "
     SELECT pg_is_in_recovery(),
         CASE WHEN pg_is_in_recovery()
@@ -110,20 +134,28 @@ const OBSERVE_SQL: &str = "
                 (SELECT timeline_id FROM pg_control_checkpoint()))
             ELSE ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END,
         EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'
-            AND (last_msg_send_time <> last_msg_receipt_time OR last_msg_receipt_time < now() - interval '1 second')),
+            AND (last_msg_send_time <> last_msg_receipt_time OR last_msg_receipt_time < now() - interval '1 second')
+            AND NOT EXISTS (SELECT FROM pg_stat_get_activity(pg_stat_wal_receiver.pid)
+                WHERE wait_event ILIKE 'libpqwalreceiver%')),
         (SELECT system_identifier::text FROM pg_control_system()),
         ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'),
         pg_last_wal_receive_lsn() IS NOT NULL,
         EXISTS (SELECT FROM pg_stat_wal_receiver),
-        pg_last_wal_replay_lsn()::text";
+        pg_last_wal_replay_lsn()::text,
+        ARRAY(SELECT replay_lsn::text || ' ' || application_name
+            FROM pg_stat_replication WHERE replay_lsn IS NOT NULL)";
 
 /// The query for [`Activity`]. The case of the wait events' names differs between PostgreSQL's versions.
+///
+/// A streaming WAL receiver exits when its primary is silent, so a long silence proves that the receiver hangs. The
+/// commands before the stream have no timeout, and a wait for their responses proves nothing.
 const ACTIVITY_SQL: &str = "
     SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn() ELSE pg_current_wal_flush_lsn() END::text,
         pg_last_wal_replay_lsn()::text,
         bool_or(lower(wait_event) IN
             ('walwrite', 'walsync', 'walinsert', 'walinitwrite', 'walinitsync', 'walbufmapping')) IS TRUE,
-        (SELECT last_msg_receipt_time::text FROM pg_stat_get_wal_receiver() WHERE status = 'streaming'),
+        (SELECT last_msg_receipt_time::text FROM pg_stat_get_wal_receiver() receiver WHERE status = 'streaming'
+            AND NOT EXISTS (SELECT FROM pg_stat_get_activity(receiver.pid) WHERE wait_event ILIKE 'libpqwalreceiver%')),
         (SELECT coalesce(sum(pg_stat_get_db_checksum_failures(oid)), 0)::bigint
             FROM (SELECT oid FROM pg_database UNION ALL SELECT 0::oid) databases),
         count(*) FILTER (WHERE backend_type = 'client backend' AND pg_get_userbyid(usesysid) <> ALL($1))::int,
@@ -204,7 +236,9 @@ impl Session {
     /// `None` on a standby.
     pub(crate) async fn prepare_as_source(&self) -> Result<Option<CopySource>, DatabaseError> {
         let sql = "SELECT timeline, known, current_setting('server_version_num')::int / 10000,
-                ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming') FROM
+                ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'),
+                ARRAY(SELECT ('x' || substr(name, 9, 8) || substr(name, 23, 2))::bit(40)::bigint
+                    FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$') FROM
             (SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END AS timeline) here,
             (SELECT timeline_id AS known FROM pg_control_checkpoint()) file";
@@ -222,6 +256,7 @@ impl Session {
             timeline: timeline.unsigned_abs(),
             version: row.get::<_, i32>(2).unsigned_abs(),
             standbys: row.get::<_, Vec<String>>(3).into_iter().collect(),
+            segments: row.get(4),
         }))
     }
 
@@ -240,7 +275,12 @@ impl Session {
             .map_err(DatabaseError::query("observe"))?;
         let timeline: Option<i32> = row.get(2);
         let standbys: Vec<String> = row.get(5);
+        let replayed_by = row.get::<_, Vec<&str>>(9).into_iter().filter_map(|entry| {
+            let (lsn, name) = entry.split_once(' ')?;
+            Some((name.to_owned(), lsn.parse::<Lsn>().ok()?))
+        });
         Ok(ServerState {
+            replayed_by: replayed_by.collect(),
             in_recovery: row.get(0),
             lsn: lsn_in(&row, 1),
             timeline: timeline.and_then(|timeline| u32::try_from(timeline).ok()).unwrap_or(0),
@@ -271,6 +311,13 @@ impl Session {
             login_sessions: row.get::<_, i32>(5).unsigned_abs() as usize,
             max_sessions: row.get::<_, i32>(6).unsigned_abs() as usize,
         })
+    }
+
+    /// Returns whether a standby that has no primary has replayed all of its WAL.
+    pub(crate) async fn is_waiting_for_wal(&self) -> Result<bool, DatabaseError> {
+        let sql = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
+        let row = quickly("check WAL replay", self.client.query_one(sql, &[])).await?;
+        Ok(row.get(0))
     }
 
     /// Terminates all but the `share` oldest sessions of logins.

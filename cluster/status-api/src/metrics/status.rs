@@ -42,6 +42,7 @@ pub(crate) fn sample_status(samples: &mut Samples, status: &ClusterStatus, is_re
     }
     if let Some(report) = status.own_report() {
         sample_node(samples, report);
+        sample_links(samples, report);
         sample_backups(samples, status, report);
         sample_components(samples, report);
         sample_tasks(samples, report);
@@ -103,6 +104,9 @@ fn sample_node(samples: &mut Samples, report: &NodeReport) {
     );
     let size = report.disk().map(|disk| disk.total_bytes as f64);
     if_known("conclave_disk_size_bytes", "Size of the disk of `data_dir`.", size);
+    let free_inodes = report.disk().and_then(|disk| disk.free_inodes);
+    let help = "Free inodes on the disk of `data_dir`, if their number is limited.";
+    if_known("conclave_disk_free_inodes", help, free_inodes.map(|count| count as f64));
     let expiry = report.certificate().map(|certificate| unix_time(certificate.until));
     let help = "Unix time at which the node's certificate expires.";
     if_known("conclave_certificate_expiry_timestamp_seconds", help, expiry);
@@ -112,6 +116,19 @@ fn sample_node(samples: &mut Samples, report: &NodeReport) {
         "Number of replicated files that this node does not have yet.",
         missing,
     );
+}
+
+fn sample_links(samples: &mut Samples, report: &NodeReport) {
+    for (peer, link) in report.links().into_iter().flatten() {
+        let labels = [("peer", peer.as_str())];
+        if let Some(percent) = link.loss_percent {
+            let help = "Share of a peer's heartbeats that were lost in about the last minute.";
+            samples.gauge("conclave_peer_packet_loss_ratio", help, &labels, percent as f64 / 100.0);
+        }
+        let failures = link.recent_crashes + link.recent_disconnections;
+        let help = "Number of unplanned restarts and disconnections of a peer in the last ten minutes.";
+        samples.gauge("conclave_peer_recent_failures", help, &labels, failures as f64);
+    }
 }
 
 fn sample_components(samples: &mut Samples, report: &NodeReport) {

@@ -48,6 +48,76 @@ fn failure_tolerance_counts_the_spare_nodes() {
 }
 
 #[test]
+fn a_flapping_node_does_not_make_its_peers_look_unstable() {
+    let unstable = json!({"recent_disconnections": 3});
+    let status = assessed(3, |status, _| {
+        set_details(status, 1, "links", json!({"node2": {}, "node3": unstable}));
+        set_details(status, 2, "links", json!({"node1": {}, "node3": unstable}));
+        set_details(status, 3, "links", json!({"node1": unstable, "node2": unstable}));
+    });
+    assert_eq!(summary(&status), (Health::Degraded, 1, vec!["node_flapping"]));
+    assert_eq!(status.causes[0].what, "node3/stability");
+    for (crashes, expected) in [(2, Health::Healthy), (3, Health::Degraded)] {
+        let links = json!({"node2": {"recent_crashes": crashes}});
+        let status = assessed(3, |status, _| set_details(status, 1, "links", links));
+        assert_eq!(status.status, expected);
+    }
+}
+
+#[test]
+fn the_remedy_for_an_unreachable_node_depends_on_its_heartbeats() {
+    for (verdict, expected) in [
+        ("alive", "is sending heartbeats"),
+        ("gone", "Check that its manager is running"),
+    ] {
+        let status = assessed(3, |status, _| {
+            stop(status, 3);
+            set_details(status, 1, "links", json!({"node3": {"verdict": "suspected"}}));
+            set_details(status, 2, "links", json!({"node3": {"verdict": verdict}}));
+        });
+        assert!(status.causes[0].remedy.contains(expected), "{:?}", status.causes);
+    }
+}
+
+#[test]
+fn an_ongoing_outage_starts_when_the_last_node_stops_committing() {
+    let at = |second| Timestamp::from_second(second).unwrap();
+    let mut status = assessed(3, |status, _| {
+        server(status, 1).serving = None;
+        // Node 1 lost the database before the outage, and node 3 restarted during it.
+        for (id, second, has_committed) in [(1, 10, true), (2, 100, true), (3, 200, false)] {
+            let store = json!({"failing_since": at(second), "has_committed": has_committed});
+            set_details(status, id, "store", store);
+        }
+    });
+    status.causes[0].since = Some(at(300));
+    assert_eq!(status.unavailable_since(), Some(at(100)));
+    set_details(&mut status, 2, "store", json!({"has_committed": true}));
+    assert_eq!(status.unavailable_since(), Some(at(300)));
+    status.causes.clear();
+    assert_eq!(status.unavailable_since(), None);
+}
+
+#[test]
+fn kept_lost_writes_degrade_a_cluster_that_works() {
+    let status = assessed(3, |status, _| {
+        let component = status.nodes[2]
+            .report
+            .as_mut()
+            .unwrap()
+            .parts
+            .postgres
+            .as_mut()
+            .unwrap();
+        if let Some(PostgresDetails::Managed(details)) = &mut component.details {
+            details.lost_writes = vec!["lost-writes-1".into()];
+        }
+    });
+    assert_eq!(summary(&status), (Health::Degraded, 1, vec!["database_writes_lost"]));
+    assert!(status.causes[0].why.ends_with("node3 keeps in lost-writes-1"));
+}
+
+#[test]
 fn primary_without_working_standbys_is_an_outage() {
     let status = assessed(3, |status, _| {
         server(status, 2).streaming = false;

@@ -51,6 +51,9 @@ pub struct RaftDetails {
 pub struct DiskDetails {
     pub free_bytes: u64,
     pub total_bytes: u64,
+    /// The inode counts are absent if the file system does not limit the number of files.
+    pub free_inodes: Option<u64>,
+    pub total_inodes: Option<u64>,
     /// The duration of the last write and sync of a small file.
     pub sync_ms: Option<u64>,
 }
@@ -83,6 +86,14 @@ pub struct LinkDetails {
     /// The IDs of the nodes whose heartbeats the peer receives.
     pub hears: Vec<u64>,
     pub round_trip_us: Option<u64>,
+    /// The share of the peer's heartbeats that were lost in about the last minute.
+    pub loss_percent: Option<u64>,
+    /// Whether full-size packets reach the peer and return. It is absent if small packets fail too.
+    pub full_size_packets: Option<bool>,
+    /// The number of unplanned restarts of the peer's manager in the last ten minutes.
+    pub recent_crashes: usize,
+    /// How often the peer was unreachable and returned without a restart in the last ten minutes.
+    pub recent_disconnections: usize,
     pub facts: PeerFacts,
 }
 

@@ -70,6 +70,10 @@ pub struct SecretsDetails {
 pub struct StoreDetails {
     /// Whether the node's probe commits have failed or hung for longer than a failover takes.
     pub commits_failing: bool,
+    /// The time since which the node's probes have failed or hung, while they do.
+    pub failing_since: Option<Timestamp>,
+    /// Whether a probe commit has succeeded since the manager started.
+    pub has_committed: bool,
     /// The time at which maintenance mode was requested, while it lasts.
     pub maintenance_since: Option<Timestamp>,
     /// The IDs of up to ten executions that have made no progress for too long.

@@ -67,26 +67,24 @@ impl HealthReporter {
     }
 
     pub(super) fn configuration(&self) -> Finding<ConfigurationDetails> {
-        let problem = setting_problem(&self.consensus.state().borrow());
+        let undecodable = setting_problem(&self.consensus.state().borrow());
+        let problem = raft_history_problem(self.consensus.is_duplicate(), &self.consensus.lost_entry_dirs());
+        let problem = problem.or(undecodable);
         Finding::new(condition::TASK, problem, self.configuration.clone())
     }
 
     pub(super) fn disk(&self) -> Finding<DiskDetails> {
         let probe = &self.monitors.disk;
         let space = probe.space();
-        let low = space.filter(|space| space.is_low);
-        let low = low.map(|space| {
-            (
-                CauseCode::DiskLow,
-                format!("only {} MB are free on the data disk", space.free >> 20),
-            )
-        });
+        let low = probe.shortage().map(with_code(CauseCode::DiskLow));
         Finding {
             evidence: Evidence::Task(disk::TASK),
             problem: probe.failure().map(with_code(CauseCode::DiskHung)).or(low),
             details: space.map(|space| DiskDetails {
                 free_bytes: space.free,
                 total_bytes: space.total,
+                free_inodes: space.inodes.map(|inodes| inodes.free),
+                total_inodes: space.inodes.map(|inodes| inodes.total),
                 sync_ms: probe.sync_time().and_then(|time| time.as_millis().try_into().ok()),
             }),
         }
@@ -144,7 +142,7 @@ impl HealthReporter {
             let node = state.nodes().get(&id);
             node.map_or_else(|| format!("node {id}"), |node| node.name.clone())
         };
-        let problem = links::cause(&view, name).map(with_code(CauseCode::NetworkLink));
+        let problem = links::problem(&view, name);
         let details = view.iter().map(|(id, peer)| (name(*id), links::details(peer)));
         Finding::new("gossip heartbeats", problem, details.collect())
     }
@@ -247,6 +245,7 @@ impl HealthReporter {
     pub(super) fn store(&self) -> Finding<StoreDetails> {
         let has_schema = *self.schema.borrow();
         let problem = store_problem(has_schema, self.monitors.store.responds());
+        let problem = self.database_guard.problem().or(problem);
         Finding::new(store_probe::TASK, problem, self.monitors.store.details())
     }
 
@@ -299,6 +298,21 @@ fn store_problem(has_schema: bool, responds: bool) -> Option<Problem> {
         None
     };
     problem.map(|(code, cause)| (code, cause.to_owned()))
+}
+
+fn raft_history_problem(is_duplicate: bool, lost_entry_dirs: &[String]) -> Option<Problem> {
+    if is_duplicate {
+        let cause = "another machine with this node's identity responds at its address, so this one does not take part";
+        return Some((CauseCode::DuplicateNode, cause.to_owned()));
+    }
+    if lost_entry_dirs.is_empty() {
+        return None;
+    }
+    let cause = format!(
+        "the cluster has lost committed Raft entries; this node keeps them in {}, and their files in files/quarantine",
+        lost_entry_dirs.join(" and ")
+    );
+    Some((CauseCode::RaftEntriesLost, cause))
 }
 
 fn setting_problem(state: &ClusterState) -> Option<Problem> {
@@ -404,6 +418,15 @@ mod tests {
         assert_eq!(code_of(condition.problem()), Some(CauseCode::LeaderUnreachable));
         condition.has_quorum = false;
         assert_eq!(code_of(condition.problem()), Some(CauseCode::NodeWithoutQuorum));
+    }
+
+    #[test]
+    fn clones_and_lost_raft_entries_are_reported() {
+        assert_eq!(code_of(raft_history_problem(false, &[])), None);
+        assert_eq!(code_of(raft_history_problem(true, &[])), Some(CauseCode::DuplicateNode));
+        let (code, cause) = raft_history_problem(false, &["raft.lost-2-40".into()]).unwrap();
+        assert_eq!(code, CauseCode::RaftEntriesLost);
+        assert!(cause.contains("raft.lost-2-40"), "{cause}");
     }
 
     #[test]
