@@ -120,7 +120,12 @@ suite_backups() {
 suite_killed() { long_tests '^faults::executions::killed_managers::twenty'; }
 
 # The rows run side by side, because they mostly wait for timeouts.
-suite_matrix() { nextest --run-ignored only -E 'test(/^faults::health::matrix::/) + test(/::matrix_of_/)'; }
+# CONCLAVE_MATRIX_FAULTS selects rows by name, separated by commas.
+suite_matrix() {
+    local names
+    IFS=, read -ra names <<<"${CONCLAVE_MATRIX_FAULTS-}"
+    nextest --run-ignored only -E 'test(/^faults::health::matrix::/) + test(/::matrix_of_/)' "${names[@]}"
+}
 
 suite_ledger() { nextest --profile extended --run-ignored only -E 'test(/^faults::executions::cloud_ledger::/)'; }
 
@@ -129,6 +134,8 @@ suite_patroni() { long_tests '^faults::clients::patroni::'; }
 suite_load() { long_tests '^faults::nodes::load::'; }
 
 suite_agents() {
+    need_release 4 6fc64337
+    long_tests '^faults::agents::sessions::an_agent_of_the_previous_release'
     # These tests need the statically linked agent, which the next build of the tests replaces.
     build_development_programs
     install -D -t "$cache/static" "$CARGO_TARGET_DIR/debug/conclave" "$CARGO_TARGET_DIR/debug/conclave-agent"

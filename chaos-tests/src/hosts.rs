@@ -166,6 +166,20 @@ impl Hosts {
         self.nft(number, "delete table ip firewall");
     }
 
+    /// Makes the router drop the packets between a host and the other hosts that match an nftables expression. Unlike
+    /// with [`Self::block`], the sender's kernel does not notice.
+    pub fn drop_in_transit(&self, number: u8, packets: &str) {
+        let host = address(number);
+        let rules = format!("ip saddr {host} {packets} counter drop; ip daddr {host} {packets} counter drop;");
+        let chain = format!("chain forward {{ type filter hook forward priority 0; {rules} }};");
+        run("nft", &[&format!("table ip transit {{ {chain} }}")]);
+    }
+
+    /// Removes the rules of [`Self::drop_in_transit`].
+    pub fn end_drops_in_transit(&self) {
+        run("nft", &["delete table ip transit"]);
+    }
+
     fn nft(&self, number: u8, commands: &str) {
         run(
             "nsenter",

@@ -1,10 +1,12 @@
 //! Membership, maintenance and the recovery of nodes.
 
-mod addresses;
+pub(crate) mod addresses;
 mod drill_command;
 mod drill_workflows;
+pub(crate) mod irreversible;
 mod lifecycle;
 mod load;
+mod metric_history;
 mod operators;
 pub(crate) mod removed_node;
 mod restart_workflows;

@@ -4,6 +4,8 @@
 //! and the readiness must agree with what a client experiences. `faults::database::external` has the row of the
 //! external database.
 
+mod partial_faults;
+
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
