@@ -3,6 +3,7 @@
 //! A field that a release did not report takes its default.
 
 mod archive;
+mod database_copy;
 mod files;
 mod messaging;
 mod node;
@@ -13,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use archive::{ArchiveDetails, BackupDetails, StateArchiveDetails, VerificationDetails, WalArchiveDetails};
+pub use database_copy::{DatabaseCopy, Repair, RepairReason, WalPosition};
 pub use files::FilesDetails;
 pub use messaging::{BrokerDetails, BrokerState, BrokerStatus, MetricsDetails, PipelineStatus, SinkDetails};
 pub use node::{

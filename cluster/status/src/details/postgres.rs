@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::{DatabaseCopy, WalPosition};
 use crate::CauseCode;
 
 /// The database that a node uses.
@@ -60,6 +61,11 @@ pub struct ManagedPostgres {
     pub newer_version: Option<u32>,
     /// The error of the last upgrade on this node, if it failed.
     pub upgrade_failure: Option<String>,
+    /// The error of the last rewind or copy on this node, if it failed.
+    pub repair_failure: Option<String>,
+    /// The directories in which the node keeps writes that the cluster has lost.
+    #[serde(default)]
+    pub lost_writes: Vec<String>,
     /// It is absent if the node's release cannot verify or rebuild its database.
     pub checksums: Option<ChecksumDetails>,
     #[serde(flatten)]
@@ -113,6 +119,18 @@ pub struct Observation {
     pub system_id: Option<String>,
     #[serde(default)]
     pub stall: Stall,
+    #[serde(default)]
+    pub copy: DatabaseCopy,
+}
+
+impl Observation {
+    /// Returns the end of the node's WAL.
+    pub fn position(&self) -> WalPosition {
+        WalPosition {
+            timeline: self.timeline,
+            lsn: self.lsn,
+        }
+    }
 }
 
 /// How long a node's disk and server take for their probes. Both values are 0 on a node that works.
