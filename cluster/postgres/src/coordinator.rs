@@ -7,7 +7,10 @@
 //! Safety depends only on quorum intersection. A commit is acknowledged when the primary and `acks` standbys have
 //! flushed it, which is a majority of the quorum members. A driver that has promised an epoch accepts no WAL and serves
 //! no clients from an earlier epoch. Once a majority has promised, the old primary can therefore no longer get a commit
-//! acknowledged, and the most advanced node in that majority has every acknowledged commit.
+//! acknowledged, and the most advanced node in that majority has every acknowledged commit. The module `election`
+//! deals with nodes whose disk has gone back in time.
+
+mod election;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,8 @@ use conclave_cluster_state::database::{
 };
 pub use conclave_status::details::{Observation, Role};
 use serde::{Deserialize, Serialize};
+
+use election::choose_candidate;
 
 /// Time without a response from a driver after which its node counts as lost. It is measured from the start of the
 /// first unanswered request. That request is a long poll, so a healthy driver may use part of this time.
@@ -29,8 +34,6 @@ const PROMOTION_TIMEOUT_MS: u64 = 10_000;
 /// Promotion timeout for a candidate that also upgrades the database: one hour for its own copy and one hour for a
 /// standby to clone it.
 const UPGRADE_TIMEOUT_MS: u64 = 2 * 3_600_000;
-/// How long to wait for a majority before choosing the one node that is known to have every commit.
-const MAJORITY_TIMEOUT_MS: u64 = 1_000;
 /// Time that the managers' own database users get to finish before a switchover disconnects them.
 const WRITE_PAUSE_TIMEOUT_MS: u64 = 1_000;
 /// Time for the primary's clients to finish and for the successor to catch up, after which a switchover is abandoned.
@@ -88,7 +91,8 @@ pub struct CoordinatorView<'a> {
 /// The operator's and the nodes' wishes about the primary. They affect only liveness, never safety.
 #[derive(Debug, Clone)]
 pub struct FailoverPolicy {
-    /// Whether the coordinator must not start a failover or a switchover by itself. A change in progress continues.
+    /// Whether the coordinator must not start a failover or a switchover by itself. A change in progress continues,
+    /// and a primary that has restarted or gone back in time still needs an election.
     pub is_paused: bool,
     /// Nodes that become primary only if no other node has every acknowledged commit, and then hand over.
     pub avoided: BTreeSet<NodeId>,
@@ -241,6 +245,9 @@ fn check_for_change(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> V
 /// Returns the actions for a primary that is lost or cannot commit, or `None` if the primary works or cannot be
 /// replaced while it is still running.
 fn replace_failed_primary(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Option<Vec<Action>> {
+    if needs_election(view, config) {
+        return Some(claim(view, ChangeKind::Failover));
+    }
     let actions = || match view.policy.is_paused {
         true => Vec::new(),
         false => claim_failover(view, config),
@@ -251,6 +258,21 @@ fn replace_failed_primary(view: &CoordinatorView<'_>, config: &ReplicationConfig
     are_commits_stalled(view, config)
         .then(actions)
         .filter(|actions| !actions.is_empty())
+}
+
+/// Returns whether the primary is running, but cannot serve again without an election. Its server has either restarted,
+/// which it does in recovery, or has gone back in time and lost the standbys that it needs for a commit.
+fn needs_election(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> bool {
+    let has_restarted = is_lost(view, config.primary) && is_available_standby(view, config.primary);
+    let members = config.quorum_members.iter().filter_map(|id| observation(view, *id));
+    let streaming = members.filter(|observed| observed.streaming).count();
+    has_restarted || (has_standby_ahead(view, config) && streaming + 1 < config.majority())
+}
+
+/// Returns whether a standby has found WAL on the primary's timeline that the primary lacks.
+fn has_standby_ahead(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> bool {
+    let mut members = config.quorum_members.iter().filter_map(|id| observation(view, *id));
+    members.any(|member| member.role == Role::Standby && member.copy.ahead_on_timeline == Some(config.timeline))
 }
 
 /// Returns whether too few standbys receive WAL for a commit to be acknowledged, although they are running. A firewall
@@ -305,7 +327,7 @@ fn claim(view: &CoordinatorView<'_>, kind: ChangeKind) -> Vec<Action> {
 
 /// Claims an epoch for a failover, if a failover can succeed.
 ///
-/// A primary that is the only quorum member has no failover target, and its driver restarts it in place. Otherwise a
+/// A primary that is the only quorum member has no failover target, and is elected again when it returns. Otherwise a
 /// majority must be able to promise the epoch, or the claim would only stop a primary that may still be serving.
 /// Recovery from a lost majority can leave a single quorum member that is not the primary; that standby continues
 /// alone.
@@ -385,6 +407,9 @@ fn switchover(
     let epoch = change.epoch;
     if let Some(candidate) = &change.candidate {
         return promote(view, config, epoch, candidate);
+    }
+    if needs_election(view, config) {
+        return claim(view, ChangeKind::Failover);
     }
     if is_lost(view, config.primary) {
         return claim_failover(view, config);
@@ -479,88 +504,6 @@ fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, c
         .filter(|id| **id != candidate.node && observation(view, **id).is_some());
     std::iter::once(Action::SendCommand(candidate.node, promote))
         .chain(followers.map(|id| Action::SendCommand(*id, follow.clone())))
-        .collect()
-}
-
-/// Requests epoch promises until a majority of the quorum members has promised, then chooses the next primary.
-///
-/// Nodes are compared by timeline first, because a later timeline contains everything that an earlier one acknowledged,
-/// and then by WAL position. The most advanced node of any majority has every acknowledged commit. Among those nodes,
-/// the old primary and the avoided nodes come last, and the most advanced comes first. Ties go to `preferred`, then to
-/// the lowest ID. In a failover `preferred` is the Raft leader, so that operators find the leader and the primary on
-/// the same node.
-fn choose_candidate(
-    view: &CoordinatorView<'_>,
-    config: &ReplicationConfig,
-    epoch: u64,
-    preferred: NodeId,
-) -> Vec<Action> {
-    let promised: Vec<(NodeId, &Observation)> = config
-        .quorum_members
-        .iter()
-        .filter_map(|id| observation(view, *id).map(|observed| (*id, observed)))
-        .filter(|(_, observed)| observed.promised_epoch == epoch && observed.settled && observed.role == Role::Standby)
-        .collect();
-    let position = |observed: &Observation| (observed.timeline, observed.lsn);
-    let leads_a_majority = |(_, candidate): &&(NodeId, &Observation)| {
-        let not_ahead = promised
-            .iter()
-            .filter(|(_, other)| position(other) <= position(candidate));
-        not_ahead.count() >= config.majority()
-    };
-    let is_wanted = |id: NodeId| id != config.primary && !view.policy.avoided.contains(&id);
-    let best = promised.iter().filter(leads_a_majority).max_by_key(|(id, observed)| {
-        let is_allowed = !view.policy.avoided.contains(id);
-        (
-            is_allowed,
-            is_wanted(*id),
-            position(observed),
-            *id == preferred,
-            std::cmp::Reverse(*id),
-        )
-    });
-    // One more promise may make a wanted node eligible, so the choice of any other node waits briefly for it.
-    let is_expected = |id: &NodeId| is_available_standby(view, *id) && promised.iter().all(|(other, _)| other != id);
-    let may_improve =
-        view.change_age_ms <= view.scaled(MAJORITY_TIMEOUT_MS) && config.quorum_members.iter().any(is_expected);
-    let best = best.filter(|(id, _)| is_wanted(*id) || !may_improve);
-    // Too few nodes with usable data may be left, for example if the new primary fails while two standbys are being
-    // rewound. The one node that is known to have every commit is then sufficient once it has promised the epoch,
-    // because no other node could get a commit acknowledged.
-    let has_all_commits = promised
-        .iter()
-        .find(|(id, _)| view.database.most_advanced_node() == Some(*id));
-    let best = if promised.len() >= config.majority() {
-        best
-    } else {
-        has_all_commits.filter(|_| view.change_age_ms > view.scaled(MAJORITY_TIMEOUT_MS))
-    };
-    if let Some((node, observed)) = best {
-        let choose = DatabaseCommand::Choose {
-            epoch,
-            node: *node,
-            parent: observed.timeline,
-            at: observed.lsn,
-        };
-        return vec![Action::Propose(choose)];
-    }
-    if config
-        .quorum_members
-        .iter()
-        .any(|id| observation(view, *id).is_some_and(|observed| observed.promised_epoch > epoch))
-    {
-        // A node has promised a later epoch than the replicated one, so this view does not include the latest claim
-        // yet.
-        return Vec::new();
-    }
-    config
-        .quorum_members
-        .iter()
-        .filter(|id| {
-            observation(view, **id)
-                .is_some_and(|observed| observed.promised_epoch < epoch || observed.drained.is_some())
-        })
-        .map(|id| Action::SendCommand(*id, DriverCommand::PromiseEpoch { epoch }))
         .collect()
 }
 

@@ -15,6 +15,7 @@ mod error;
 mod external;
 mod local;
 mod logins;
+mod lost_writes;
 mod manager_role;
 mod network;
 mod offline;
@@ -34,7 +35,7 @@ use conclave_consensus::Consensus;
 use conclave_net::{NodeIdentity, PeerConnector, ServerTls};
 use conclave_runtime::account::Account;
 use conclave_runtime::job::Condition;
-use conclave_runtime::{Retry, Shutdown, Tasks, WaitTimer};
+use conclave_runtime::{Retry, Shutdown, Tasks, WaitTimer, allow_blocking};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -42,16 +43,17 @@ use coordinator_task::CoordinatorTask;
 use driver::{Driver, DriverOptions};
 use manager_role::ManagerRole;
 use network::{Acceptor, Clients, Network};
-use service::DriverClients;
 
 pub use driver::{programs_dir, programs_dir_of};
 pub use error::DatabaseError;
 pub use external::{ExternalDatabase, ExternalOptions};
 pub use local::LocalServer;
 pub use logins::{DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
+pub use lost_writes::LostWrites;
 pub use offline::{StoppedDatabase, Upgraded};
 
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_PROMISE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Time that clients get to finish their transactions when the manager stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum time between two successes of this crate's periodic tasks.
@@ -120,9 +122,15 @@ async fn confirm_replication_config(consensus: Consensus, driver: Driver, shutdo
         || consensus.linearizable(),
         |error| tracing::debug!(%error, "failed to confirm the replication configuration; retrying"),
     );
-    if shutdown.run_until(reading).await.is_some() {
-        driver.confirm();
-    }
+    let Some(state) = shutdown.run_until(reading).await else {
+        return;
+    };
+    let retry = Retry::with_backoff(CONFIRM_RETRY_INTERVAL, MAX_PROMISE_RETRY_INTERVAL);
+    let confirming = retry.until_ok(
+        || allow_blocking(async { driver.confirm(state.database()) }),
+        |error| tracing::warn!(%error, "failed to update the epoch promise; retrying"),
+    );
+    shutdown.run_until(confirming).await;
 }
 
 /// Handle to this node's part of the replicated database. Cheap to clone.
@@ -158,7 +166,7 @@ impl Database {
             password: superuser_password(&options.identity).into(),
             replication_password: replication_password(&options.identity).into(),
         };
-        let (driver, layout) = Driver::start(driver_options, consensus.state(), tasks)?;
+        let (driver, layout) = Driver::start(driver_options, consensus, tasks)?;
         let local = LocalServer {
             socket_dir: layout.socket_dir.clone(),
             port: driver::LOCAL_PORT,
@@ -185,11 +193,7 @@ impl Database {
             clients: clients.clone(),
         };
         network.start(options.proxy, options.relay, tasks)?;
-        let drivers = DriverClients {
-            consensus: consensus.clone(),
-            local: driver.clone(),
-        };
-        CoordinatorTask::start(drivers, tasks);
+        CoordinatorTask::start(driver.clients(), tasks);
         tasks.spawn(
             "replication configuration check",
             confirm_replication_config(consensus.clone(), driver.clone(), tasks.shutdown()),

@@ -6,7 +6,7 @@ use conclave_runtime::account::Account;
 use conclave_types::Credential;
 
 use crate::DatabaseError;
-use crate::driver::{Layout, Programs};
+use crate::driver::{KEPT_BY_DEFAULT, Layout, Programs};
 
 /// The database of a stopped node.
 pub struct StoppedDatabase {
@@ -107,14 +107,18 @@ impl StoppedDatabase {
     }
 
     /// Replaces the data directory with a complete new one and keeps the old one as `data.old`. The node's epoch
-    /// promise applied to the old database and is deleted.
+    /// promise and its acknowledged position applied to the old database, and are deleted.
     ///
     /// # Errors
     /// Fails if a file operation fails. The node then does not start, and the call can be retried.
     pub fn replace(&self, data: &Path) -> Result<(), DatabaseError> {
         let layout = &self.programs.layout;
-        self.programs.replace_data_dir(data)?;
-        for path in [layout.epoch_promise_file(), layout.restore_marker()] {
+        self.programs.swap_data_dir(data, KEPT_BY_DEFAULT)?;
+        for path in [
+            layout.epoch_promise_file(),
+            layout.acknowledged_file(),
+            layout.restore_marker(),
+        ] {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(DatabaseError::file("remove", &path)(error));

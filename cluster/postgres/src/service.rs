@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 
 use crate::coordinator::{DriverCommand, Observation};
 use crate::driver::Driver;
+use crate::driver::wal_comparison::{CompareRequest, CompareResponse};
 use crate::tracking::ObserveError;
 
 /// Timeout for an observation request, in addition to its long-poll wait. The driver responds from memory.
@@ -46,6 +47,15 @@ impl DriverService for Service {
         let body = serde_json::to_vec(&observation);
         body.map(|body| Response::new(Reply { body: body.into() }))
             .map_err(|error| Status::internal(error.to_string()))
+    }
+
+    async fn compare_wal(&self, request: Request<OrderRequest>) -> Result<Response<Reply>, Status> {
+        let request: CompareRequest = serde_json::from_slice(&request.into_inner().body)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let response = self.driver.describe_wal(&request).await;
+        let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+        let body = serde_json::to_vec(&response).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(Reply { body: body.into() }))
     }
 
     async fn order(&self, request: Request<OrderRequest>) -> Result<Response<Reply>, Status> {
@@ -98,6 +108,22 @@ impl DriverClients {
             } else {
                 ObserveError::NoResponse
             }),
+        }
+    }
+
+    /// Asks a primary about its WAL. Returns `None` if its release does not know the request. The caller sets the
+    /// timeout.
+    pub(crate) async fn compare_wal(
+        &self,
+        node: NodeId,
+        request: &CompareRequest,
+    ) -> Result<Option<CompareResponse>, CommandError> {
+        let body = serde_json::to_vec(request)?;
+        let mut client = DriverClient::new(self.consensus.channel(node)?);
+        match client.compare_wal(OrderRequest { body: body.into() }).await {
+            Ok(reply) => Ok(Some(serde_json::from_slice(&reply.into_inner().body)?)),
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+            Err(status) => Err(CommandError::Rpc(status.into())),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use conclave_cluster_state::NodeCondition;
 use conclave_cluster_state::database::DatabaseState;
-use conclave_status::details::{ManagedPostgres, Observation, Role};
+use conclave_status::details::{ManagedPostgres, Observation, RepairReason, Role};
 use conclave_status::{CauseCode, Problem};
 
 use crate::Database;
@@ -23,6 +23,8 @@ impl Database {
         let problem = self
             .hang()
             .or_else(|| damage(&details, wanted))
+            .or_else(|| repair(&details))
+            .or_else(|| missing_writes(database, &details.observation))
             .or_else(|| self.wrong_role(database, &details.observation, wanted))
             .or_else(|| self.pending_change(database))
             .or_else(|| self.driver.warning().map(|cause| (CauseCode::ReplicationLag, cause)));
@@ -53,6 +55,10 @@ impl Database {
             }
             Some(_) if observation.role != Role::Standby => {
                 format!("it should be a standby, but its state is {:?}", observation.role)
+            }
+            Some(_) if observation.copy.ahead_on_timeline.is_some() => {
+                code = CauseCode::ReplicationChange;
+                "it is waiting for an election, because the primary has gone back in time".to_owned()
             }
             Some(_) if !observation.streaming => {
                 code = CauseCode::StandbyNotStreaming;
@@ -90,9 +96,47 @@ impl Database {
     }
 }
 
+fn repair(details: &ManagedPostgres) -> Option<Problem> {
+    let repair = details.observation.copy.repair?;
+    let activity = match repair.reason {
+        reason if repair.is_running && reason.is_rewind() => "it is being rewound",
+        _ if repair.is_running => "it is copying the primary",
+        _ if details.repair_failure.is_some() => "its repair will be retried",
+        _ => "its repair is waiting until the cluster can spare it",
+    };
+    let mut cause = format!("{activity}: {}", repair.reason.evidence());
+    if let Some(error) = &details.repair_failure {
+        cause = format!("{cause}; the last attempt failed: {error}");
+    }
+    let code = match repair.reason {
+        RepairReason::LostWrites => CauseCode::DatabaseWritesLost,
+        RepairReason::NoData | RepairReason::Rebuild => CauseCode::ReplicationChange,
+        _ => CauseCode::DatabaseRepair,
+    };
+    Some((code, cause))
+}
+
+/// Reports a node that knows during an election that it cannot win it.
+fn missing_writes(database: &DatabaseState, observation: &Observation) -> Option<Problem> {
+    let change = database.change.as_ref()?;
+    let config = database.replication_config.as_ref()?;
+    let end = observation.position();
+    let is_behind = end.timeline < config.timeline || Some(end) < observation.copy.acknowledged;
+    if change.candidate.is_some() || !observation.settled || !is_behind {
+        return None;
+    }
+    let cause = format!(
+        "its WAL ends at {} on timeline {}, but later WAL was acknowledged",
+        end.lsn, end.timeline
+    );
+    Some((CauseCode::DatabaseBehind, cause))
+}
+
 fn damage(details: &ManagedPostgres, wanted: Option<Role>) -> Option<Problem> {
     let checksums = details.checksums.as_ref().filter(|checksums| checksums.damaged)?;
+    let is_running = details.observation.copy.repair.is_some_and(|repair| repair.is_running);
     let next_step = match &checksums.rebuild_failure {
+        _ if is_running => "it is copying the primary".to_owned(),
         Some(error) => format!("the last rebuild failed: {error}"),
         None if wanted == Some(Role::Primary) => "an intact standby must take over before it is rebuilt".to_owned(),
         None => "it is rebuilt when the primary is intact and has enough other standbys".to_owned(),

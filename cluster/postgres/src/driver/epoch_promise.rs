@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use conclave_cluster_state::NodeId;
-use conclave_cluster_state::database::ReplicationConfig;
+use conclave_cluster_state::database::{ChangeKind, DatabaseState, ReplicationConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::DatabaseError;
@@ -74,6 +74,31 @@ impl EpochPromise {
             order: Some(command.clone()),
         };
         true
+    }
+
+    /// Updates a promise that was read from a disk, which may have gone back in time. `database` includes everything
+    /// that Raft committed before this node started. Every epoch is claimed there before a node promises it, so the
+    /// node makes the promise that it may have forgotten.
+    pub(crate) fn catch_up(&mut self, database: &DatabaseState, me: NodeId) {
+        let Some(config) = &database.replication_config else {
+            return;
+        };
+        if self.epoch > database.last_epoch {
+            // The promise belongs to Raft entries that the cluster has lost.
+            *self = Self::default();
+        }
+        let Some(change) = &database.change else { return };
+        let epoch = change.epoch;
+        let command = match &change.kind {
+            ChangeKind::Failover | ChangeKind::Switchover(_) => DriverCommand::PromiseEpoch { epoch },
+            ChangeKind::QuorumMembers(_) if config.primary != me => return,
+            ChangeKind::QuorumMembers(quorum_members) => DriverCommand::ChangeQuorum {
+                epoch,
+                quorum_members: quorum_members.clone(),
+                old_members: config.quorum_members.clone(),
+            },
+        };
+        self.accept(&command);
     }
 
     /// Derives the goal from the epoch promise or the committed configuration, whichever is newer.
@@ -157,7 +182,7 @@ impl EpochPromiseFile {
 
 #[cfg(test)]
 mod tests {
-    use conclave_cluster_state::database::Lsn;
+    use conclave_cluster_state::database::{DatabaseCommand, Lsn};
 
     use super::*;
 
@@ -220,6 +245,30 @@ mod tests {
                 upstream: Some(NodeId(3))
             }
         );
+    }
+
+    #[test]
+    fn promise_catches_up_with_the_epoch_in_raft() {
+        let mut database = DatabaseState {
+            replication_config: Some(config(4, 1)),
+            last_epoch: 4,
+            ..DatabaseState::default()
+        };
+        let kind = ChangeKind::Failover;
+        database.apply(DatabaseCommand::Claim { epoch: 5, kind }).unwrap();
+        for (epoch, expected_upstream) in [(3, None), (5, Some(NodeId(3))), (9, None)] {
+            let mut promise = EpochPromise::default();
+            promise.accept(&DriverCommand::Follow {
+                epoch,
+                upstream: NodeId(3),
+            });
+            promise.catch_up(&database, NodeId(2));
+            let expected = Goal::Standby {
+                epoch: 5,
+                upstream: expected_upstream,
+            };
+            assert_eq!(promise.goal(database.replication_config.as_ref(), NodeId(2)), expected);
+        }
     }
 
     #[test]

@@ -96,6 +96,10 @@ impl Layout {
         self.base.join("pledge.json")
     }
 
+    pub(crate) fn acknowledged_file(&self) -> PathBuf {
+        self.base.join("acknowledged.json")
+    }
+
     pub(crate) fn checksums_file(&self) -> PathBuf {
         self.base.join("checksums.json")
     }

@@ -5,8 +5,9 @@
 //! one step, and repeats. Any step may fail or be interrupted, and the next iteration continues from the state that it
 //! finds. [`Driver::command`] writes each command to disk before the task sees it.
 
+pub(crate) mod acknowledged;
+mod acknowledged_sync;
 mod admission;
-mod cloning;
 pub(crate) mod decide;
 pub(crate) mod epoch_promise;
 mod health_warnings;
@@ -17,25 +18,29 @@ mod layout;
 mod page_checksums;
 mod probe;
 mod programs;
-pub(crate) mod rebuild;
+pub(crate) mod repair;
+mod repair_steps;
 pub(crate) mod server_settings;
 pub(crate) mod session;
 mod settings_sync;
-mod stall_timer;
+mod stream_check;
 mod task;
 mod timelines;
 mod upgrade;
+pub(crate) mod wal_comparison;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_cluster_state::{ClusterState, NodeId};
+use conclave_consensus::Consensus;
 use conclave_runtime::account::Account;
 use conclave_runtime::process::StartMonitor;
 use conclave_runtime::{Tasks, WaitTimer};
-use conclave_status::details::ManagedPostgres;
+use conclave_status::details::{ManagedPostgres, WalPosition};
 use conclave_types::Credential;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -43,6 +48,8 @@ use tokio::time::Instant;
 
 use crate::DatabaseError;
 use crate::coordinator::{DriverCommand, Observation};
+use crate::service::DriverClients;
+use acknowledged::AcknowledgedWal;
 use admission::Admission;
 pub(crate) use admission::Admitted;
 use decide::DriverState;
@@ -53,9 +60,10 @@ pub use installed::{programs_dir, programs_dir_of};
 use integrity::Integrity;
 pub(crate) use layout::{LOCAL_PORT, Layout};
 use probe::{Probe, Waits};
-pub(crate) use programs::Programs;
+pub(crate) use programs::{KEPT_BY_DEFAULT, Programs, ShutdownMode};
 pub(crate) use session::Session;
 use settings_sync::SettingsSync;
+use stream_check::ServerSample;
 use task::DriverTask;
 
 /// Options for starting the driver.
@@ -80,6 +88,8 @@ pub(crate) struct Driver {
 
 struct Shared {
     me: NodeId,
+    consensus: Consensus,
+    account: Account,
     layout: Layout,
     promise: Mutex<EpochPromise>,
     /// Its lock is held during a write, which a hung disk blocks. Readers of `promise` never wait for it.
@@ -90,7 +100,7 @@ struct Shared {
     observation: watch::Sender<Observation>,
     gates: watch::Sender<Gates>,
     /// Whether Raft has confirmed since startup that this node's replication configuration is current. A restarted node
-    /// may have a stale copy, and acting on it could start a deposed primary.
+    /// may have a stale copy, and acting on it could start a deposed primary or acknowledge its commits.
     confirmed: watch::Sender<bool>,
     /// The latest error, shown in the status. It is cleared when a step succeeds.
     last_error: watch::Sender<Option<String>>,
@@ -100,6 +110,15 @@ struct Shared {
     details: watch::Sender<ManagedPostgres>,
     /// Number of times that the local server has requested WAL through the upstream socket.
     wal_requests: watch::Sender<u64>,
+    /// Number of those requests that reached the primary before the server was in a consistent state.
+    recovery_streams: AtomicU64,
+    /// Whether the last of those requests was refused, because the local WAL is not part of the primary's.
+    is_stream_refused: AtomicBool,
+    sample: watch::Sender<ServerSample>,
+    wal_reader: Arc<tokio::sync::Mutex<()>>,
+    acknowledged: watch::Sender<Option<AcknowledgedWal>>,
+    /// The highest position that a primary has reported as acknowledged.
+    reported_acknowledged: watch::Sender<Option<WalPosition>>,
     /// Epoch of the latest switchover for which this node's database users were ordered to pause.
     requested_pause: watch::Sender<u64>,
     /// Whether those users have paused and finished their in-flight work.
@@ -115,7 +134,7 @@ impl Driver {
     /// Starts the driver task.
     pub(crate) fn start(
         options: DriverOptions,
-        state: watch::Receiver<Arc<ClusterState>>,
+        consensus: &Consensus,
         tasks: &Tasks,
     ) -> Result<(Self, Layout), DatabaseError> {
         let layout = Layout::prepare(&options.data_dir, options.bin_dir.as_deref(), &options.account)?;
@@ -126,26 +145,35 @@ impl Driver {
         }
         let file = EpochPromiseFile(layout.epoch_promise_file());
         let promise = file.read()?;
+        let acknowledged = acknowledged_sync::read(&layout.acknowledged_file())?;
         let shared = Arc::new(Shared {
             me: options.me,
+            consensus: consensus.clone(),
+            account: options.account.clone(),
             layout: layout.clone(),
             promise_file: Mutex::new(file),
             waits: Waits::new(options.disk_wait),
             integrity: Integrity::open(layout.checksums_file())?,
             wake: Notify::new(),
-            observation: watch::channel(empty_observation(promise.epoch)).0,
+            observation: watch::channel(decide::first_observation(promise.epoch)).0,
             gates: watch::channel(Gates::default()).0,
             last_error: watch::channel(None).0,
             warning: watch::channel(None).0,
             details: watch::Sender::default(),
             confirmed: watch::channel(false).0,
             wal_requests: watch::channel(0).0,
+            recovery_streams: AtomicU64::new(0),
+            is_stream_refused: AtomicBool::new(false),
+            sample: watch::Sender::default(),
+            wal_reader: Arc::default(),
+            acknowledged: watch::Sender::new(acknowledged),
+            reported_acknowledged: watch::Sender::new(None),
             requested_pause: watch::channel(0).0,
             quiesced: watch::channel(false).0,
             restarts: watch::channel(0).0,
             admission: Admission::default(),
             starts: StartMonitor::default(),
-            state,
+            state: consensus.state(),
             promise: Mutex::new(promise),
         });
         let probe = Probe::new(Arc::clone(&shared), options.password.expose().to_owned());
@@ -161,11 +189,11 @@ impl Driver {
             shared: Arc::clone(&shared),
             programs,
             node_name: options.node_name,
+            node_dir: options.data_dir,
             session: None,
-            server_starting: false,
             expects_server: false,
             recovery: None,
-            driver_state: DriverState::default(),
+            driver_state: DriverState::new(acknowledged),
             draining: None,
             settings_sync: SettingsSync::default(),
             started: Instant::now(),
@@ -173,7 +201,17 @@ impl Driver {
         job::start(task, tasks);
         probe.start(tasks);
         integrity::start_verification(Arc::clone(&shared), options.verify_interval, tasks);
-        Ok((Self { shared }, layout))
+        let driver = Self { shared };
+        acknowledged_sync::start(driver.clone(), tasks);
+        Ok((driver, layout))
+    }
+
+    /// Returns a client for the drivers of all nodes.
+    pub(crate) fn clients(&self) -> DriverClients {
+        DriverClients {
+            consensus: self.shared.consensus.clone(),
+            local: self.clone(),
+        }
     }
 
     /// Accepts a command from the coordinator. When this returns, the command is on disk and this node will never act
@@ -184,6 +222,11 @@ impl Driver {
                 |requested_pause: &mut u64| *epoch > std::mem::replace(requested_pause, (*requested_pause).max(*epoch));
             self.shared.requested_pause.send_if_modified(raise);
             return Ok(());
+        }
+        if !*self.shared.confirmed.borrow() {
+            return Err(DatabaseError::Unexpected(
+                "this node has not caught up with the cluster yet".into(),
+            ));
         }
         // The coordinator repeats a command until it takes effect, so waiting here would only accumulate threads.
         let Some(file) = self.shared.promise_file.try_lock() else {
@@ -205,10 +248,20 @@ impl Driver {
         Ok(())
     }
 
-    /// Marks this node's replication configuration as current, so that the driver may act on it.
-    pub(crate) fn confirm(&self) {
+    /// Brings the epoch promise up to date with `database`, which Raft has confirmed as current, and lets the driver
+    /// act. This function blocks.
+    pub(crate) fn confirm(&self, database: &DatabaseState) -> Result<(), DatabaseError> {
+        let file = self.shared.promise_file.lock();
+        let stored = self.shared.promise.lock().clone();
+        let mut current = stored.clone();
+        current.catch_up(database, self.shared.me);
+        if current != stored {
+            file.write(&current)?;
+            *self.shared.promise.lock() = current;
+        }
         self.shared.confirmed.send_replace(true);
         self.shared.wake.notify_one();
+        Ok(())
     }
 
     /// Requests a server restart as soon as no replication change is in progress.
@@ -275,9 +328,10 @@ impl Driver {
                 quiesced.mark_unchanged();
                 state.mark_unchanged();
                 let current = self.observation();
-                // A coordinator of release 3 does not send the stall back. It changes by the second, so it can wait.
+                // Coordinators of older releases do not send these fields back. Their changes are not urgent.
                 let comparable = Observation {
                     stall: known.stall,
+                    copy: known.copy,
                     ..current.clone()
                 };
                 if comparable != *known {
@@ -331,7 +385,12 @@ impl Driver {
         // The versions are read on demand, so that they are correct as soon as a start or a clone has finished.
         let layout = &self.shared.layout;
         let details = self.shared.details.borrow().clone();
+        let lost_writes = crate::lost_writes::names(layout).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to look for kept data directories");
+            Vec::new()
+        });
         ManagedPostgres {
+            lost_writes,
             process: layout.postmaster().map(|server| server.pid),
             checksums: Some(self.shared.integrity.details()),
             observation: self.observation(),
@@ -352,24 +411,22 @@ pub(crate) fn is_switchover_in_progress(database: &DatabaseState) -> bool {
     change.is_some_and(|change| matches!(change.kind, ChangeKind::Switchover(_)))
 }
 
-fn empty_observation(promised_epoch: u64) -> Observation {
-    Observation {
-        promised_epoch,
-        ..Observation::default()
-    }
-}
-
 impl Shared {
     fn database_state(&self) -> DatabaseState {
         self.state.borrow().database().clone()
     }
 
+    fn record_reported(&self, acknowledged: Option<WalPosition>) {
+        self.reported_acknowledged
+            .send_modify(|known| *known = acknowledged.max(*known));
+    }
+
     fn goal(&self) -> (Goal, u64) {
+        let is_confirmed = *self.confirmed.borrow();
         let database_state = self.database_state();
         let promise = self.promise.lock();
         let goal = promise.goal(database_state.replication_config.as_ref(), self.me);
-        let stale = !*self.confirmed.borrow()
-            && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });
+        let stale = !is_confirmed && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });
         (if stale { Goal::Wait } else { goal }, promise.epoch)
     }
 

@@ -19,6 +19,8 @@ const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(5);
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The name under which a replaced data directory is kept until the next replacement.
+pub(crate) const KEPT_BY_DEFAULT: &str = "data.old";
 /// Amount of a program's output that is included in its error.
 const OUTPUT_TAIL_BYTES: usize = 1500;
 
@@ -56,11 +58,11 @@ impl Programs {
         let outcome = run("initdb", command, INITDB_TIMEOUT).await;
         std::fs::remove_file(&password_file).map_err(DatabaseError::file("remove", &password_file))?;
         outcome?;
-        self.replace_data_dir(&staging)
+        self.swap_data_dir(&staging, KEPT_BY_DEFAULT)
     }
 
     /// Copies the current primary, which runs major version `version`, into a staging directory. See
-    /// [`Self::replace_data_dir`].
+    /// [`Self::swap_data_dir`].
     pub(crate) async fn base_backup(&self, version: u32) -> Result<std::path::PathBuf, DatabaseError> {
         let staging = self.reset_staging_dir("basebackup")?;
         let mut command = self.command_in(self.layout.installed.bin_dir(version)?, "pg_basebackup");
@@ -134,17 +136,12 @@ impl Programs {
         }
     }
 
-    /// Replaces the data directory with a complete staging directory. The old one is kept as `data.old` until the next
-    /// replacement.
-    pub(crate) fn replace_data_dir(&self, staging: &Path) -> Result<(), DatabaseError> {
-        self.replace_data_dir_keeping(staging, "data.old")
-    }
-
-    /// Replaces the data directory, and keeps the old one under the name `kept`.
-    pub(crate) fn replace_data_dir_keeping(&self, staging: &Path, kept: &str) -> Result<(), DatabaseError> {
+    /// Replaces the data directory with a complete staging directory, and keeps the old one under the name `kept`. An
+    /// earlier directory of that name is deleted only if there is a newer one to keep.
+    pub(crate) fn swap_data_dir(&self, staging: &Path, kept: &str) -> Result<(), DatabaseError> {
         let data = &self.layout.data;
         let old = self.layout.base.join(kept);
-        if old.exists() {
+        if data.exists() && old.exists() {
             std::fs::remove_dir_all(&old).map_err(DatabaseError::file("remove", &old))?;
         }
         if data.exists() {
@@ -176,7 +173,7 @@ impl Programs {
         self.write_secret(&self.layout.passfile(), &text)
     }
 
-    fn write_secret(&self, path: &Path, text: &str) -> Result<(), DatabaseError> {
+    pub(crate) fn write_secret(&self, path: &Path, text: &str) -> Result<(), DatabaseError> {
         use std::io::Write;
         let write = || {
             let mut file = std::fs::OpenOptions::new()
@@ -301,7 +298,7 @@ impl Programs {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    pub(super) fn command(&self, program: &'static str) -> Command {
+    pub(crate) fn command(&self, program: &'static str) -> Command {
         self.command_in(self.layout.bin(), program)
     }
 

@@ -41,6 +41,7 @@ impl DriverTask {
         let (goal, _) = self.shared.goal();
         match goal {
             Goal::Standby { .. } | Goal::Drain { .. } | Goal::Wait => StartupRole::Standby,
+            _ if self.programs.layout.standby_signal().exists() => StartupRole::Standby,
             _ if self.shared.state.borrow().nodes().len() <= 1 => StartupRole::Standalone,
             // A new database has no standbys yet, so it need not keep the low limits of `initdb`.
             Goal::Initialize => StartupRole::Standalone,
@@ -148,6 +149,9 @@ impl DriverTask {
 
     /// Restarts the primary in place. Connected clients finish first or are disconnected after a grace period, and new
     /// clients wait at the proxies.
+    ///
+    /// This needs no election, because the same driver stops and starts a primary that was serving. A server in
+    /// recovery could not start with lower limits.
     ///
     /// No observation is published in the meantime, because the coordinator would start a failover. If the server does
     /// not come back, the next iteration reports that.

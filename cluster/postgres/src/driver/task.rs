@@ -2,23 +2,25 @@
 //! repeats.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::DatabaseState;
+use conclave_cluster_state::{NodeCondition, NodeId};
 use conclave_runtime::process::StartGuard;
 use conclave_runtime::{Backoff, FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
 use tokio::time::Instant;
 
-use super::decide::{DriverState, DriverView, Gates, ShutdownState, Step};
+use super::decide::{DriverState, DriverView, Gates, Step};
 use super::epoch_promise::Goal;
 use super::programs::{Programs, ShutdownMode};
-use super::rebuild::{self, RebuildView};
 use super::server_settings::SyncQuorum;
 use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
-use super::{Shared, is_switchover_in_progress, version_of};
+use super::stream_check::ServerSample;
+use super::{Shared, is_switchover_in_progress, repair};
 use crate::DatabaseError;
 
 /// Polling interval once the server has reached its goal. Urgent events wake the task earlier.
@@ -44,9 +46,9 @@ pub(super) struct DriverTask {
     pub(super) shared: Arc<Shared>,
     pub(super) programs: Programs,
     pub(super) node_name: String,
+    /// The node's `data_dir`.
+    pub(super) node_dir: PathBuf,
     pub(super) session: Option<Session>,
-    /// Whether the last connection failed because the server is still starting or is waiting for a CPU.
-    pub(super) server_starting: bool,
     /// Whether the server should be running, because the driver has started or seen it and has not stopped it since.
     pub(super) expects_server: bool,
     /// Shows the server as starting in the status while it recovers.
@@ -112,28 +114,24 @@ impl DriverTask {
         database: &'a DatabaseState,
     ) -> DriverView<'a> {
         let state = Arc::clone(&self.shared.state.borrow());
-        let is_due = self.shared.integrity.needs_rebuild(&state, self.shared.me)
-            && rebuild::is_turn(
-                self.shared.me,
-                &state.nodes_with(|condition| condition.needs_rebuild),
-                database,
-                |id| state.nodes().get(&id).is_some_and(|node| node.alive),
-            );
+        let me = self.shared.me;
+        let needs_rebuild = |id| NodeCondition::of(&state, id).needs_rebuild;
+        let is_rebuild_due =
+            self.shared.integrity.needs_rebuild(&state, me) && repair::may_rebuild(me, database, needs_rebuild);
         DriverView {
+            me,
+            is_only_node: state.nodes().len() <= 1,
             goal,
-            rebuild: RebuildView {
-                is_due,
-                is_spare: false,
-            },
+            is_rebuild_due,
             server,
             running: server.is_some() || self.programs.postmaster().is_some(),
-            starting: self.server_starting,
+            recovery_streams: self.shared.recovery_streams.load(Ordering::SeqCst),
+            is_stream_refused: self.shared.is_stream_refused.load(Ordering::SeqCst),
             wal_requests: *self.shared.wal_requests.borrow(),
             has_data: self.programs.layout.has_data(),
             rewind_incomplete: self.programs.layout.rewind_marker().exists(),
-            shutdown_state: None,
-            source: None,
-            source_version_differs: false,
+            reported_acknowledged: *self.shared.reported_acknowledged.borrow(),
+            findings: None,
             database,
             now: self.started.elapsed(),
         }
@@ -153,7 +151,7 @@ impl DriverTask {
 
     /// Queries the server's state. Returns `None` if it is not running or does not respond.
     pub(super) async fn view(&mut self) -> Option<ServerState> {
-        self.server_starting = false;
+        let wal_requests = *self.shared.wal_requests.borrow();
         let Some(postmaster) = self.programs.postmaster() else {
             self.recovery = None;
             self.session = None;
@@ -166,12 +164,18 @@ impl DriverTask {
         self.expects_server = true;
         if self.session.is_none() {
             let connected = Session::connect(&self.programs.layout, self.programs.password.expose(), "postgres").await;
-            self.server_starting = match connected {
-                Err(DatabaseError::NotAcceptingConnections(_)) => true,
+            let is_starting = match connected {
+                Err(DatabaseError::NotAcceptingConnections(_)) => {
+                    self.shared.sample.send_replace(ServerSample {
+                        wal_requests,
+                        state: None,
+                    });
+                    true
+                }
                 Err(DatabaseError::Timeout(_)) => postmaster.is_runnable().await,
                 _ => false,
             };
-            if !self.server_starting {
+            if !is_starting {
                 self.recovery = None;
             } else if self.recovery.is_none() {
                 self.recovery = Some(self.shared.starts.starting());
@@ -186,7 +190,11 @@ impl DriverTask {
             self.shared.starts.record_ready();
         }
         match self.session.as_ref()?.server_state().await {
-            Ok(server_state) => Some(server_state),
+            Ok(server_state) => {
+                let state = Some(server_state.clone());
+                self.shared.sample.send_replace(ServerSample { wal_requests, state });
+                Some(server_state)
+            }
             Err(error) => {
                 tracing::debug!(%error, "the local server is not responding");
                 self.session = None;
@@ -201,6 +209,7 @@ impl DriverTask {
             self.shared.admission.set_closing(false);
         }
         let observation = self.driver_state.observe(view, promised_epoch);
+        self.shared.acknowledged.send_replace(self.driver_state.acknowledged);
         self.shared.gates.send_if_modified(|gates| {
             let before = *gates;
             gates.close_if_unverified(&self.driver_state);
@@ -215,18 +224,8 @@ impl DriverTask {
 
     /// Takes the next step. Returns `true` if there was nothing to do.
     async fn reconcile(&mut self, mut view: DriverView<'_>) -> Result<bool, DatabaseError> {
-        if self.driver_state.needs_shutdown_state(&view) {
-            view.shutdown_state = Some(self.read_shutdown_state().await?);
-        }
-        let mut source = None;
-        if self.driver_state.needs_source(&view) {
-            source = self.prepare_source().await;
-        }
-        if let Some(source) = &source {
-            view.source = Some(source.timeline);
-            let local_version = version_of(&self.programs.layout.data);
-            view.source_version_differs = local_version.is_some_and(|version| version != source.version);
-            view.rebuild.is_spare = self.is_spare(source);
+        if self.driver_state.repair.needs_findings(&view) {
+            view.findings = progress::allow(MAX_STEP_TIME, self.ask_cluster(&view)).await;
         }
         let (epoch, quorum) = match view.goal {
             Goal::Promote {
@@ -250,7 +249,7 @@ impl DriverTask {
                 return Ok(*self.shared.gates.borrow() == before);
             }
             // The programs that copy data are stopped when they make no progress. A promotion can include an upgrade.
-            Step::Rewind | Step::Clone | Step::Rebuild | Step::Promote { .. } => Duration::MAX,
+            Step::Repair(_) | Step::Promote { .. } => Duration::MAX,
             _ => MAX_STEP_TIME,
         };
         let performing = async {
@@ -260,11 +259,12 @@ impl DriverTask {
                 Step::Start => self.start(&quorum).await,
                 Step::StartStandby => self.start_standby().await,
                 Step::Demote => self.demote().await,
-                Step::StopDiverged => self.stop_standby("its WAL has diverged from the primary's").await,
-                Step::StopForRebuild => self.stop_for_rebuild().await,
-                Step::Rewind => self.rewind().await,
-                Step::Clone => self.clone_primary(source).await,
-                Step::Rebuild => self.rebuild(source).await,
+                Step::RestartStandby => {
+                    self.stop_standby("it does not stream, although the primary responds")
+                        .await
+                }
+                Step::StopForRepair(reason) => self.stop_for_repair(reason).await,
+                Step::Repair(reason) => self.repair(reason).await,
                 Step::Promote { timeline, from } => self.promote(epoch, timeline, from, &quorum).await,
                 Step::VerifyQuorum => self.verify_quorum(epoch, &quorum).await,
                 Step::Drain => self.drain(epoch).await,
@@ -333,12 +333,19 @@ impl DriverTask {
         self.driver_state.wal_requests_at_start = *self.shared.wal_requests.borrow();
         self.record_start(self.programs.start()).await?;
         self.expects_server = true;
+        self.shared.is_stream_refused.store(false, Ordering::SeqCst);
+        // The wait below publishes no observation, and an election must know that this node is worth waiting for.
+        self.shared
+            .observation
+            .send_modify(|observation| observation.copy.is_recovering = true);
         self.driver_state.record_quorum_loaded(quorum);
         let deadline = Instant::now() + READY_TIMEOUT;
         // The server forks a process to reject each attempt, which slows down its recovery.
         let mut backoff = Backoff::new(Duration::from_millis(10), TICK);
         while self.view().await.is_none() {
-            let (_, promised_epoch) = self.shared.goal();
+            let (goal, promised_epoch) = self.shared.goal();
+            // Raft may confirm the configuration only now, and the recovery may need the primary's WAL.
+            self.open_upstream(&goal, promised_epoch);
             let superseded = promised_epoch != self.shared.observation.borrow().promised_epoch;
             if Instant::now() >= deadline || superseded || self.programs.postmaster().is_none() {
                 return Ok(());
@@ -368,8 +375,11 @@ impl DriverTask {
         }
     }
 
-    /// Opens the gate to the upstream, unless a command has changed the goal in the meantime.
+    /// Opens the gate to the upstream, unless the goal is unconfirmed or a command has changed it in the meantime.
     fn open_upstream(&self, goal: &Goal, promised_epoch: u64) {
+        if !*self.shared.confirmed.borrow() {
+            return;
+        }
         let promise = self.shared.promise.lock();
         if promise.epoch == promised_epoch
             && promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me) == *goal
@@ -503,7 +513,7 @@ impl DriverTask {
         }
     }
 
-    /// Stops a standby, so that it can be rewound or rebuilt.
+    /// Stops a standby, so that it can be repaired or restarted.
     pub(super) async fn stop_standby(&mut self, reason: &'static str) -> Result<(), DatabaseError> {
         tracing::info!(reason, "stopping the standby");
         self.session = None;
@@ -536,39 +546,5 @@ impl DriverTask {
         }
         self.programs.timelines().make_startable()?;
         self.start(&SyncQuorum::unsatisfiable()).await
-    }
-
-    async fn read_shutdown_state(&self) -> Result<ShutdownState, DatabaseError> {
-        let state = self.programs.control_data("Database cluster state").await?;
-        // The checkpoint's timeline can be outdated after a promotion or after streaming. Recovery continues to the
-        // higher of the two timelines.
-        let mut timeline = 0;
-        for key in ["Latest checkpoint's TimeLineID", "Min recovery ending loc's timeline"] {
-            let text = self.programs.control_data(key).await?;
-            timeline = timeline.max(text.and_then(|text| text.parse().ok()).unwrap_or(0));
-        }
-        Ok(ShutdownState {
-            as_primary: matches!(state.as_deref(), Some("in production" | "shut down" | "shutting down")),
-            timeline,
-        })
-    }
-
-    #[tracing::instrument(skip_all)]
-    async fn rewind(&mut self) -> Result<(), DatabaseError> {
-        // The crash recovery that `pg_rewind` runs first does not work on a standby.
-        let signal = self.programs.layout.standby_signal();
-        match std::fs::remove_file(&signal) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(DatabaseError::file("remove", &signal)(error));
-            }
-            _ => {}
-        }
-        tracing::info!("running pg_rewind against the primary");
-        if let Err(error) = self.programs.rewind().await {
-            self.driver_state.record_rewind_failure();
-            return Err(error);
-        }
-        self.driver_state.reset_recovery();
-        self.start_standby().await
     }
 }

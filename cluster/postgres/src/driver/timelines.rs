@@ -1,16 +1,19 @@
 //! Timelines of a data directory: their history files, and the WAL segment that a new timeline shares with its parent.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use conclave_cluster_state::database::Lsn;
 use conclave_runtime::account::Account;
+use conclave_status::details::WalPosition;
 
 use crate::DatabaseError;
 
 /// The reason written to a placeholder history file, which reserves the number of a timeline that was never started.
 const PLACEHOLDER_REASON: &str = "claimed by an abandoned promotion";
 /// The WAL segment size that `initdb` uses.
-const SEGMENT_BYTES: u64 = 16 << 20;
+pub(super) const SEGMENT_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: usize = 8192;
 /// Byte range of the page address in a WAL page header.
 const PAGE_ADDRESS: std::ops::Range<usize> = 8..16;
@@ -74,6 +77,43 @@ impl Timelines<'_> {
         branch_point(&std::fs::read_to_string(self.history(timeline)).ok()?).map(|branch_point| branch_point.at)
     }
 
+    /// Returns the position at which each timeline up to `latest` begins, oldest first.
+    pub(super) fn starts(&self, latest: u32) -> Result<Vec<WalPosition>, DatabaseError> {
+        // A promotion that crashed may have created a segment of `latest`, but no history file.
+        for timeline in (2..=latest).rev() {
+            let path = self.history(timeline);
+            match std::fs::read_to_string(&path) {
+                Ok(text) if text.trim_end().ends_with(PLACEHOLDER_REASON) => {}
+                Ok(text) => return Ok(parse_starts(timeline, &text)),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => return Err(DatabaseError::file("read", &path)(error)),
+            }
+        }
+        Ok(parse_starts(1, ""))
+    }
+
+    /// Returns a checksum of the WAL just before `end`, or `None` if this node does not have that WAL. A timeline's
+    /// first segment begins with its parent's WAL, so this tries the timelines in the order of `starts`.
+    pub(super) fn checksum(&self, starts: &[WalPosition], end: WalPosition) -> Result<Option<u64>, DatabaseError> {
+        let Some(last_byte) = end.lsn.0.checked_sub(1) else {
+            return Ok(None);
+        };
+        for start in starts.iter().filter(|start| start.timeline >= end.timeline) {
+            let path = self.segment(start.timeline, Lsn(last_byte));
+            match File::open(&path).and_then(|segment| checksum_until(&segment, last_byte)) {
+                Ok(Some(checksum)) => return Ok(Some(checksum)),
+                Ok(None) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        std::io::ErrorKind::NotFound | std::io::ErrorKind::UnexpectedEof
+                    ) => {}
+                Err(error) => return Err(DatabaseError::file("read", &path)(error)),
+            }
+        }
+        Ok(None)
+    }
+
     /// Removes files that a crash at the start of a new timeline left behind, and that would keep a standby from
     /// replaying all of its WAL.
     pub(crate) fn make_startable(&self) -> Result<(), DatabaseError> {
@@ -131,6 +171,46 @@ impl Timelines<'_> {
     }
 }
 
+fn parse_starts(timeline: u32, history: &str) -> Vec<WalPosition> {
+    let mut starts = Vec::new();
+    let mut lsn = Lsn(0);
+    for branch in history.lines().filter_map(branch_point) {
+        starts.push(WalPosition {
+            timeline: branch.parent,
+            lsn,
+        });
+        lsn = branch.at;
+    }
+    starts.push(WalPosition { timeline, lsn });
+    starts
+}
+
+/// Returns a checksum of the last two pages up to the position `last_byte`, or `None` if they have not been written.
+fn checksum_until(segment: &File, last_byte: u64) -> std::io::Result<Option<u64>> {
+    let page_bytes = PAGE_BYTES as u64;
+    let offset = last_byte % SEGMENT_BYTES;
+    let segment_start = last_byte - offset;
+    let mut page = offset - offset % page_bytes;
+    loop {
+        let mut address = [0; 8];
+        segment.read_exact_at(&mut address, page + PAGE_ADDRESS.start as u64)?;
+        if u64::from_le_bytes(address) == segment_start + page {
+            break;
+        }
+        // After a forced switch, the WAL ends at the end of a segment whose last pages are unused.
+        if offset + 1 < SEGMENT_BYTES || page == 0 {
+            return Ok(None);
+        }
+        page -= page_bytes;
+    }
+    let from = page.saturating_sub(page_bytes);
+    let to = (offset + 1).min(page + page_bytes);
+    let mut bytes = vec![0; (to - from) as usize];
+    segment.read_exact_at(&mut bytes, from)?;
+    let digest = ring::digest::digest(&ring::digest::SHA256, &bytes);
+    Ok(digest.as_ref().first_chunk().copied().map(u64::from_le_bytes))
+}
+
 /// Parses the last branch entry of a history file.
 fn branch_point(text: &str) -> Option<BranchPoint> {
     text.lines().rev().find_map(|line| {
@@ -182,6 +262,20 @@ mod tests {
         }
         segment[bytes..].fill(0);
         segment
+    }
+
+    #[test]
+    fn wal_checksum_covers_only_written_bytes_before_the_position() {
+        let checksum = |written: usize, end: u64| {
+            let file = tempfile::tempfile().unwrap();
+            file.set_len(SEGMENT_BYTES).unwrap();
+            file.write_all_at(&segment(written), 0).unwrap();
+            checksum_until(&file, START + end - 1).unwrap()
+        };
+        assert_eq!(checksum(9000, 9000).unwrap(), checksum(20_000, 9000).unwrap());
+        assert_ne!(checksum(9000, 9000), checksum(8900, 9000));
+        assert_eq!(checksum(8000, 9000), None);
+        assert_ne!(checksum(9000, SEGMENT_BYTES), checksum(9100, SEGMENT_BYTES));
     }
 
     #[test]

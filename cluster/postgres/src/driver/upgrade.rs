@@ -8,7 +8,7 @@ use conclave_runtime::process::kill_all;
 use conclave_types::Credential;
 
 use super::layout::Layout;
-use super::programs::{COPY_TIMEOUT, Programs, ShutdownMode, run};
+use super::programs::{COPY_TIMEOUT, KEPT_BY_DEFAULT, Programs, ShutdownMode, run};
 use super::server_settings::SyncQuorum;
 use super::task::{DriverTask, STOP_TIMEOUT};
 use crate::DatabaseError;
@@ -69,7 +69,9 @@ impl DriverTask {
         self.stop(ShutdownMode::Fast, STOP_TIMEOUT).await?;
         let new = self.programs.create_upgraded_copy(version).await?;
         new.move_to_timeline(timeline, &self.programs).await?;
-        self.programs.replace_data_dir(&new.layout.data)?;
+        let evidence = "the cluster elected the node for an operator's upgrade, and pg_upgrade succeeded";
+        self.replace_data_dir(&new.layout.data, KEPT_BY_DEFAULT, evidence)
+            .await?;
         self.programs.remove_upgrade_dir()?;
         self.start(quorum).await?;
         self.programs.analyze().await?;
