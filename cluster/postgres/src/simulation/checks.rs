@@ -23,6 +23,10 @@ pub(super) struct Checks {
     probe_commits: BTreeSet<Record>,
     /// Number of acknowledged commits.
     pub(super) acknowledged: u64,
+    /// The epoch of a primary that was reverted with its memory. It may show old data, but must acknowledge nothing.
+    pub(super) stale_epoch: Option<u64>,
+    /// Whether a node may report lost writes. A standby that has missed the growth of the quorum can do so needlessly.
+    pub(super) may_report_loss: bool,
     pub(super) violation: Option<String>,
 }
 
@@ -36,6 +40,8 @@ impl Checks {
             epochs: BTreeSet::new(),
             probe_commits: BTreeSet::new(),
             acknowledged: 0,
+            stale_epoch: None,
+            may_report_loss: false,
             violation: None,
         }
     }
@@ -100,7 +106,7 @@ impl Checks {
     /// Checks that the primary of a committed configuration has all required WAL when it serves a client.
     pub(super) fn on_client_served(&mut self, wal: &Wal, node: NodeId, epoch: u64, wal_end: Record) {
         let served = self.served.map_or(0, |(served, ..)| served);
-        if epoch < served {
+        if epoch < served || self.stale_epoch == Some(epoch) {
             return;
         }
         if epoch > served {

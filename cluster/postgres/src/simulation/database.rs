@@ -7,6 +7,7 @@ use super::server::{DataDirectory, Primary, Receiver, Recovery, Server};
 use super::wal::{Record, Wal};
 use super::world::{Message, World, note};
 use crate::driver::server_settings::SyncQuorum;
+use crate::driver::wal_comparison::WalRelation;
 
 impl World {
     /// Starts a server process on the node's data directory.
@@ -51,7 +52,7 @@ impl World {
             let timeline = self.wal.timeline(data.end);
             let end = self.wal.append(data.end, timeline);
             let data = self.node(id).data.insert(data);
-            (data.end, data.flushed, data.as_primary) = (end, end, true);
+            (data.end, data.flushed) = (end, end);
             data.control_timeline = timeline;
             Server::Primary(Primary {
                 ready,
@@ -267,19 +268,19 @@ impl World {
         let Some(upstream_data) = source.data.as_ref().filter(|_| open) else {
             return;
         };
-        // PostgreSQL compares timelines and positions, but not WAL contents.
-        let timeline = self.wal.timeline(data.end);
-        let compatible = self
-            .wal
-            .timeline_end(upstream_data.flushed, timeline)
-            .is_some_and(|end| self.wal.lsn(data.end) <= self.wal.lsn(end));
         let incarnation = source.incarnation;
-        let is_prefix = self.wal.contains(upstream_data.flushed, data.end);
+        let upstream_end = upstream_data.flushed;
         let end = data.end;
-        if !compatible || !self.rng.once_in(8) {
+        if !self.rng.once_in(8) {
             return;
         }
-        if !is_prefix {
+        let is_refused = self.compare_wal(id, from, self.wal.position(end)) != Some(WalRelation::Contained);
+        self.node(id).is_stream_refused = is_refused;
+        self.fetch_acknowledged(id, from);
+        if is_refused {
+            return;
+        }
+        if !self.wal.contains(upstream_end, end) {
             self.checks
                 .fail(format!("{id} streams from {from} WAL that does not continue its own"));
         }
@@ -288,7 +289,7 @@ impl World {
         let node = self.node(id);
         if let (Some(recovery), Some(data)) = (node.server.recovery(), &mut node.data) {
             recovery.has_received = true;
-            (data.torn, data.as_primary) = (false, false);
+            data.torn = false;
             recovery.receiver = Some(Receiver {
                 from,
                 incarnation,
@@ -455,7 +456,6 @@ pub(super) fn clone_data(source: &DataDirectory) -> DataDirectory {
         torn: false,
         control_timeline: source.control_timeline,
         clean: false,
-        as_primary: false,
         standby_signal: true,
         has_placeholder_history: false,
     }
@@ -469,7 +469,6 @@ pub(super) fn initial_data() -> DataDirectory {
         torn: false,
         control_timeline: 1,
         clean: false,
-        as_primary: true,
         standby_signal: false,
         has_placeholder_history: false,
     }

@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use conclave_cluster_state::NodeId;
+use conclave_status::details::RepairReason;
 
 use super::database::{clone_data, initial_data};
 use super::node::{CopyJob, Job, Node, TaskState};
 use super::server::{Primary, Server, name};
 use super::world::{Mutant, World, note};
-use crate::coordinator::{DriverCommand, Role};
-use crate::driver::decide::{DriverView, Gates, ShutdownState, Step};
+use crate::coordinator::DriverCommand;
+use crate::driver::decide::{DriverView, Gates, Step};
 use crate::driver::epoch_promise::Goal;
-use crate::driver::rebuild::{self, RebuildView};
+use crate::driver::repair;
 use crate::driver::server_settings::SyncQuorum;
 
 const PROBE_TIMEOUT_MS: u64 = 5000;
@@ -24,7 +25,7 @@ impl World {
         let node = self.node(id);
         let before = node.promise.epoch;
         let mut next = node.promise.clone();
-        if node.disk_full || node.is_disk_hung() || !next.accept(command) {
+        if !node.confirmed || node.disk_full || node.is_disk_hung() || !next.accept(command) {
             return;
         }
         node.promise = next;
@@ -54,6 +55,7 @@ impl World {
             TaskState::Idle { at } if now >= at => {
                 let (goal, promised_epoch) = self.goal(self.peek(id));
                 let streams_after_promise = self.mutant == Some(Mutant::StreamAfterPromise);
+                let streams_unconfirmed = self.mutant == Some(Mutant::LosePromise);
                 let delay = if self.faults_enabled && self.rng.once_in(30) {
                     self.rng.between(50, 1500)
                 } else {
@@ -62,7 +64,9 @@ impl World {
                 let node = self.node(id);
                 if !(streams_after_promise && matches!(goal, Goal::Standby { upstream: None, .. })) {
                     node.gates.close(&goal);
-                    node.gates.open_upstream(&goal);
+                    if node.confirmed || streams_unconfirmed {
+                        node.gates.open_upstream(&goal);
+                    }
                 }
                 node.task = TaskState::Observing {
                     at: now + delay,
@@ -84,22 +88,21 @@ impl World {
         let node = &self.nodes[id.0 as usize - 1];
         let state = self.raft.state(node.applied);
         let server_state = node.server.server_state(&self.wal, node.data.as_ref(), self.now);
+        let restarts_in_place = matches!(self.mutant, Some(Mutant::RestartInPlace | Mutant::OpenAfterCrash));
         let mut observe_and_step = DriverView {
+            me: id,
+            is_only_node: self.nodes.len() == 1 || restarts_in_place,
             goal,
             server: server_state.as_ref(),
             running: node.server.is_running(),
-            starting: node.server.is_running() && server_state.is_none(),
+            recovery_streams: 0,
+            is_stream_refused: node.is_stream_refused,
             wal_requests: node.wal_requests,
             has_data: node.data.is_some(),
             rewind_incomplete: node.rewind_incomplete,
-            shutdown_state: None,
-            source: None,
-            source_version_differs: false,
-            rebuild: RebuildView {
-                is_due: node.damaged
-                    && rebuild::is_turn(id, &self.damaged_nodes(), &state, |id| self.peek(id).is_running()),
-                is_spare: false,
-            },
+            is_rebuild_due: repair::may_rebuild(id, &state, |id| self.peek(id).damaged),
+            reported_acknowledged: node.reported_acknowledged,
+            findings: None,
             database: &state,
             now: self.clock(),
         };
@@ -109,19 +112,9 @@ impl World {
         if self.mutant != Some(Mutant::OpenAfterCrash) {
             gates.close_if_unverified(&driver_state);
         }
-        if self.mutant == Some(Mutant::IgnoreSettled) && observation.role == Role::Standby {
-            observation.settled = true;
-        }
-        if driver_state.needs_shutdown_state(&observe_and_step) {
-            observe_and_step.shutdown_state = node.data.as_ref().map(|data| ShutdownState {
-                as_primary: data.as_primary,
-                timeline: data.control_timeline,
-            });
-        }
-        if driver_state.needs_source(&observe_and_step) {
-            observe_and_step.source = self.source_timeline(node);
-            let is_streaming = |other| self.peek(other).observation.streaming && self.peek(other).is_running();
-            observe_and_step.rebuild.is_spare = rebuild::is_spare(id, &state, is_streaming);
+        super::mutants::corrupt_observation(self.mutant, &mut observation);
+        if driver_state.repair.needs_findings(&observe_and_step) {
+            observe_and_step.findings = self.ask_cluster(id, &driver_state, &state);
         }
         let (epoch, quorum) = match goal {
             Goal::Promote {
@@ -150,18 +143,6 @@ impl World {
         (node.driver_state, node.observation, node.gates) = (driver_state, observation, gates);
         node.task = TaskState::Idle { at: next };
         self.begin_step(id, step, epoch, quorum);
-    }
-
-    /// Returns the upstream's timeline if the upstream is a primary. Its control file is updated to that timeline
-    /// before a rewind.
-    fn source_timeline(&self, node: &Node) -> Option<u32> {
-        let from = node.gates.upstream?;
-        let incarnation = self.peek(from).incarnation;
-        self.source(node.id, CopyJob { from, incarnation })?;
-        match &self.peek(from).server {
-            Server::Primary(primary) => Some(primary.timeline),
-            _ => None,
-        }
     }
 
     fn quorum(
@@ -197,20 +178,15 @@ impl World {
             Step::Start => (quick, Job::Start { quorum }),
             Step::StartStandby => (quick, Job::StartStandby),
             Step::Demote => (quick, Job::Demote),
-            Step::StopDiverged | Step::StopForRebuild => (quick, Job::Stop),
-            Step::Rewind => {
+            Step::RestartStandby | Step::StopForRepair(_) => (quick, Job::Stop),
+            Step::Repair(reason) => {
                 let Some(copy) = copy else { return };
-                self.checkpoint(copy.from);
-                self.begin_rewind(id);
-                (long, Job::Rewind(copy))
-            }
-            Step::Clone => {
-                let Some(copy) = copy else { return };
-                (long, Job::Clone(copy))
-            }
-            Step::Rebuild => {
-                let Some(copy) = copy else { return };
-                (long, Job::Rebuild(copy))
+                self.check_repair(id, reason);
+                if reason.is_rewind() {
+                    self.checkpoint(copy.from);
+                    self.begin_rewind(id);
+                }
+                (long, Job::Repair(reason, copy))
             }
             Step::Promote { timeline, .. } => {
                 if self.peek(id).disk_full {
@@ -247,6 +223,16 @@ impl World {
         };
         let at = self.now + delay;
         self.node(id).task = TaskState::Working { at, job };
+    }
+
+    fn check_repair(&mut self, id: NodeId, reason: RepairReason) {
+        if self.peek(id).server.is_running() {
+            self.checks
+                .fail(format!("{id} could acknowledge commits during its repair"));
+        }
+        if reason == RepairReason::LostWrites && !self.checks.may_report_loss {
+            self.checks.fail(format!("{id} reports lost writes"));
+        }
     }
 
     fn is_still_primary(&self, id: NodeId, epoch: u64) -> bool {
@@ -353,15 +339,7 @@ impl World {
                 }
                 node.stop_server();
             }
-            Job::Rewind(copy) => self.finish_rewind(id, copy),
-            Job::Clone(copy) => self.finish_clone(id, copy),
-            Job::Rebuild(copy) => {
-                self.count("rebuild");
-                self.finish_clone(id, copy);
-                let clock = self.clock();
-                let node = self.node(id);
-                node.driver_state.rebuild.record_attempt(clock, node.damaged);
-            }
+            Job::Repair(reason, copy) => self.finish_repair(id, reason, copy),
             Job::Promote {
                 epoch,
                 timeline,
@@ -384,6 +362,7 @@ impl World {
         let wal_requests = self.peek(id).wal_requests;
         self.node(id).driver_state.wal_requests_at_start = wal_requests;
         self.node(id).driver_state.record_quorum_loaded(quorum);
+        self.node(id).is_stream_refused = false;
         self.start_server(id, quorum);
     }
 
@@ -394,34 +373,40 @@ impl World {
         self.start(id, &SyncQuorum::unsatisfiable());
     }
 
-    fn finish_rewind(&mut self, id: NodeId, copy: CopyJob) {
-        let source = self.source(id, copy);
-        let target = self.peek(id).data.clone();
-        let (Some(source), Some(target)) = (source, target) else {
-            note!(self, "{id}: the rewind failed");
-            self.count("rewind failed");
-            self.node(id).driver_state.record_rewind_failure();
-            return;
+    fn finish_repair(&mut self, id: NodeId, reason: RepairReason, copy: CopyJob) {
+        let now = self.clock();
+        let is_readable = reason.is_rewind() || !self.peek(copy.from).damaged;
+        let Some(source) = self.source(id, copy).filter(|_| is_readable) else {
+            note!(self, "{id}: the repair failed");
+            self.count(if reason.is_rewind() {
+                "rewind failed"
+            } else {
+                "clone failed"
+            });
+            return self.node(id).driver_state.repair.record_failure(reason, now);
         };
-        let data = self.rewind(&target, &source);
-        let node = self.node(id);
-        (node.data, node.rewind_incomplete) = (Some(data), false);
-        node.driver_state.reset_recovery();
-        self.start_standby(id);
-    }
-
-    fn finish_clone(&mut self, id: NodeId, copy: CopyJob) {
-        let Some(source) = self.source(id, copy).filter(|_| !self.peek(copy.from).damaged) else {
-            note!(self, "{id}: the clone failed");
-            return;
+        let old = self.peek(id).data.clone();
+        if reason == RepairReason::LostWrites {
+            self.count("lost writes kept");
+            self.kept_wal.extend(old.as_ref().map(|data| data.end));
+        }
+        let data = match old {
+            Some(target) if reason.is_rewind() => self.rewind(&target, &source),
+            _ => {
+                self.count(if reason == RepairReason::Rebuild {
+                    "rebuild"
+                } else {
+                    "clone"
+                });
+                self.node(id).damaged = false;
+                self.node(id).reported_acknowledged = None;
+                clone_data(&source)
+            }
         };
-        self.count("clone");
         let node = self.node(id);
-        node.stop_server();
-        (node.data, node.rewind_incomplete) = (Some(clone_data(&source)), false);
-        node.damaged = false;
-        node.driver_state.reset_recovery();
-        self.start_standby(id);
+        node.data = Some(data);
+        node.rewind_incomplete = false;
+        node.driver_state.record_repaired(reason, now);
     }
 
     fn finish_promotion(&mut self, id: NodeId, epoch: u64, timeline: u32, quorum: SyncQuorum) {
@@ -460,7 +445,7 @@ impl World {
         if let Some(data) = &mut node.data {
             (data.end, data.flushed, data.torn, data.has_placeholder_history) =
                 (first_record, first_record, false, false);
-            (data.standby_signal, data.as_primary) = (dies, true);
+            data.standby_signal = dies;
         }
         if dies {
             note!(self, "{id}: dies in the middle of its promotion");

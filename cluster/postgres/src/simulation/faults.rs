@@ -162,7 +162,7 @@ impl World {
     }
 
     fn maybe_lose_promise(&mut self, id: NodeId) {
-        if self.mutant == Some(Mutant::LosePromise) {
+        if self.loses_promises || self.mutant == Some(Mutant::LosePromise) {
             self.node(id).promise = crate::driver::epoch_promise::EpochPromise::default();
         }
     }
@@ -278,6 +278,7 @@ impl World {
             }
         }
         self.count("members changed");
+        self.checks.may_report_loss = true;
         if self.rng.once_in(2) {
             self.schedule_fault(100, 2500, ScheduledFault::IsolatePrimary);
         }

@@ -1,7 +1,7 @@
 //! Deterministic simulation that runs the coordinator's and driver's decision logic against a model of PostgreSQL, Raft
 //! and the network, with fault injection.
 //!
-//! The production code under test is `coordinator::decide`, `tracking`, `DatabaseState::apply` and `lineage`,
+//! The production code under test is `coordinator::decide`, `tracking`, `DatabaseState::apply`, `wal_comparison`,
 //! `EpochPromise`, `DriverState::observe` and `step`, and `SyncQuorum::compute`. One seed determines the whole run. A
 //! run has two phases. The first injects faults and verifies the invariants in `checks` after every step. The second
 //! has no faults, and the cluster must converge to one serving primary, streaming standbys, and identical WAL that
@@ -11,6 +11,7 @@
 //! run.
 
 mod checks;
+mod comparison;
 mod coordinator_task;
 mod database;
 mod driver_task;
@@ -19,6 +20,7 @@ mod mutants;
 mod node;
 mod quorum_probe;
 mod raft;
+mod reverted_nodes;
 mod rng;
 mod scenarios;
 mod server;
@@ -59,6 +61,7 @@ fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
             .checks
             .fail(format!("the cluster did not bootstrap: {}", world.summary()));
     }
+    world.checks.may_report_loss = !grows_before_faults;
     world.faults_enabled = true;
     let end = world.now + FAULT_PHASE_MS;
     let fault_odds = world.rng.between(8, 60);
@@ -187,8 +190,14 @@ impl World {
                     Server::Primary(_) => "primary",
                 };
                 format!(
-                    "{} {:?} {server} log {wal_end:?} gates {:?} pledge {:?} task {:?} half {}",
-                    node.id, node.manager, node.gates, node.promise, node.task, node.rewind_incomplete
+                    "{} {:?} {server} log {wal_end:?} gates {:?} pledge {:?} task {:?} half {} {:?}",
+                    node.id,
+                    node.manager,
+                    node.gates,
+                    node.promise,
+                    node.task,
+                    node.rewind_incomplete,
+                    node.observation
                 )
             })
             .collect();

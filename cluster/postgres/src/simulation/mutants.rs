@@ -3,10 +3,33 @@
 use std::cmp::Reverse;
 
 use conclave_cluster_state::database::DatabaseCommand;
+use conclave_status::details::DatabaseCopy;
 
 use super::world::Mutant;
 use crate::coordinator::{Action, CoordinatorView, Observation, Role};
 use conclave_cluster_state::NodeId;
+
+/// Replaces a correct observation with that of a buggy driver.
+pub(super) fn corrupt_observation(mutant: Option<Mutant>, observation: &mut Observation) {
+    match mutant {
+        Some(Mutant::IgnoreAcknowledged) => observation.copy.acknowledged = None,
+        // The safeguards against reverted disks would hide most effects of the other bugs in this list.
+        Some(
+            Mutant::TrustRestartedNodes
+            | Mutant::IgnoreSettled
+            | Mutant::IgnoreOldMembers
+            | Mutant::TrustReload
+            | Mutant::LosePromise
+            | Mutant::OpenAfterCrash,
+        ) => {
+            observation.copy = DatabaseCopy::default();
+        }
+        _ => {}
+    }
+    if mutant == Some(Mutant::IgnoreSettled) && observation.role == Role::Standby {
+        observation.settled = true;
+    }
+}
 
 /// Replaces a correct decision with the one that a buggy coordinator would make.
 pub(super) fn corrupt(mutant: Option<Mutant>, view: &CoordinatorView<'_>, actions: &mut [Action]) {

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use conclave_cluster_state::NodeId;
-use conclave_status::details::Stall;
+use conclave_status::details::{RepairReason, Stall, WalPosition};
 
 use super::server::{DataDirectory, Server};
 use super::wal::Record;
 use crate::coordinator::Observation;
-use crate::driver::decide::{DriverState, Gates};
+use crate::driver::acknowledged::AcknowledgedWal;
+use crate::driver::decide::{DriverState, Gates, first_observation};
 use crate::driver::epoch_promise::{EpochPromise, Goal};
 use crate::driver::server_settings::SyncQuorum;
 use crate::tracking::NodeTracker;
@@ -22,6 +23,7 @@ pub(super) enum ManagerState {
     Down,
 }
 
+#[derive(Clone)]
 pub(super) struct Node {
     pub(super) id: NodeId,
     /// Whether the node is a cluster member.
@@ -29,6 +31,7 @@ pub(super) struct Node {
     pub(super) manager: ManagerState,
     // State on disk.
     pub(super) promise: EpochPromise,
+    pub(super) stored_acknowledged: Option<AcknowledgedWal>,
     pub(super) data: Option<DataDirectory>,
     pub(super) rewind_incomplete: bool,
     pub(super) disk_full: bool,
@@ -50,6 +53,10 @@ pub(super) struct Node {
     pub(super) gates: Gates,
     pub(super) observation: Observation,
     pub(super) wal_requests: u64,
+    pub(super) is_stream_refused: bool,
+    pub(super) reported_acknowledged: Option<WalPosition>,
+    /// The time at which the acknowledged position is next stored and fetched.
+    pub(super) next_sync: u64,
     pub(super) task: TaskState,
     pub(super) coordinator: Coordinator,
 }
@@ -72,9 +79,7 @@ pub(super) enum Job {
     StartStandby,
     Demote,
     Stop,
-    Rewind(CopyJob),
-    Clone(CopyJob),
-    Rebuild(CopyJob),
+    Repair(RepairReason, CopyJob),
     /// The promotion has been requested, and the server is starting the new timeline.
     Promote {
         epoch: u64,
@@ -97,6 +102,7 @@ pub(super) struct CopyJob {
 }
 
 /// State of the coordinator on this node.
+#[derive(Clone)]
 pub(super) struct Coordinator {
     pub(super) tracker: NodeTracker,
     pub(super) round: u64,
@@ -126,6 +132,7 @@ impl Node {
             member: true,
             manager: ManagerState::Running,
             promise: EpochPromise::default(),
+            stored_acknowledged: None,
             data: None,
             rewind_incomplete: false,
             disk_full: false,
@@ -139,8 +146,11 @@ impl Node {
             confirmed: false,
             driver_state: DriverState::default(),
             gates: Gates::default(),
-            observation: empty_observation(0),
+            observation: first_observation(0),
             wal_requests: 0,
+            is_stream_refused: false,
+            reported_acknowledged: None,
+            next_sync: 0,
             task: TaskState::Idle { at: 0 },
             coordinator: Coordinator::idle(0),
         }
@@ -171,7 +181,9 @@ impl Node {
     pub(super) fn stop_manager(&mut self) {
         self.manager = ManagerState::Down;
         self.confirmed = false;
-        self.driver_state = DriverState::default();
+        self.driver_state = DriverState::new(self.stored_acknowledged);
+        self.is_stream_refused = false;
+        self.reported_acknowledged = None;
         self.gates = Gates::default();
         self.wal_requests = 0;
         self.task = TaskState::Idle { at: 0 };
@@ -179,7 +191,7 @@ impl Node {
 
     pub(super) fn start_manager(&mut self, now: u64) {
         self.manager = ManagerState::Running;
-        self.observation = empty_observation(self.promise.epoch);
+        self.observation = first_observation(self.promise.epoch);
         self.task = TaskState::Idle { at: now };
         self.coordinator = Coordinator::idle(now);
     }
@@ -200,12 +212,5 @@ impl Node {
         if let Some(data) = &mut self.data {
             data.end = data.flushed;
         }
-    }
-}
-
-fn empty_observation(promised_epoch: u64) -> Observation {
-    Observation {
-        promised_epoch,
-        ..Observation::default()
     }
 }

@@ -41,6 +41,11 @@ impl Raft {
         &self.states[self.states.len() - 1]
     }
 
+    /// Forgets the entries after `index`, as a majority does that never had them or has lost them.
+    pub(super) fn truncate(&mut self, index: usize) {
+        self.states.truncate(index + 1);
+    }
+
     /// Commits an entry. Returns `false` if the state machine rejects it.
     pub(super) fn commit(&mut self, command: DatabaseCommand) -> bool {
         let mut next = self.latest().clone();

@@ -28,11 +28,11 @@ fn for_each_cluster(scenario: impl Fn(&mut World, u64)) {
 }
 
 impl World {
-    fn primary(&self) -> NodeId {
+    pub(super) fn primary(&self) -> NodeId {
         self.raft.latest().replication_config.as_ref().unwrap().primary
     }
 
-    fn run_for(&mut self, duration_ms: u64) {
+    pub(super) fn run_for(&mut self, duration_ms: u64) {
         let end = self.now + duration_ms;
         while self.now < end {
             self.step();

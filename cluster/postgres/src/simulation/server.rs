@@ -20,8 +20,6 @@ pub(super) struct DataDirectory {
     pub(super) torn: bool,
     /// The timeline in the control file, which is that of the last checkpoint.
     pub(super) control_timeline: u32,
-    /// Whether the control file shows that the server ended as a primary.
-    pub(super) as_primary: bool,
     /// Whether the server was shut down cleanly, so that a rewind does not run crash recovery first.
     pub(super) clean: bool,
     /// Whether `standby.signal` exists.
@@ -127,6 +125,7 @@ impl Server {
             has_received: false,
             system_id: "7".into(),
             standbys: std::collections::BTreeSet::new(),
+            replayed_by: BTreeMap::new(),
         };
         match self {
             Self::Recovery(recovery) => {
@@ -148,6 +147,7 @@ impl Server {
             Self::Primary(primary) => {
                 server_state.timeline = primary.timeline;
                 server_state.standbys = primary.reported.keys().map(|id| name(*id)).collect();
+                server_state.replayed_by = primary.reported.iter().map(|(id, at)| (name(*id), *at)).collect();
             }
             Self::Off => {}
         }

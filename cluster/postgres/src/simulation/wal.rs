@@ -1,6 +1,7 @@
 //! Models the WAL of all nodes as one tree of records. Each node's WAL is the path from one record to the root.
 
 use conclave_cluster_state::database::Lsn;
+use conclave_status::details::WalPosition;
 
 /// Size of a record in bytes. It is greater than one so that a torn record also has a length.
 const RECORD_BYTES: u64 = 10;
@@ -52,6 +53,42 @@ impl Wal {
         self.entry(log).timeline
     }
 
+    pub(super) fn position(&self, log: Record) -> WalPosition {
+        WalPosition {
+            timeline: self.timeline(log),
+            lsn: self.lsn(log),
+        }
+    }
+
+    /// Returns the position at which each timeline of `log` begins, oldest first.
+    pub(super) fn starts(&self, log: Record) -> Vec<WalPosition> {
+        let mut starts = Vec::new();
+        let mut at = log;
+        while self.timeline(at) > 1 {
+            let timeline = self.timeline(at);
+            at = self.entry(at).parent;
+            if self.timeline(at) != timeline {
+                starts.push(WalPosition {
+                    timeline,
+                    lsn: self.lsn(at),
+                });
+            }
+        }
+        starts.push(WalPosition {
+            timeline: 1,
+            lsn: Lsn(0),
+        });
+        starts.reverse();
+        starts
+    }
+
+    /// Identifies the record of `log` that ends at `end`, if there is one.
+    pub(super) fn checksum(&self, log: Record, end: Lsn) -> Option<u64> {
+        let depth = (end.0 / RECORD_BYTES).max(1);
+        let record = self.truncate_to(log, depth as u32);
+        (self.lsn(record) == end).then_some(record.0.into())
+    }
+
     /// Returns the prefix of `log` that has at most `depth` records.
     pub(super) fn truncate_to(&self, log: Record, depth: u32) -> Record {
         let mut at = log;
@@ -81,14 +118,5 @@ impl Wal {
     /// shorter.
     pub(super) fn advance(&self, prefix: Record, log: Record, count: u32) -> Record {
         self.truncate_to(log, self.entry(prefix).depth + count)
-    }
-
-    /// Returns the last record of `log` on the given timeline, if `log` includes that timeline.
-    pub(super) fn timeline_end(&self, log: Record, timeline: u32) -> Option<Record> {
-        let mut at = log;
-        while self.entry(at).timeline > timeline && at != Self::ROOT {
-            at = self.entry(at).parent;
-        }
-        (self.entry(at).timeline == timeline).then_some(at)
     }
 }

@@ -10,7 +10,7 @@ use super::checks::Checks;
 use super::node::{ManagerState, Node};
 use super::raft::Raft;
 use super::rng::Rng;
-use super::wal::Wal;
+use super::wal::{Record, Wal};
 use crate::coordinator::{DriverCommand, FailoverPolicy, Observation};
 use crate::tracking::ObserveError;
 
@@ -25,7 +25,7 @@ pub(super) enum Mutant {
     IgnoreSettled,
     /// A commit needs one acknowledgement too few.
     FewerAcks,
-    /// A restart loses the epoch promise.
+    /// A restart loses the epoch promise, and the node does not recover it from Raft.
     LosePromise,
     /// A standby keeps receiving WAL after its epoch promise.
     StreamAfterPromise,
@@ -39,8 +39,18 @@ pub(super) enum Mutant {
     IgnoreTimeline,
     /// The probe commit is written before all server processes are known to have loaded the quorum.
     TrustReload,
-    /// Clients keep their access to a server that crashed and was restarted.
+    /// Clients keep their access to a server that crashed and was restarted in place.
     OpenAfterCrash,
+    /// A primary starts again without an election.
+    RestartInPlace,
+    /// An equal timeline is taken as proof of equal WAL.
+    TrustTimeline,
+    /// Any majority decides an election, even if its nodes have restarted.
+    TrustRestartedNodes,
+    /// An election ignores the positions that are known to be acknowledged.
+    IgnoreAcknowledged,
+    /// Acknowledged WAL that the primary lacks is rewound like any other.
+    DiscardLostWrites,
 }
 
 /// A fault that is scheduled to follow another event.
@@ -98,6 +108,10 @@ pub(super) struct World {
     pub(super) policy: FailoverPolicy,
     /// Whether this run also blocks ports and changes the policy.
     pub(super) has_gray_faults: bool,
+    /// Whether the file with the epoch promise goes back in time at every restart in this run.
+    pub(super) loses_promises: bool,
+    /// The WAL of the data directories that nodes keep because of lost writes.
+    pub(super) kept_wal: Vec<Record>,
     messages: BTreeMap<(u64, u64), Message>,
     sent: u64,
     pub(super) checks: Checks,
@@ -141,6 +155,8 @@ impl World {
             blocked_ports: BTreeSet::new(),
             policy: FailoverPolicy::default(),
             has_gray_faults: seed % 4 == 2,
+            loses_promises: seed % 8 == 5,
+            kept_wal: Vec::new(),
             messages: BTreeMap::new(),
             sent: 0,
             checks: Checks::new(),
@@ -242,6 +258,7 @@ impl World {
             if self.nodes[index].is_running() && self.nodes[index].member {
                 self.apply_entries(id);
                 self.run_driver(id);
+                self.sync_acknowledged(id);
                 self.run_coordinator(id);
             }
         }
@@ -380,6 +397,10 @@ impl World {
             self.node(id).applied = applied + more;
         }
         if !self.peek(id).confirmed && self.peek(id).applied == end && self.rng.once_in(4) {
+            if self.mutant != Some(Mutant::LosePromise) {
+                let state = self.raft.state(end);
+                self.node(id).promise.catch_up(&state, id);
+            }
             self.node(id).confirmed = true;
         }
     }

@@ -89,6 +89,9 @@ fn failover_keeps_acknowledged_commits_and_old_primary_rejoins() {
         let status = returned.database.status();
         status.observation.role == Role::Standby && status.observation.streaming && status.healthy
     });
+    let lost_writes = returned.database.status().lost_writes;
+    assert!(lost_writes.is_empty(), "unacknowledged commits are not lost writes");
+    assert!(!returned.dir.join("postgres/data.old").exists(), "a rewind is enough");
     let rows = returned.execute("SELECT n FROM t ORDER BY n").unwrap();
     let missing: Vec<_> = acknowledged.iter().filter(|n| !rows.contains(n)).collect();
     assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");

@@ -6,3 +6,4 @@ mod external;
 mod failover;
 mod node;
 mod recovery;
+mod reverted_nodes;

@@ -117,7 +117,7 @@ impl Node {
         }
     }
 
-    fn runtime(&self) -> &tokio::runtime::Runtime {
+    pub(crate) fn runtime(&self) -> &tokio::runtime::Runtime {
         self.runtime.as_ref().unwrap()
     }
 
@@ -215,6 +215,18 @@ pub(crate) fn wait(description: &str, condition: impl Fn() -> bool) {
     while !condition() {
         assert!(Instant::now() < deadline, "{description} did not happen in time");
         std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+pub(crate) fn wait_until_healthy(nodes: [&Node; 3]) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let statuses = nodes.map(|node| node.database.status());
+        if statuses.iter().all(|status| status.healthy) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "the nodes are not healthy: {statuses:?}");
+        std::thread::sleep(Duration::from_millis(50));
     }
 }
 

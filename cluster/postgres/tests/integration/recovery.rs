@@ -8,7 +8,7 @@ use nix::sys::stat::Mode;
 
 use crate::node::{Node, start_cluster, wait};
 
-/// Longer than the driver's timeout for a standby that makes no progress.
+/// Long enough for the driver to check a standby that makes no progress several times.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 const MANUAL_EDIT: &str = "# An operator added this line.\n";
 

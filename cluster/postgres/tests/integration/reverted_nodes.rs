@@ -1,0 +1,178 @@
+//! Tests real servers whose disk goes back in time.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use conclave_cluster_state::settings::FAILOVER_PAUSED;
+use conclave_consensus::{IrreversibleStep, StepKind, identity_dir};
+use conclave_net::NodeIdentity;
+use conclave_postgres::{LostWrites, programs_dir, superuser_password};
+use conclave_runtime::account::Account;
+use nix::sys::signal::{Signal, kill};
+
+use crate::node::{Node, primary_of, start_cluster, wait, wait_until_healthy};
+
+/// Stops the manager and all processes of the server without a checkpoint.
+fn power_off(node: &mut Node) {
+    node.kill_manager();
+    kill(node.postmaster().unwrap(), Signal::SIGQUIT).unwrap();
+    wait("the exit of PostgreSQL", || node.postmaster().is_none());
+}
+
+/// Starts the server before its manager, which then adopts a running primary without an election.
+fn start_as_primary(node: &mut Node) {
+    let mut command = tokio::process::Command::new(programs_dir(&node.dir, None).unwrap().join("pg_ctl"));
+    command
+        .current_dir("/")
+        .arg("start")
+        .arg("--pgdata")
+        .arg(node.postgres_data());
+    command.arg("--log").arg(node.dir.join("postgres/postgres.log"));
+    Account::for_children("postgres").unwrap().apply(&mut command);
+    assert!(command.as_std_mut().status().unwrap().success());
+    node.start_manager();
+}
+
+fn take_image(dir: &Path) -> PathBuf {
+    let image = dir.with_extension("image");
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .arg(dir)
+            .arg(&image)
+            .status()
+            .unwrap()
+            .success()
+    );
+    image
+}
+
+fn revert(dir: &Path, image: &Path) {
+    std::fs::remove_dir_all(dir).unwrap();
+    std::fs::rename(image, dir).unwrap();
+}
+
+fn insert(node: &Node, number: i64) {
+    let statement = format!("INSERT INTO t VALUES ({number}) ON CONFLICT (n) DO UPDATE SET n = excluded.n");
+    wait(&statement, || node.execute(&statement).is_ok());
+}
+
+fn rows(node: &Node) -> Vec<i64> {
+    node.execute("SELECT n FROM t ORDER BY n").unwrap()
+}
+
+fn pause_failover(node: &Node) {
+    let pausing = node.consensus.propose(FAILOVER_PAUSED.put(&true));
+    node.runtime().block_on(pausing).unwrap();
+}
+
+fn assert_never_replaced(node: &Node) {
+    assert!(!node.dir.join("postgres/data.old").exists());
+    assert_eq!(node.database.status().lost_writes, Vec::<String>::new());
+}
+
+#[test]
+fn a_reverted_primary_loses_no_writes_while_failover_is_paused() {
+    let (_root, [mut one, two, three]) = start_cluster();
+    pause_failover(&one);
+    power_off(&mut one);
+    let image = take_image(&one.dir);
+    one.start_manager();
+    insert(&two, 1);
+    wait_until_healthy([&one, &two, &three]);
+    assert_eq!(primary_of(&two), Some(one.consensus.me()));
+    assert!(
+        one.database.status().observation.timeline > 1,
+        "the start was no election"
+    );
+
+    power_off(&mut one);
+    revert(&one.dir, &image);
+    one.start_manager();
+    insert(&two, 2);
+    wait_until_healthy([&one, &two, &three]);
+    assert_eq!(rows(&one), [1, 2]);
+    for node in [&one, &two, &three] {
+        assert_never_replaced(node);
+    }
+}
+
+/// The manager finds a running primary with old data, as in a virtual machine that was reverted with its memory.
+#[test]
+fn standbys_that_are_ahead_depose_a_running_primary() {
+    let (_root, [mut one, two, three]) = start_cluster();
+    pause_failover(&one);
+    power_off(&mut one);
+    let postgres_dir = one.dir.join("postgres");
+    let image = take_image(&postgres_dir);
+    start_as_primary(&mut one);
+    insert(&two, 1);
+    let end = one
+        .execute("SELECT (pg_current_wal_flush_lsn() - '0/0')::bigint")
+        .unwrap()[0]
+        .unsigned_abs();
+    for standby in [&two, &three] {
+        wait("the replication", || standby.database.status().observation.lsn.0 >= end);
+        assert_eq!(standby.database.status().observation.timeline, 1);
+    }
+
+    power_off(&mut one);
+    revert(&postgres_dir, &image);
+    start_as_primary(&mut one);
+    insert(&two, 2);
+    wait_until_healthy([&one, &two, &three]);
+    assert_eq!(rows(&one), [1, 2]);
+    assert_never_replaced(&two);
+    assert_never_replaced(&three);
+    assert_eq!(one.database.status().lost_writes, Vec::<String>::new());
+}
+
+#[test]
+fn a_late_third_node_keeps_and_reports_lost_writes() {
+    const LOST_ROW: i64 = 424_242;
+    let (root, [mut one, mut two, mut three]) = start_cluster();
+    insert(&one, 1);
+    pause_failover(&one);
+    power_off(&mut two);
+    power_off(&mut one);
+    let postgres_dir = one.dir.join("postgres");
+    let image = take_image(&postgres_dir);
+    start_as_primary(&mut one);
+    insert(&one, LOST_ROW);
+    wait("the third node to record that it acknowledges commits", || {
+        let record = std::fs::read_to_string(three.dir.join("postgres/acknowledged.json"));
+        record.is_ok_and(|text| text.contains(r#""covers_timeline":true"#))
+    });
+    power_off(&mut three);
+    power_off(&mut one);
+
+    revert(&postgres_dir, &image);
+    one.start_manager();
+    two.start_manager();
+    insert(&two, 2);
+    three.start_manager();
+    wait_until_healthy([&one, &two, &three]);
+    assert_eq!(rows(&three), [1, 2]);
+    let names = three.database.status().lost_writes;
+    assert_eq!(names.len(), 1, "{names:?}");
+    wait("the record for the history", || {
+        let state = one.consensus.state().borrow().clone();
+        IrreversibleStep::pending(&state).any(|step| step.unwrap().kind == StepKind::DatabaseWritesLost.name())
+    });
+
+    let kept = LostWrites::open(&three.dir, None, Account::for_children("postgres").unwrap()).unwrap();
+    let password = superuser_password(&NodeIdentity::load(&identity_dir(&three.dir)).unwrap());
+    let file = root.path().join("lost.sql");
+    let dumping = kept.dump(&names[0], password, std::fs::File::create(&file).unwrap());
+    three.runtime().block_on(dumping).unwrap();
+    let sql = std::fs::read_to_string(file).unwrap();
+    assert!(sql.lines().any(|line| line == LOST_ROW.to_string()), "{sql}");
+
+    for name in ["data", "", &format!("{}/../data", names[0])] {
+        let error = three.runtime().block_on(kept.release(name)).unwrap_err();
+        assert!(error.to_string().contains("keeps no directory"), "{error}");
+    }
+    three.runtime().block_on(kept.release(&names[0])).unwrap();
+    assert_eq!(three.database.status().lost_writes, Vec::<String>::new());
+    assert!(three.is_streaming());
+}
