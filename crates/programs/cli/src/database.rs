@@ -1,5 +1,7 @@
-//! `conclave database`: manages database users, rebuilds a node's database, and upgrades PostgreSQL.
+//! `conclave database`: manages database users, accepts or rebuilds a database, and upgrades PostgreSQL.
 
+mod accept;
+mod lost_writes;
 mod rebuild;
 mod upgrade;
 
@@ -22,6 +24,15 @@ pub(crate) enum DatabaseCommand {
     /// These users can read all tables, including password hashes and encrypted secrets.
     #[command(subcommand)]
     Login(LoginCommand),
+    /// Read or delete the data that this node keeps because the cluster has lost writes.
+    #[command(subcommand)]
+    LostWrites(lost_writes::LostWritesCommand),
+    /// Accept a database that was restored to an earlier time, or replaced.
+    ///
+    /// Lists the affected files and the held work. With --confirm, the cluster quarantines the files that the database
+    /// does not know, and ends the hold.
+    #[command(after_help = "Example:\n  conclave database accept --confirm")]
+    Accept(accept::AcceptCommand),
     /// Replace a node's copy of the database with a copy of the primary's.
     ///
     /// If the node is the primary, another one takes over first. The old data stays in `postgres/data.before-rebuild`.
@@ -83,6 +94,8 @@ async fn open_logins(node: &NodeArgs) -> Result<(Logins, String, u16)> {
 pub(crate) async fn run(command: DatabaseCommand) -> Result<ExitCode> {
     match command {
         DatabaseCommand::Login(command) => login(command).await?,
+        DatabaseCommand::LostWrites(command) => lost_writes::run(command).await?,
+        DatabaseCommand::Accept(command) => accept::run(command).await?,
         DatabaseCommand::Rebuild {
             node,
             name,
