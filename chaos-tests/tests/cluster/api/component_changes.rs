@@ -373,7 +373,7 @@ async fn an_operation_that_times_out_fails_the_update_or_heal_and_reinstalls_not
     let plain = "  cache: {type: Sized, properties: {size: {get_input: size}}}";
     api.deploy("db", &DATABASE.replace(plain, slow_update), &[]).await;
     api.run("db", "install", json!({})).await;
-    let started = request_update(&api, "db", json!({"inputs": {"size": 2}})).await;
+    let started = request_update(&api, "db", json!({"inputs": {"size": 2}, "reinstall_on_failure": true})).await;
     assert_eq!(summary(&started["possibly_affected_instances"]), ["reinstall /cache"]);
     let failed = api.finish(&started["execution_id"]).await;
     assert!(

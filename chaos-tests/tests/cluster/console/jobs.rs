@@ -98,6 +98,11 @@ async fn update_is_previewed_before_it_is_applied() {
     browser.click(".actions a:text('Update')");
     browser.select("[name=blueprint_id]", "shop-2.5");
     browser.wait_for_text("#affected tr:has-text('redis')", "Remove");
+    browser.click("[value=reinstall_on_failure]");
+    browser.run(
+        "await page.locator('.cmd', { hasText: a }).waitFor({ state: 'attached' })",
+        &["reinstall_on_failure"],
+    );
     browser.fill(&input("release"), "2.5.0");
     browser.keys("Tab");
     browser.wait_for_text("#changes tr:has-text('inputs.release')", "2.4.1");
@@ -113,6 +118,8 @@ async fn update_is_previewed_before_it_is_applied() {
     browser.click("button:text('Remove 1 instance and update')");
     browser.wait_for_text(".say", "Succeeded");
     assert_eq!(estate.api.get("/deployments/eu").await["inputs"]["release"], "2.5.0");
+    let updates = estate.api.list("/executions?workflow_id=update").await;
+    assert_eq!(updates[0]["parameters"]["reinstall_on_failure"], true);
     estate
         .open("/deployment-updates?deployment_id=eu")
         .wait_for_text("tbody tr:only-child", "emoved node redis");

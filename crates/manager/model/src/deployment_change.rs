@@ -99,6 +99,10 @@ pub struct StartUpdate {
     pub skip_drift_check: bool,
     pub skip_heal: bool,
     pub force_reinstall: bool,
+    /// Whether an instance is reinstalled if its `update` operation fails, or if it is unhealthy and cannot be healed.
+    /// The default is the setting `reinstall_on_update_failure`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reinstall_on_failure: Option<bool>,
     pub ignore_failure: bool,
     pub install_first: bool,
     /// The default is true.

@@ -105,6 +105,7 @@ impl Session {
                 skip_install: parameters.skip_install,
                 skip_uninstall: parameters.skip_uninstall,
                 skip_reinstall: parameters.skip_reinstall,
+                reinstall_on_failure: parameters.reinstall_on_failure,
                 skip_drift_check: parameters.skip_drift_check,
                 update_plugins: parameters.update_plugins,
                 ..StartUpdate::default()

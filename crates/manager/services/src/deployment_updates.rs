@@ -89,7 +89,7 @@ impl Session {
     }
 
     /// Validates an update, and computes its plan and its changes to labels and schedules.
-    async fn plan_update(&self, deployment: DeploymentId, parameters: StartUpdate) -> Result<PlannedUpdate> {
+    async fn plan_update(&self, deployment: DeploymentId, mut parameters: StartUpdate) -> Result<PlannedUpdate> {
         let target = self.modifiable(&deployment).await?;
         let reader = self.reader()?;
         let current: Deployment = self.read(&deployment).await?;
@@ -108,6 +108,11 @@ impl Session {
                     "reinstall_list: {deployment} has no node instance {id}"
                 )));
             }
+        }
+        // An execution without this parameter reinstalls, as those of version 0.4 do. An upgraded cluster leaves it
+        // out, because a component passes it on in a request that a node of that version may receive.
+        if !self.store.reinstalls_on_update_failure().await? {
+            parameters.reinstall_on_failure.get_or_insert(false);
         }
         let request = UpdateDeploymentRequest {
             reader,

@@ -26,6 +26,8 @@ async fn stored_data_is_complete_and_usable() {
     api.assert_rejected("POST /executions", uninstall, &["deletion_protected_error"])
         .await;
 
+    check_updates_keep_reinstalling(&test).await;
+
     let blue = Api(test.client(3).in_tenant("blue"));
     blue.send("POST /webhooks/kept/test", json!({})).await;
     receiver
@@ -38,4 +40,26 @@ async fn stored_data_is_complete_and_usable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn its_backup_is_restored_on_a_new_machine() {
     restore_recorded_backup(4).await;
+}
+
+async fn check_updates_keep_reinstalling(test: &conclave_chaos_tests::TestCluster) {
+    let doctor_report = || {
+        let config = test.cluster.layout().node(3).config_file();
+        let output = test
+            .cluster
+            .command(3)
+            .args(["doctor", "--config"])
+            .arg(config)
+            .output()
+            .unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let api = test.api(3);
+    assert_eq!(api.get("/config/reinstall_on_update_failure").await["value"], true);
+    let report = doctor_report();
+    assert!(report.contains("reinstall_on_update_failure=false"), "{report}");
+    api.send("PUT /config/reinstall_on_update_failure", json!({"value": "false"}))
+        .await;
+    let report = doctor_report();
+    assert!(report.contains("only with consent"), "{report}");
 }

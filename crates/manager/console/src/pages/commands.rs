@@ -138,6 +138,9 @@ fn cfy(tenant: &str, (method, address, body): &ApiRequest) -> Option<String> {
         Value::String(text) => Some(text.clone()),
         other => Some(other.to_string()),
     };
+    if body[super::update::REINSTALL_ON_FAILURE] == true {
+        return None;
+    }
     CFY_COMMANDS.iter().find_map(|(request, command)| {
         let mut words = request.split(' ');
         let verb = words.next()?;

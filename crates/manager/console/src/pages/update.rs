@@ -20,8 +20,11 @@ use crate::live::page_response;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
-const REINSTALL_MODES: [(&str, &str); 3] = [
-    ("", "Update in place, reinstall if needed"),
+/// A request without this field gets the cluster's default. `cfy` has no option for it.
+pub(super) const REINSTALL_ON_FAILURE: &str = "reinstall_on_failure";
+const REINSTALL_MODES: [(&str, &str); 4] = [
+    ("", "Update in place where possible"),
+    (REINSTALL_ON_FAILURE, "Update in place, and reinstall if that fails"),
     ("force_reinstall", "Force reinstall"),
     ("skip_reinstall", "Skip reinstall"),
 ];
@@ -123,8 +126,13 @@ impl UpdateForm {
             "reinstall_list": reinstall_list,
         });
         body["update_plugins"] = (!fields.is_checked("keep_plugins")).into();
-        for (name, _) in OPTIONS.iter().chain(&REINSTALL_MODES[1..]) {
-            body[name] = (fields.is_checked(name) || fields.get("reinstall") == *name).into();
+        for (name, _) in OPTIONS {
+            body[name] = fields.is_checked(name).into();
+        }
+        for (name, _) in &REINSTALL_MODES[1..] {
+            if fields.is_checked(name) || fields.get("reinstall") == *name {
+                body[name] = true.into();
+            }
         }
         (
             Method::POST,

@@ -16,6 +16,7 @@ use conclave_store::{DeploymentRows, NewNode, PlannedChanges, UpdateEnd, UpdateS
 use conclave_workflow::{Link, UpdateDiff};
 use serde_json::{Value, json};
 
+use super::changed_inputs::InputChange;
 use super::components::replaced_instances;
 use super::preview::{Preview, preview_update};
 use crate::assumptions::Assumptions;
@@ -105,6 +106,11 @@ pub(super) fn build_update_plan(
         .collect();
     let plan_json = plan.to_json();
     let mut difference = changes.difference(rows, &update.steps);
+    let input_change = InputChange {
+        old: &deployment.inputs,
+        new: &plan_json["inputs"],
+    };
+    difference.with_changed_inputs = input_change.affected_instances(&declared, &plan, &instances, &difference);
     difference.replaced = replaced_instances(&plan, rows, &difference);
     let added = modification
         .added_and_related

@@ -105,7 +105,9 @@ impl Predictor<'_> {
     }
 
     fn is_changed(&self, instance: &Instance) -> bool {
-        self.difference.changed.contains(&*instance.id)
+        let id = &*instance.id;
+        let can_apply_inputs = || self.can_update(instance) || self.options.force_reinstall;
+        self.difference.changed.contains(id) || self.difference.with_changed_inputs.contains(id) && can_apply_inputs()
     }
 
     fn own_reinstall(&self, instance: &Instance) -> Option<&'static str> {
@@ -166,6 +168,7 @@ impl Predictor<'_> {
             () if may_drift && options.force_reinstall => Some("If it has drifted."),
             () if self.is_composition(instance) => None,
             () if may_drift && !self.can_update(instance) => Some("If it has drifted."),
+            () if options.reinstall_on_failure == Some(false) => None,
             () if self.is_changed(instance) => {
                 Some("If its update operation fails, or it is unhealthy and not healed.")
             }

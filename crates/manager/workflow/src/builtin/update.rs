@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::update_selection::{Drift, PhasePlanner, has_drift_check, is_installed};
+use super::update_selection::{Drift, PhasePlanner, has_drift_check, is_installed, reinstalls_on_failure};
 use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, uninstall_all};
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};
@@ -68,6 +68,9 @@ pub struct UpdateDiff {
     pub reduced: BTreeSet<Link>,
     /// Kept instances whose node's properties or operations change.
     pub changed: BTreeSet<String>,
+    /// Kept instances whose node reads an input that has a new value, also if it reads the input only at run time.
+    #[serde(default)]
+    pub with_changed_inputs: BTreeSet<String>,
     /// Kept components and shared resources that now name another deployment.
     #[serde(default)]
     pub replaced: BTreeSet<String>,
@@ -129,18 +132,47 @@ fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
                 phase.name
             ))
         }
-        GraphOutcome::Succeeded if phase.name == UPDATE && is_set(parameters, "skip_reinstall") => {
-            let failed: Vec<&str> = phase.ignored_failures.iter().map(String::as_str).collect();
-            let reason = || {
-                format!(
-                    "these instances could not be updated, and skip_reinstall prevents reinstalling them: {}",
-                    failed.join(", ")
-                )
-            };
-            (!failed.is_empty()).then(reason)
-        }
+        GraphOutcome::Succeeded if phase.name == UPDATE => update_operation_failure(parameters, phase),
         GraphOutcome::Succeeded => None,
     }
+}
+
+/// Returns the reason why failed `update` operations fail the update, unless their instances may be reinstalled.
+fn update_operation_failure(parameters: &Value, phase: &Phase) -> Option<String> {
+    let first = phase.ignored_failures.first()?;
+    if reinstalls_on_failure(parameters) {
+        return None;
+    }
+    let failed = failed_instances(phase);
+    if is_set(parameters, "skip_reinstall") {
+        return Some(format!(
+            "these instances could not be updated, and skip_reinstall prevents reinstalling them: {failed}"
+        ));
+    }
+    Some(format!(
+        "the update operation of these instances failed, and they were not reinstalled: {failed}. Fix the cause that \
+         the log shows, and repeat the update. To uninstall an instance and install it again, add \
+         `--reinstall-list {first}`"
+    ))
+}
+
+fn failed_instances(phase: &Phase) -> String {
+    let failed: Vec<&str> = phase.ignored_failures.iter().map(String::as_str).collect();
+    failed.join(", ")
+}
+
+/// Fails the update if an instance would silently keep running with the former values of its inputs.
+fn reject_unapplied_inputs(planner: &PhasePlanner<'_>, topology: &Topology) -> Result<(), PlanError> {
+    let unapplied = planner.with_unapplied_inputs(topology);
+    let Some(first) = unapplied.first() else {
+        return Ok(());
+    };
+    Err(PlanError::Rejected(format!(
+        "these instances use a changed input, but have no update operation that applies it: {}. Repeat the update \
+         with `--reinstall-list {first}` to uninstall an instance and install it again, or with `--skip-reinstall` to \
+         store the inputs without applying them",
+        unapplied.join(", ")
+    )))
 }
 
 /// Returns the index of the first rollback phase and the reason for the rollback, if there is one.
@@ -170,6 +202,12 @@ pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
     }
     let failed = rollback_phases.iter().filter_map(|phase| match &phase.outcome {
         GraphOutcome::Failed(reason) => Some(format!("\n{} failed too: {reason}", phase.name)),
+        GraphOutcome::Succeeded if phase.name == ROLLBACK_UPDATE && !phase.ignored_failures.is_empty() => {
+            Some(format!(
+                "\nThese instances failed to apply the previous values, and may be partly updated: {}",
+                failed_instances(phase)
+            ))
+        }
         GraphOutcome::Succeeded => None,
     });
     let failed: String = failed.collect();
@@ -192,6 +230,9 @@ pub(super) fn graph(
         completed,
         difference: difference.unwrap_or(&empty),
     };
+    if name == UPDATE {
+        reject_unapplied_inputs(&planner, topology)?;
+    }
     let selected = planner.instances(name, topology);
     let visible = topology.filtered(
         |id| selected.contains(id) || is_installed(topology, id),
@@ -230,7 +271,7 @@ pub(super) fn graph(
 }
 
 /// Plans the update operations. The failure of a component or shared resource fails the graph. Any other failure is
-/// ignored, and leads to a reinstall.
+/// ignored until the graph has ended, and then fails the update or leads to a reinstall.
 fn update_in_place(
     topology: &Topology,
     selected: &[&str],

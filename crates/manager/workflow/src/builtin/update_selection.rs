@@ -25,6 +25,19 @@ pub(super) fn has_drift_check(topology: &Topology, id: &str) -> bool {
         .is_some_and(|call| !call.is_built_in())
 }
 
+fn has_update_operation(topology: &Topology, id: &str) -> bool {
+    UPDATE_OPERATIONS
+        .iter()
+        .any(|name| topology.operation(id, name).is_some())
+}
+
+/// Returns whether an instance that cannot be updated or healed is reinstalled. The parameter is absent if the
+/// cluster's setting allows that, and in executions that version 0.4 has started.
+pub(super) fn reinstalls_on_failure(parameters: &Value) -> bool {
+    let has_consent = parameters["reinstall_on_failure"].as_bool().unwrap_or(true);
+    has_consent && !is_set(parameters, "skip_reinstall")
+}
+
 /// The way in which an instance differs from the blueprint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Drift {
@@ -177,7 +190,30 @@ impl PhasePlanner<'_> {
         self.with_contents(topology, reinstall_list.filter_map(Value::as_str).collect())
     }
 
-    /// Returns what the drift checks have found. Without a check, or if it failed, only the blueprint's changes count.
+    /// Returns whether the update applies a change to an instance whatever its drift check reports. Many checks compare
+    /// a resource only with the values that were last applied.
+    fn must_apply_change(&self, topology: &Topology, id: &str) -> bool {
+        let is_plugins_update = !self.parameters["plugins_update_id"].is_null();
+        let is_changed = self.difference.changed.contains(id) || self.difference.with_changed_inputs.contains(id);
+        let can_apply = has_update_operation(topology, id) || self.is_on("force_reinstall");
+        is_changed && can_apply && !is_plugins_update
+    }
+
+    /// Returns the instances that read a changed input, and that the update would neither update nor reinstall. With
+    /// `skip_reinstall`, the user has accepted that.
+    pub(super) fn with_unapplied_inputs<'t>(&self, topology: &'t Topology) -> Vec<&'t str> {
+        if self.is_on("skip_reinstall") {
+            return Vec::new();
+        }
+        let reinstalled = self.instances(REINSTALL_UNINSTALL, topology);
+        let mut unapplied = Vec::from_iter(self.kept(topology));
+        unapplied.retain(|id| self.difference.with_changed_inputs.contains(*id));
+        unapplied.retain(|id| !reinstalled.contains(id) && self.drift(topology, id) == Drift::None);
+        unapplied
+    }
+
+    /// Returns how an instance differs from the blueprint. Without a drift check, or if it failed, only the blueprint's
+    /// changes count.
     pub(super) fn drift(&self, topology: &Topology, id: &str) -> Drift {
         let is_checked = !self.is_on("skip_drift_check");
         let found = topology.check_results(id);
@@ -191,7 +227,7 @@ impl PhasePlanner<'_> {
             let found = found[format!("{end}_relationships_configuration_drift")].as_object();
             found.into_iter().flat_map(serde_json::Map::values)
         });
-        if has_own_drift {
+        if has_own_drift || self.must_apply_change(topology, id) {
             Drift::Own
         } else if is_checked && of_relationships.any(has_drift) {
             Drift::OfRelationships
@@ -204,18 +240,13 @@ impl PhasePlanner<'_> {
         let mut to_reinstall = BTreeSet::new();
         let mut updatable = BTreeSet::new();
         for id in self.kept(topology) {
-            let can_update = || {
-                UPDATE_OPERATIONS
-                    .iter()
-                    .any(|name| topology.operation(id, name).is_some())
-            };
             match self.drift(topology, id) {
                 // With `skip_reinstall`, the update operation reports that it cannot apply the change.
                 _ if self.difference.replaced.contains(id) && !self.is_on("skip_reinstall") => to_reinstall.insert(id),
                 Drift::None if topology.is_composition(id) => updatable.insert(id),
                 Drift::None => false,
                 _ if self.is_on("force_reinstall") && !self.is_on("skip_reinstall") => to_reinstall.insert(id),
-                Drift::Own if !can_update() => to_reinstall.insert(id),
+                Drift::Own if !has_update_operation(topology, id) => to_reinstall.insert(id),
                 _ => updatable.insert(id),
             };
         }
@@ -252,8 +283,12 @@ impl PhasePlanner<'_> {
             .collect()
     }
 
-    /// Returns the unhealthy instances that have no heal operation, or whose heal failed.
+    /// Returns the unhealthy instances that are reinstalled because they have no heal operation, or because their heal
+    /// failed. Without consent to that, they run their update operations, which may repair them.
     fn unhealed<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        if !reinstalls_on_failure(self.parameters) {
+            return BTreeSet::new();
+        }
         let mut unhealed = self.unhealthy(topology, false);
         let failed = self.phase(HEAL).map(|phase| &phase.ignored_failures);
         let failed = topology

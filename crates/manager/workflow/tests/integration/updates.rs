@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_workflow::{Effect, GraphOutcome, Link, NextAction, Phase, Program, UpdateDiff};
+use conclave_workflow::{Effect, GraphOutcome, Link, NextAction, Phase, PlanError, Program, UpdateDiff};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -69,6 +69,7 @@ fn difference(old: &Blueprint, new: &Blueprint, changed: &[&str]) -> UpdateDiff 
         extended: links(new, old),
         reduced: links(old, new),
         changed: changed.iter().map(|name| instance(name)).collect(),
+        with_changed_inputs: BTreeSet::new(),
         replaced: BTreeSet::new(),
         started: old.nodes.keys().map(|name| instance(name)).collect(),
     }
@@ -176,9 +177,14 @@ impl Deployment {
                 }
                 _ => {
                     let topology = decode_topology(&self.nodes, &self.instances);
-                    let graph = program.graph(&completed, &topology, &mut ids).unwrap();
                     let mut run_log = RunLog::default();
-                    let phase = run_phase(&name, graph, &mut self.instances, &mut ids, fail, &mut run_log);
+                    let phase = match program.graph(&completed, &topology, &mut ids) {
+                        Err(PlanError::Rejected(reason)) => Phase {
+                            outcome: GraphOutcome::Failed(reason),
+                            ..Phase::succeeded(&name)
+                        },
+                        graph => run_phase(&name, graph.unwrap(), &mut self.instances, &mut ids, fail, &mut run_log),
+                    };
                     self.attempts.append(&mut run_log.attempts);
                     phase
                 }
@@ -315,6 +321,77 @@ fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
         run(&["check_drift"], json!({"skip_drift_check": true}), &|_| false).1,
         reinstall
     );
+}
+
+/// Updates an instance that has these operations and reads a changed input. Its drift check finds nothing.
+fn update_input(
+    operations: &[&'static str],
+    failing: &[&str],
+    is_runtime_only: bool,
+    parameters: &Value,
+) -> (GraphOutcome, Vec<String>) {
+    let mut blueprint = blueprint(&["app"], &[]);
+    blueprint.nodes.insert("app", [SCRIPTS.as_slice(), operations].concat());
+    let changed: &[&str] = if is_runtime_only { &[] } else { &["app"] };
+    let mut deployment = Deployment::new(blueprint.clone(), blueprint.clone(), changed);
+    deployment.difference.with_changed_inputs.insert(instance("app"));
+    let fails = |attempt: &str| failing.contains(&attempt.trim_start_matches("app_1:"));
+    let outcome = deployment.run(parameters, &fails, ALL_PHASES).unwrap();
+    assert_eq!(deployment.states(), all_started(&blueprint));
+    (outcome, deployment.attempts)
+}
+
+fn subsets(items: &[&'static str]) -> Vec<Vec<&'static str>> {
+    let mut subsets = vec![Vec::new()];
+    for item in items {
+        for mut subset in subsets.clone() {
+            subset.push(*item);
+            subsets.push(subset);
+        }
+    }
+    subsets
+}
+
+#[test]
+fn a_changed_input_is_applied_or_fails_the_update_and_no_failure_reinstalls_without_consent() {
+    for operations in subsets(&["check_drift", "check_status", "heal", "update"]) {
+        for failing in subsets(&operations) {
+            for (is_runtime_only, has_consent) in [(false, false), (false, true), (true, false), (true, true)] {
+                let parameters = json!({"reinstall_on_failure": has_consent});
+                let (outcome, attempts) = update_input(&operations, &failing, is_runtime_only, &parameters);
+                let case = format!("{operations:?} {failing:?} {is_runtime_only} {parameters}: {attempts:?}");
+                let has_run = |operation: &str| attempts.contains(&format!("app_1:{operation}"));
+                let is_updated = has_run("update") && !failing.contains(&"update");
+                assert_eq!(
+                    outcome == GraphOutcome::Succeeded,
+                    is_updated || has_run("create"),
+                    "{case}"
+                );
+                if operations.contains(&"update") && has_consent {
+                    assert_eq!(outcome, GraphOutcome::Succeeded, "{case}");
+                } else if operations.contains(&"update") {
+                    assert!(has_run("update") && !has_run("delete"), "{case}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn an_input_that_no_operation_can_apply_needs_a_decision() {
+    let run = |parameters: Value| update_input(&["check_drift"], &[], false, &parameters);
+    let (outcome, attempts) = run(json!({}));
+    assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("--reinstall-list app_1")));
+    assert_eq!(attempts, ["app_1:check_drift"]);
+    for (parameters, last_attempt) in [
+        (json!({"skip_reinstall": true}), "app_1:check_drift"),
+        (json!({"force_reinstall": true}), "app_1:create"),
+        (json!({"reinstall_list": ["app_1"]}), "app_1:create"),
+    ] {
+        let (outcome, attempts) = run(parameters);
+        assert_eq!(outcome, GraphOutcome::Succeeded);
+        assert_eq!(attempts.last().unwrap(), last_attempt);
+    }
 }
 
 #[test]

@@ -21,6 +21,8 @@ DECLARED = "_declared"
 ADOPTED_BY = "_adopted_by"
 # The runtime property with what the rollback of the parent's latest update needs.
 LAST_UPDATE = "_last_update"
+# Only a user removes this label, also if the component has declared it.
+PROTECTION_LABEL = "csys-deletion-protection"
 SUFFIXES_MAX = 1000
 CHILD_FIELDS = "id blueprint_id inputs labels created_at updated_at installation_status latest_execution".split()
 # These parameters name nodes of the parent, so they do not apply to the child.
@@ -31,6 +33,7 @@ UPDATE_OPTIONS = (
     "skip_install",
     "skip_uninstall",
     "skip_reinstall",
+    "reinstall_on_failure",
     "skip_drift_check",
     "skip_heal",
     "install_first",
@@ -317,6 +320,9 @@ class Component:
         self.record_declared(ctx.instance.runtime_properties.get(DECLARED, {}))
         ctx.instance.update()
         options = {name: value for name, value in self.parent_parameters().items() if name in UPDATE_OPTIONS}
+        if self.manager.config and not options.get("reinstall_on_failure"):
+            # Another manager may not know this option, and has its own default.
+            options.pop("reinstall_on_failure", None)
         options.update(self.rollback_options or {}, preview=is_preview)
         return self._post_update(child, blueprint_id, options)
 
@@ -350,7 +356,8 @@ class Component:
         """Returns the child's labels with the declared ones, and without those that are no longer declared."""
         declared = _lower_keys(labels_of(self.deployment))
         former = ctx.instance.runtime_properties.get(DECLARED, {}).get("labels", [])
-        kept = [label for label in _labels(child) if label in declared or label not in former]
+        removable = [label for label in former if PROTECTION_LABEL not in label]
+        kept = [label for label in _labels(child) if label in declared or label not in removable]
         is_replaced = not self.is_adopted and not self.manager.is_external()
         added = [label for label in declared if not (is_replaced and "csys-obj-parent" in label)]
         return kept + [label for label in added if label not in kept]
