@@ -131,12 +131,106 @@ async fn cfy_turns_the_protection_on_and_off() {
         &["deployments", "labels", "add", "csys-deletion-protection:true", "shop"],
         &[],
     );
+    cfy.assert_output(&["deployments", "labels", "add", "team:search", "shop"], &[]);
+    cfy.assert_output(&["deployments", "labels", "delete", "team", "shop"], &[]);
     cfy.assert_fails(&["deployments", "delete", "shop", "--force"], REFUSAL);
     cfy.assert_output(
         &["deployments", "labels", "delete", "csys-deletion-protection", "shop"],
         &[],
     );
     api.send("DELETE /deployments/shop", Value::Null).await;
+}
+
+async fn assert_still_protected(api: &Api, change: &str) {
+    let listed = api.list("/deployments?id=shop").await;
+    let labels = listed[0]["labels"].to_string();
+    assert_eq!(
+        labels.matches("csys-deletion-protection").count(),
+        1,
+        "{change}: {labels}"
+    );
+    assert!(!labels.contains("csys-protection-marker"), "{change}: {labels}");
+    api.assert_rejected("DELETE /deployments/shop?force=true", Value::Null, &[REFUSAL])
+        .await;
+}
+
+async fn update(api: &Api, deployment: &str, body: Value) {
+    let request = format!("POST /deployment-updates/{deployment}/update/initiate");
+    let started = api.send(&request, body).await;
+    api.succeed(&started["execution_id"]).await;
+}
+
+/// Takes every path that changes a deployment's labels: its own list, its groups, its blueprint, its consumers and its
+/// component. Other tests take the rollback of an update, and the console's form.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_change_of_labels_ends_the_protection_without_naming_it() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let plain = "node_templates: {}\ncapabilities: {port: {value: 80}}\n";
+    api.upload("plain", plain, &[]).await;
+    let labelled = format!("{plain}labels: {{csys-deletion-protection: {{values: ['true']}}}}");
+    api.deploy("shop", &labelled, &[]).await;
+    let consumer = "node_templates: {}\noutputs: {port: {value: {get_capability: [shop, port]}}}";
+    api.upload("consumer", consumer, &[]).await;
+
+    let protection = json!([{"csys-deletion-protection": "true"}]);
+    let protected_group = json!({"deployment_ids": ["shop"], "labels": protection});
+    let labels_as_read = json!([{"csys-deletion-protection": "true"}, {"csys-protection-marker": "true"}]);
+    for (request, body) in [
+        ("PATCH /deployments/shop", json!({"labels": []})),
+        ("PATCH /deployments/shop", json!({"labels": [{"env": "prod"}]})),
+        // A script sets its usual labels again, so that only the protection is missing.
+        ("PATCH /deployments/shop", json!({"labels": [{"env": "prod"}]})),
+        ("PATCH /deployments/shop", json!({"labels": labels_as_read})),
+        ("PATCH /deployments/shop", json!({"display_name": "Shop"})),
+        ("PATCH /deployments/shop", json!({"deletion_protection": true})),
+        ("PUT /deployment-groups/freeze", protected_group.clone()),
+        ("PUT /deployment-groups/freeze", json!({"labels": []})),
+        (
+            "PUT /deployment-groups/freeze",
+            json!({"labels": [{"csys-protection-marker": "true"}]}),
+        ),
+        ("PUT /deployment-groups/freeze", protected_group.clone()),
+        ("PUT /deployment-groups/freeze", json!({"deployment_ids": []})),
+        ("PUT /deployment-groups/freeze", protected_group.clone()),
+        (
+            "PATCH /deployment-groups/freeze",
+            json!({"remove": {"deployment_ids": ["shop"]}}),
+        ),
+        ("PUT /deployment-groups/freeze", protected_group),
+        ("DELETE /deployment-groups/freeze", Value::Null),
+        ("PUT /deployments/consumer", json!({"blueprint_id": "consumer"})),
+        ("DELETE /deployments/consumer", Value::Null),
+    ] {
+        let change = format!("{request} {body}");
+        api.send(request, body).await;
+        assert_still_protected(&api, &change).await;
+    }
+    update(&api, "shop", json!({"blueprint_id": "plain"})).await;
+    assert_still_protected(&api, "an update to a blueprint without the label").await;
+    api.send("PATCH /deployments/shop", json!({"deletion_protection": false}))
+        .await;
+    api.send("DELETE /deployments/shop", Value::Null).await;
+
+    let parent = "
+inputs: {labels: {default: [{csys-deletion-protection: 'true'}]}}
+node_templates:
+  child:
+    type: cloudify.nodes.Component
+    properties:
+      resource_config:
+        blueprint: {id: plain, external_resource: true}
+        deployment: {id: shop, labels: {get_input: labels}}
+";
+    api.deploy("parent", parent, &[]).await;
+    api.run("parent", "install", json!({})).await;
+    update(&api, "parent", json!({"inputs": {"labels": [{"team": "search"}]}})).await;
+    assert!(
+        api.get("/deployments/shop").await["labels"]
+            .to_string()
+            .contains("search")
+    );
+    assert_still_protected(&api, "a component's new labels").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,7 +252,8 @@ node_templates:
     api.assert_rejected("DELETE /deployments/shop?force=true", Value::Null, &[inherited])
         .await;
     api.run_failing("parent", "stop", json!({}), inherited).await;
-    api.send("PATCH /deployments/parent", json!({"labels": []})).await;
+    api.send("PATCH /deployments/parent", json!({"deletion_protection": false}))
+        .await;
 
     protect(&api, "shop").await;
     api.run_failing("parent", "uninstall", json!({"ignore_failure": true}), REFUSAL)

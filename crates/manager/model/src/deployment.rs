@@ -173,8 +173,10 @@ pub struct UpdateDeployment {
     pub display_name: Option<String>,
     /// The new owner.
     pub creator: Option<Username>,
-    /// Replaces all labels.
+    /// Replaces all labels. A list that merely omits `csys-deletion-protection` keeps that label.
     pub labels: Option<RequestedLabels>,
+    /// Turns deletion protection on or off, whatever `labels` contains.
+    pub deletion_protection: Option<bool>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

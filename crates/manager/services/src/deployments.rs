@@ -8,7 +8,7 @@ use conclave_model::{
 use conclave_store::{DeploymentChange, ResourceWithFiles};
 
 use crate::deployment_factory::display_name;
-use crate::labels::Labels;
+use crate::labels::{Labels, add_protection_marker};
 use crate::{Error, Result, Session, on_blocking_pool};
 
 impl Session {
@@ -37,6 +37,7 @@ impl Session {
                 .await?;
             (deployment.sub_environments_count, deployment.sub_services_count) = counts;
         }
+        add_protection_marker(&mut deployment.labels);
         Ok(deployment)
     }
 
@@ -58,16 +59,28 @@ impl Session {
         let target = self.modifiable(&id).await?;
         let mut change = DeploymentChange {
             labels: None,
+            ends_protection: false,
             display_name: request.display_name.as_deref().map(display_name).transpose()?,
             creator: self.new_owner(request.creator.as_ref()).await?,
         };
-        if let Some(labels) = &request.labels {
-            let labels = Labels::from_request(labels)?;
+        if request.labels.is_some() || request.deletion_protection.is_some() {
             let current = self.read::<Deployment>(&id).await?.labels;
+            let mut labels = match &request.labels {
+                Some(requested) => Labels::from_request(requested)?,
+                None => Labels::default().with_stored(&current),
+            };
+            if let Some(is_protected) = request.deletion_protection {
+                labels.set_protection(is_protected);
+                change.ends_protection = !is_protected;
+            } else if let Some(requested) = &request.labels {
+                change.ends_protection = Labels::request_ends_protection(requested)?;
+            }
             self.check_parents(&labels.clone().without(&current)).await?;
             change.labels = Some(labels.replace_stored(current, self.username()));
         } else if change.display_name.is_none() && change.creator.is_none() {
-            return Err(Error::bad_request("one of labels, display_name, creator is required"));
+            return Err(Error::bad_request(
+                "one of deletion_protection, labels, display_name, creator is required",
+            ));
         }
         self.store.deployment_change(&target, &change).await?;
         self.deployment(&id).await

@@ -15,6 +15,12 @@ pub(crate) const PARENT_KEY: &str = "csys-obj-parent";
 /// The label key that names a consumer of a deployment. These labels are kept when the deployment's labels are
 /// replaced.
 const CONSUMER_KEY: &str = "csys-consumer-id";
+/// The key of a label that is never stored. It accompanies [`PROTECTION_LABEL`] when one deployment is read.
+///
+/// `cfy deployments labels delete` reads the labels and sends back the remaining ones, so its request does not name the
+/// deleted label. A list that has this marker without the protection shows that the client has read the protection and
+/// removed exactly that label. A list that was written without knowing of the protection has neither.
+const PROTECTION_MARKER_KEY: &str = "csys-protection-marker";
 /// Prefix of the keys that are reserved for the manager.
 const RESERVED_PREFIX: &str = "csys-";
 /// The reserved keys that users may set.
@@ -44,6 +50,31 @@ impl Labels {
     /// Parses the labels of a request: `[{"env": "prod"}, {"tier": ["a", "b"]}]` or
     /// `[{"key": "env", "value": "prod"}]`.
     pub(crate) fn from_request(items: &[JsonObject]) -> Result<Self> {
+        let mut labels = Self::parse_with_marker(items)?;
+        labels.remove_key(PROTECTION_MARKER_KEY);
+        Ok(labels)
+    }
+
+    /// Returns whether a client has removed the deletion protection by name from the labels that it had read.
+    pub(crate) fn request_ends_protection(items: &[JsonObject]) -> Result<bool> {
+        let labels = Self::parse_with_marker(items)?;
+        let has_key = |key: &str| labels.values(key).next().is_some();
+        Ok(has_key(PROTECTION_MARKER_KEY) && !has_key(PROTECTION_LABEL))
+    }
+
+    pub(crate) fn set_protection(&mut self, is_protected: bool) {
+        if is_protected {
+            self.insert(PROTECTION_LABEL.to_owned(), "true".to_owned());
+        } else {
+            self.remove_key(PROTECTION_LABEL);
+        }
+    }
+
+    fn remove_key(&mut self, key: &str) {
+        self.0.retain(|(existing, _)| existing != key);
+    }
+
+    fn parse_with_marker(items: &[JsonObject]) -> Result<Self> {
         let mut labels = Self::default();
         for item in items {
             match (item.get("key"), item.get("value"), item.iter().next()) {
@@ -64,6 +95,7 @@ impl Labels {
         for (key, entry) in declared.as_object().unwrap_or(&Map::new()) {
             self.add_all(key, &entry["values"])?;
         }
+        self.remove_key(PROTECTION_MARKER_KEY);
         Ok(self)
     }
 
@@ -99,8 +131,8 @@ impl Labels {
 
     fn add(&mut self, key: &str, value: &Value) -> Result<()> {
         let key = parse_key(key)?;
-        if key.starts_with(RESERVED_PREFIX) && !ALLOWED_RESERVED_KEYS.contains(&key.as_str()) && key != COMPONENT_LABEL
-        {
+        let is_internal = key == COMPONENT_LABEL || key == PROTECTION_MARKER_KEY;
+        if key.starts_with(RESERVED_PREFIX) && !ALLOWED_RESERVED_KEYS.contains(&key.as_str()) && !is_internal {
             return Err(Error::bad_request(format!(
                 "the label key {key} is reserved for internal use: the allowed keys that begin with {RESERVED_PREFIX} \
                  are {}",
@@ -155,6 +187,17 @@ impl Labels {
             created_by: Some(creator.to_owned().into()),
         };
         self.0.into_iter().map(label).collect()
+    }
+}
+
+/// Adds the label [`PROTECTION_MARKER_KEY`] to the labels of a protected deployment.
+pub(crate) fn add_protection_marker(labels: &mut Vec<Label>) {
+    if let Some(protection) = labels.iter().find(|label| label.key == PROTECTION_LABEL) {
+        let marker = Label {
+            key: PROTECTION_MARKER_KEY.to_owned(),
+            ..protection.clone()
+        };
+        labels.push(marker);
     }
 }
 

@@ -294,7 +294,8 @@ async fn insert_members(transaction: &Transaction<'_>, group: i64, deployments: 
     transaction.write(sql, &[&group, &deployments]).await.map(drop)
 }
 
-/// Stores a group's labels. Labels that the group no longer has are also removed from its deployments.
+/// Stores a group's labels. Labels that the group no longer has are also removed from its deployments, except for
+/// their deletion protection.
 async fn relabel(
     transaction: &Transaction<'_>,
     reader: &TenantUser,
@@ -319,6 +320,7 @@ async fn relabel(
     let store = "UPDATE deployment_groups SET labels = $2 WHERE row_id = $1";
     transaction.write(store, &[&group, &labels]).await?;
     let remove_sql = "WITH lost AS (SELECT l ->> 'key' AS key, l ->> 'value' AS value FROM jsonb_array_elements($2) l
+                WHERE l ->> 'key' <> $4
             EXCEPT SELECT l ->> 'key', l ->> 'value' FROM jsonb_array_elements($3) l)
         UPDATE deployments d SET labels = (SELECT coalesce(jsonb_agg(l.label ORDER BY l.place), '[]')
                 FROM jsonb_array_elements(d.labels) WITH ORDINALITY l (label, place)
@@ -326,7 +328,7 @@ async fn relabel(
         WHERE EXISTS (SELECT FROM lost)
             AND d.row_id IN (SELECT m.deployment_row_id FROM deployment_group_members m WHERE m.group_row_id = $1)";
     transaction
-        .write(remove_sql, &[&group, &before, &labels])
+        .write(remove_sql, &[&group, &before, &labels, &crate::PROTECTION_LABEL])
         .await
         .map(drop)
 }

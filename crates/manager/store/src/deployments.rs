@@ -113,6 +113,8 @@ pub struct NewInstance {
 pub struct DeploymentChange {
     /// Labels in API format.
     pub labels: Option<Vec<Label>>,
+    /// Whether the user has asked to end the deletion protection. Otherwise its label stays, also if `labels` omits it.
+    pub ends_protection: bool,
     pub display_name: Option<String>,
     /// Row ID of the new owner.
     pub creator: Option<i32>,
@@ -188,11 +190,17 @@ impl Store {
             )
             .await?;
         }
-        let sql = "UPDATE deployments SET labels = coalesce($3, labels), display_name = coalesce($4, display_name),
+        let sql = "UPDATE deployments SET display_name = coalesce($4, display_name),
+                labels = CASE
+                    WHEN $3::jsonb IS NULL THEN labels
+                    WHEN $6 OR $3 @> jsonb_build_array(jsonb_build_object('key', $7::text)) THEN $3
+                    ELSE $3 || jsonb_path_query_array(labels, '$[*] ? (@.key == $key)', jsonb_build_object('key', $7))
+                END,
                 created_by = coalesce($5, created_by), updated_at = now()
             WHERE tenant_name = $1 AND id = $2";
         let DeploymentChange {
             labels,
+            ends_protection,
             display_name,
             creator,
         } = change;
@@ -205,6 +213,8 @@ impl Store {
                     &labels.as_ref().map(Json),
                     display_name,
                     creator,
+                    ends_protection,
+                    &crate::PROTECTION_LABEL,
                 ],
             )
             .await?;

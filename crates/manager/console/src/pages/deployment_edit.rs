@@ -18,6 +18,8 @@ use crate::layout::{Page, Tab};
 use crate::live::page_response;
 use crate::visitor::Visitor;
 
+/// The labels that the manager or the checkbox maintains.
+const HIDDEN_LABELS: [&str; 3] = ["csys-consumer-id", "csys-protection-marker", PROTECTION_LABEL];
 const VISIBILITIES: [&str; 3] = ["private", "tenant", "global"];
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
@@ -27,9 +29,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> Result<Page, ApiError> {
     let deployment = visitor.resource::<Deployment>("deployments").await?;
     let sites = visitor.api.names("/sites", "name").await?;
-    // The manager maintains the list of consumers.
-    let labels = deployment.labels.iter().filter(|label| label.key != "csys-consumer-id");
-    let labels = labels.filter(|label| label.key != PROTECTION_LABEL);
+    let labels = deployment
+        .labels
+        .iter()
+        .filter(|label| !HIDDEN_LABELS.contains(&label.key.as_str()));
     let has_protection = match fields.get_optional("display_name") {
         Some(_) => fields.is_checked("protection"),
         None => is_protected(&deployment),
@@ -107,22 +110,20 @@ async fn save(visitor: &Visitor, fields: &FormData) -> Result<(), ApiError> {
         let (key, value) = line.split_once('=').ok_or_else(invalid)?;
         Ok(json!({"key": key.trim(), "value": value.trim()}))
     };
-    let mut labels = fields
+    let labels = fields
         .get("labels")
         .lines()
         .filter(|line| !line.trim().is_empty())
         .map(label)
         .collect::<Result<Vec<Value>, ApiError>>()?;
-    // A form that was opened before another user set the protection must not remove it.
-    let is_turned_off = fields.is_checked("was_protected") && !fields.is_checked("protection");
-    let stays_protected = !is_turned_off && is_protected(&visitor.resource("deployments").await?);
-    if fields.is_checked("protection") || stays_protected {
-        labels.push(json!({"key": PROTECTION_LABEL, "value": "true"}));
-    }
     let path = resource_path("deployments", &visitor.id);
     let site = fields.get("site");
     let visibility = fields.get("visibility");
-    let body = json!({"display_name": fields.get("display_name"), "labels": labels});
+    let mut body = json!({"display_name": fields.get("display_name"), "labels": labels});
+    // A form that was opened before another user set the protection must not remove it.
+    if fields.is_checked("protection") || fields.is_checked("was_protected") {
+        body["deletion_protection"] = fields.is_checked("protection").into();
+    }
     let current: Deployment = visitor.api.send((Method::PATCH, path.clone(), body)).await?;
     let site_body = if site.is_empty() {
         json!({"detach_site": true})

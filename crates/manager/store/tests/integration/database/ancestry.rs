@@ -12,6 +12,7 @@ async fn descendants_at_any_depth_are_listed_and_cannot_become_the_parent() {
         let labels = json!([{"key": "csys-obj-parent", "value": parent}]);
         let change = conclave_store::DeploymentChange {
             labels: Some(serde_json::from_value(labels).unwrap()),
+            ends_protection: false,
             display_name: None,
             creator: None,
         };
