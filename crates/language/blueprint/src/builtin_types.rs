@@ -4,11 +4,15 @@
 const TYPES_1_5: &str = include_str!("../types/types.yaml");
 const TYPES_1_4: &str = include_str!("../types/types_1_4.yaml");
 const TYPES_1_3: &str = include_str!("../types/types_1_3.yaml");
+const DIAMOND_DECLARATION: &str = include_str!("../types/diamond_plugin.yaml");
 
 /// The import path that blueprints use for the built-in types.
 pub(crate) const TYPES: &str = "cloudify/types/types.yaml";
 const NAME_1_4: &str = "cloudify/types/types_1_4.yaml";
 const NAME_1_3: &str = "cloudify/types/types_1_3.yaml";
+/// The plugin that agents implement, and the name of its built-in declaration.
+pub(crate) const DIAMOND_PACKAGE: &str = "cloudify-diamond-plugin";
+pub(crate) const DIAMOND_FILE: &str = "cloudify/plugins/diamond.yaml";
 
 /// Returns the contents of the built-in file with this name.
 pub(crate) fn file_contents(name: &str) -> Option<&'static str> {
@@ -16,6 +20,7 @@ pub(crate) fn file_contents(name: &str) -> Option<&'static str> {
         TYPES => Some(TYPES_1_5),
         NAME_1_4 => Some(TYPES_1_4),
         NAME_1_3 => Some(TYPES_1_3),
+        DIAMOND_FILE => Some(DIAMOND_DECLARATION),
         _ => None,
     }
 }
@@ -35,14 +40,18 @@ pub(crate) fn defines(name: &str) -> bool {
     name.starts_with("cloudify.") && TYPES_1_5.lines().any(is_definition)
 }
 
-/// Maps a public URL of Cloudify's types to the matching built-in file. The URL contains a Cloudify release number.
+/// Maps a public URL of Cloudify's types or of the Diamond plugin to the matching built-in file. The URL contains a
+/// release number.
 pub(crate) fn file_name_for_url(url: &str) -> Option<&'static str> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
     let rest = rest.strip_prefix("www.").unwrap_or(rest);
-    let rest = ["getcloudify.org/spec/cloudify/", "cloudify.co/spec/cloudify/"]
+    let rest = ["getcloudify.org/spec/", "cloudify.co/spec/"]
         .into_iter()
         .find_map(|prefix| rest.strip_prefix(prefix))?;
-    let (release, file) = rest.split_once('/')?;
+    if rest.starts_with("diamond-plugin/") && rest.ends_with("/plugin.yaml") {
+        return Some(DIAMOND_FILE);
+    }
+    let (release, file) = rest.strip_prefix("cloudify/")?.split_once('/')?;
     let mut numbers = release.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
     let release = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     match file {
@@ -75,6 +84,10 @@ mod tests {
             ("https://cloudify.co/spec/cloudify/6.4.0/types.yaml", Some(NAME_1_4)),
             ("https://cloudify.co/spec/cloudify/7.0.0/types.yaml", Some(TYPES)),
             ("https://cloudify.co/spec/aws-plugin/1.0/plugin.yaml", None),
+            (
+                "http://www.getcloudify.org/spec/diamond-plugin/1.3.17/plugin.yaml",
+                Some(DIAMOND_FILE),
+            ),
             ("https://example.org/types.yaml", None),
         ] {
             assert_eq!(file_name_for_url(url), name, "{url}");

@@ -4,8 +4,9 @@
 use conclave_yaml::{Kind, Node, SourcePosition};
 
 use super::Document;
+use crate::builtin_types::{DIAMOND_FILE, DIAMOND_PACKAGE};
 use crate::namespace::prefixed;
-use crate::resolver::{PluginMetadata, Resolver, StoredPlugin};
+use crate::resolver::{Import, PluginMetadata, Resolver, StoredPlugin};
 use crate::version_spec::{Specifier, Version, accepts_all};
 use crate::{BlueprintError, ErrorClass, Value};
 
@@ -83,6 +84,12 @@ pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(S
         .filter(is_match)
         .max_by_key(|plugin| Version::parse(&plugin.version));
     let Some(plugin) = found else {
+        // Agents implement every version of this plugin, so it needs no upload.
+        if required.package == DIAMOND_PACKAGE
+            && let Some(file) = resolver.locate(Import::Resource(DIAMOND_FILE))
+        {
+            return Ok((StoredPlugin::default(), file));
+        }
         resolver.plugin_is_missing(required.package, &|version| accepts_all(&required.specifiers, version));
         let message = format!(
             "Plugin {spec} not found: no uploaded plugin matches this name and these constraints. Get its wagon and \
