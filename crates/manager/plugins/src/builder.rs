@@ -309,6 +309,21 @@ impl<'a> EnvironmentBuilder<'a> {
         copied.map(|_| true).map_err(classify_error)
     }
 
+    /// Checks that a manager's packages load. They can need a newer Python than this host has.
+    async fn check_copied_base(&self) -> Result<(), OperationError> {
+        match describe(&self.python(), &self.runner).await {
+            Ok(_) => Ok(()),
+            Err(error @ ProgramError::Failed { .. }) => Err(non_recoverable(format!(
+                "pip failed to install Cloudify's library, and the copy of the manager's packages does not load in \
+                 this host's Python {}, because they were installed for the manager's Python version. Give the host a \
+                 package index or that Python version, or set `extra.python` in `agent_config` to the interpreter of \
+                 an environment that has cloudify-common. The import failed with: {error}",
+                self.interpreter.version
+            ))),
+            Err(error) => Err(recoverable(error)),
+        }
+    }
+
     /// Installs the base packages from the included wheels, or else from the package index that this machine uses.
     async fn install_base_packages(&mut self, wheels: Option<&Path>) -> Result<(), ProgramError> {
         let with_packages = |options: &[&str]| {
@@ -336,7 +351,8 @@ impl<'a> EnvironmentBuilder<'a> {
             let failed = |advice: &str| recoverable(format!("failed to install Cloudify's library: {error}. {advice}"));
             match self.copy_base_from_manager(package_source).await {
                 Ok(true) => {
-                    tracing::info!(%error, "failed to install Cloudify's library with pip; using the manager's copy")
+                    tracing::info!(%error, "failed to install Cloudify's library with pip; using the manager's copy");
+                    return self.check_copied_base().await;
                 }
                 Ok(false) => {
                     return Err(failed(

@@ -59,3 +59,25 @@ fn python_runs_on_a_restricted_host() {
         );
     });
 }
+
+#[test]
+#[ignore = "extended suite `full`; the test above covers the copy of the manager's packages"]
+fn packages_that_the_python_of_a_host_cannot_load_are_explained() {
+    with_testbed(1, 1, async |testbed| {
+        let machine = testbed.machines.values().next().unwrap();
+        // An older Python fails in the same import. The machine has its own copy of `/etc`.
+        machine.run(r#"echo "import sys; sys.modules['urllib3'] = None" | tee /etc/python3.*/sitecustomize.py"#);
+        testbed
+            .test
+            .api(1)
+            .upload("python", BLUEPRINT, &[("start.py", SCRIPT)])
+            .await;
+        let install = testbed
+            .install("python", "python", json!({"ip": machine.address}))
+            .await;
+        let error = testbed.assert_ends_with(&install, "failed").await;
+        for expected in ["this host's Python 3.", "extra.python", "urllib3"] {
+            assert!(error.contains(expected), "{error}");
+        }
+    });
+}
