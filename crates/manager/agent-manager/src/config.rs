@@ -82,6 +82,10 @@ impl AgentConfig {
         self.fields.get(key)?.as_str()
     }
 
+    pub(crate) fn fabric_env(&self) -> &Value {
+        self.fields.get("fabric_env").unwrap_or(&Value::Null)
+    }
+
     pub(crate) fn install_method(&self) -> Result<&str, AgentManagerError> {
         match self.get_str("install_method").unwrap_or("remote") {
             method @ ("none" | "remote" | "init_script" | "provided" | "plugin") => Ok(method),
@@ -133,11 +137,8 @@ impl AgentConfig {
                  the manager",
             ));
         }
-        if let Some(network) = self.get_str("network").filter(|network| *network != "default") {
-            return Err(config_error(
-                "network",
-                format!("only the network \"default\" is supported, not {network:?}"),
-            ));
+        if !field("network").is_null() && !field("network").is_string() {
+            return Err(config_error("network", "expected the name of a network"));
         }
         if self.get_str("package_url").is_some() {
             return Err(config_error(
@@ -166,6 +167,7 @@ impl AgentConfig {
                 .get_str("user")
                 .map(|user| Self::validate_name("user", user))
                 .transpose()?,
+            network: self.network().map(Into::into),
             basedir: self.get_str("basedir").map(Into::into),
             service_name: Self::validate_name(
                 "service_name",
@@ -232,7 +234,7 @@ mod tests {
             "user": "a; reboot",
             "name": "..",
             "service_name": "a/b",
-            "network": "external",
+            "network": ["external"],
             "windows": true,
             "max_workers": -1,
             "process_management": {"name": "nssm"},

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use russh::client::KeyboardInteractiveAuthResponse;
 use russh::keys::{HashAlg, PrivateKeyWithHashAlg, PublicKey, PublicKeyOrCertificate, decode_secret_key};
-use russh::{ChannelMsg, client, kex};
+use russh::{Channel, ChannelMsg, ChannelOpenFailure, client, kex};
 
 use crate::AgentManagerError;
 
@@ -23,6 +23,10 @@ pub(crate) struct SshLogin<'a> {
     pub(crate) password: Option<&'a str>,
     /// The expected host key, as a fingerprint or a public key. If absent, any key is accepted.
     pub(crate) host_key: Option<&'a str>,
+    /// The place in the blueprint that has the credentials, for error messages.
+    pub(crate) settings: &'static str,
+    /// The place in the blueprint for the host key, for error messages.
+    pub(crate) host_key_setting: &'static str,
 }
 
 /// An SSH client handler that records the host key's fingerprint. The caller verifies it before it sends any
@@ -47,11 +51,18 @@ pub(crate) struct SshSession {
     target: String,
     /// The fingerprint of the host's key.
     pub(crate) host_key: String,
+    /// The session that carries this one, and must stay open as long.
+    _bastion: Option<Box<SshSession>>,
 }
 
 impl SshLogin<'_> {
-    pub(crate) async fn connect(&self) -> Result<SshSession, AgentManagerError> {
-        let target = format!("{}@{} port {}", self.user, self.host, self.port);
+    /// Connects and logs in. A bastion only forwards the encrypted connection, and runs no command.
+    pub(crate) async fn connect(&self, bastion: Option<SshSession>) -> Result<SshSession, AgentManagerError> {
+        let settings = self.settings;
+        let mut target = format!("{}@{} port {}", self.user, self.host, self.port);
+        if let Some(bastion) = &bastion {
+            target = format!("{target} through the bastion {}", bastion.target);
+        }
         let connection_error =
             |reason: &dyn std::fmt::Display| AgentManagerError::Unreachable(format!("SSH to {target}: {reason}"));
         let key = self
@@ -61,7 +72,7 @@ impl SshLogin<'_> {
             .transpose();
         let key = key.map_err(|reason| {
             AgentManagerError::NonRecoverable(format!(
-                "agent_config.key must be a private key without a passphrase: {reason}"
+                "{settings}.key must be a private key without a passphrase: {reason}"
             ))
         })?;
         let public = self.host_key.and_then(|text| PublicKey::from_openssh(text.trim()).ok());
@@ -89,17 +100,22 @@ impl SshLogin<'_> {
         }
         let opening = async {
             let presented = Arc::new(OnceLock::new());
-            let connecting = client::connect(
-                Arc::new(config),
-                (self.host, self.port),
-                HostKeyRecorder(Arc::clone(&presented)),
-            );
-            let mut handle = connecting.await.map_err(|reason| connection_error(&reason))?;
+            let recorder = HostKeyRecorder(Arc::clone(&presented));
+            let config = Arc::new(config);
+            let connected = match &bastion {
+                Some(bastion) => {
+                    let channel = bastion.forward_to(self.host, self.port).await?;
+                    client::connect_stream(config, channel.into_stream(), recorder).await
+                }
+                None => client::connect(config, (self.host, self.port), recorder).await,
+            };
+            let mut handle = connected.map_err(|reason| connection_error(&reason))?;
             let host_key = presented.get().cloned().unwrap_or_default();
             if let Some(expected) = expected.filter(|expected| *expected != host_key) {
                 return Err(AgentManagerError::NonRecoverable(format!(
                     "SSH to {target}: the host key is {host_key}, but {expected} was expected. If the host was \
-                     reinstalled, set its new key in agent_config.extra.host_key"
+                     reinstalled, set its new key in {}",
+                    self.host_key_setting
                 )));
             }
             let mut is_authenticated = false;
@@ -124,7 +140,7 @@ impl SshLogin<'_> {
             // accounts.
             let auth_error = || {
                 AgentManagerError::Failed(format!(
-                    "SSH to {target}: authentication failed; check user, key and password in agent_config"
+                    "SSH to {target}: authentication failed; check user, key and password in {settings}"
                 ))
             };
             is_authenticated
@@ -132,6 +148,7 @@ impl SshLogin<'_> {
                     handle,
                     target: target.clone(),
                     host_key,
+                    _bastion: bastion.map(Box::new),
                 })
                 .ok_or_else(auth_error)
         };
@@ -168,6 +185,25 @@ async fn log_in_with_password(
 }
 
 impl SshSession {
+    /// Makes this session's server open a TCP connection. The server resolves the name.
+    async fn forward_to(&self, host: &str, port: u16) -> Result<Channel<client::Msg>, AgentManagerError> {
+        let opened = self
+            .handle
+            .channel_open_direct_tcpip(host, port.into(), "127.0.0.1", 0)
+            .await;
+        opened.map_err(|error| {
+            let failure = format!("the bastion {} failed to connect to {host} port {port}", self.target);
+            match error {
+                russh::Error::ChannelOpenFailure(ChannelOpenFailure::AdministrativelyProhibited) => {
+                    AgentManagerError::NonRecoverable(format!(
+                        "{failure}: it forbids that; check AllowTcpForwarding and PermitOpen in its sshd_config"
+                    ))
+                }
+                other => AgentManagerError::Unreachable(format!("{failure}: {other}")),
+            }
+        })
+    }
+
     /// Runs a script. It is sent on the shell's standard input, because every account on the host can read a command
     /// line.
     pub(crate) async fn run(&self, script: &str) -> Result<(), AgentManagerError> {
