@@ -92,4 +92,6 @@ pub struct MetricsDetails {
     /// The number of queries that rollups have served.
     #[serde(rename = "recalled")]
     pub rollup_hits: u64,
+    /// Whether this node has yet to finish copying the earlier metrics from another node.
+    pub is_copying_history: bool,
 }

@@ -21,10 +21,12 @@ struct QueryResponse<Row> {
 
 /// The rows of one series.
 #[derive(Deserialize)]
+#[serde(bound = "Row: DeserializeOwned")]
 pub(crate) struct SeriesRows<Row> {
     pub(crate) name: String,
     #[serde(default)]
     pub(crate) tags: BTreeMap<String, String>,
+    #[serde(default)]
     pub(crate) values: Vec<Row>,
 }
 
@@ -43,6 +45,19 @@ fn parse_response<Row: DeserializeOwned>(text: &str) -> Result<Vec<SeriesRows<Ro
 }
 
 impl Influx {
+    /// Like [`Self::query_rows`], for a statement that the manager has built and a database that it names itself.
+    pub(crate) async fn admin_rows<Row>(
+        &self,
+        database: &str,
+        query: &str,
+    ) -> Result<Vec<SeriesRows<Row>>, MetricsError>
+    where
+        Row: DeserializeOwned + Send + 'static,
+    {
+        let response = self.query_as_admin(database, query).await?;
+        compute(move || parse_response(&response)).await?
+    }
+
     /// Runs one statement and returns all of its rows, with times in milliseconds.
     pub(crate) async fn query_rows<Row>(
         &self,

@@ -163,6 +163,7 @@ impl Metrics {
         check_version(&String::from_utf8_lossy(&version.stdout))?;
         let dir = &self.options.dir;
         let account = Account::for_children(&self.options.account).map_err(std::io::Error::other)?;
+        self.note_missing_history()?;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         account.chown(dir).map_err(std::io::Error::other)?;
         // InfluxDB needs no network, so it runs in its own network namespace where possible.

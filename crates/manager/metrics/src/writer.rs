@@ -10,6 +10,7 @@ use conclave_runtime::{RESERVE_BYTES, Retry, Tasks, free_bytes, progress};
 use tokio::time::Instant;
 
 use crate::handle::lock;
+use crate::rollup_cache::RollupCache;
 use crate::scrape::MANAGERS_KEY;
 use crate::server::{MAX_SERIES, ServerState};
 use crate::{Metrics, MetricsError};
@@ -65,6 +66,9 @@ impl Work for Writer {
     async fn round(&mut self) -> RoundResult {
         let metrics = &self.metrics;
         let started = Instant::now();
+        if metrics.are_rollups_stale.swap(false, Relaxed) {
+            *metrics.rollups.lock().await = RollupCache::default();
+        }
         let pending = metrics.pending.take();
         let has_free_space = metrics.has_free_space().await;
         for (tenant_key, (lines, count)) in pending {
@@ -135,7 +139,7 @@ impl Metrics {
         }
     }
 
-    async fn has_free_space(&self) -> bool {
+    pub(crate) async fn has_free_space(&self) -> bool {
         let dir = self.options.dir.clone();
         let free = tokio::task::spawn_blocking(move || free_bytes(&dir)).await;
         // If the directory cannot be inspected, the server's state reports the problem.

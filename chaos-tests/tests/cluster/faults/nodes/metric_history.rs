@@ -1,0 +1,164 @@
+//! A new node receives the earlier metrics, and its console plots them (docs/applications/metrics.md).
+
+use std::process::Command;
+use std::time::Duration;
+
+use conclave_chaos_tests::{Api, Quiet, TestCluster, wait_for};
+use conclave_net::NodeIdentity;
+use serde_json::{Map, Value};
+
+use crate::console::browser::Browser;
+
+const TIMEOUT: Duration = Duration::from_secs(180);
+const DAY: i64 = 86_400;
+/// This is more than one batch of the copy can have.
+const DENSE_POINTS: i64 = 60_000;
+const HOSTS: &str = "
+node_templates:
+  host:
+    type: cloudify.nodes.Compute
+    capabilities: {scalable: {properties: {default_instances: 6}}}
+  web: {type: cloudify.nodes.Root, relationships: [{type: cloudify.relationships.contained_in, target: host}]}
+";
+
+async fn query(api: &Api, database: &str, statement: &str) -> Option<Value> {
+    let encoded = String::from_iter(statement.bytes().map(|byte| format!("%{byte:02x}")));
+    let request = format!("GET /metrics/query?db={database}&epoch=s&q={encoded}");
+    let mut response = api.try_send(&request, Value::Null).await.ok()?;
+    Some(response["results"][0]["series"].take())
+}
+
+/// Writes points directly to all databases of the first node, because managers accept none that are days old.
+fn write_points(test: &TestCluster, lines: &str) {
+    let data_dir = test.cluster.node(1).data_dir;
+    let identity = NodeIdentity::load(&data_dir.join("identity")).unwrap();
+    let login = format!("conclave:{}", identity.cluster_key.derive("influxdb/password/conclave"));
+    let post = |path: &str, body: &str| {
+        let mut curl = Command::new("curl");
+        curl.current_dir(data_dir.join("influxdb"));
+        curl.args(["-sSf", "--noproxy", "*", "--unix-socket", "socket", "-u", &login]);
+        curl.args(["--data-binary", body, &format!("http://localhost/{path}")]);
+        let output = curl.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        output.stdout
+    };
+    let file = test.dir().join("points");
+    std::fs::write(&file, lines).unwrap();
+    let databases: Value = serde_json::from_slice(&post("query", "q=SHOW DATABASES")).unwrap();
+    for row in databases["results"][0]["series"][0]["values"].as_array().unwrap() {
+        let path = format!("write?precision=s&db={}", row[0].as_str().unwrap());
+        post(&path, &format!("@{}", file.display()));
+    }
+}
+
+/// Returns an hour of metrics for each host, a dense series, and a tagged series that spans several days.
+fn history(hosts: &[String]) -> String {
+    let now = conclave_runtime::clock::now().as_second();
+    let mut lines = String::new();
+    for (number, host) in (1..).zip(hosts) {
+        for (metric, scale) in [("cpu_total_user", 12.0), ("loadavg_01", 0.3), ("queue_length", 100.0)] {
+            for step in 1..120 {
+                let value = scale * (f64::from(number) + (f64::from(step * number) / 20.0).sin() / 2.0);
+                let time = now - 30 * i64::from(step);
+                lines.push_str(&format!("shop.host.{host}.{metric} value={value} {time}\n"));
+            }
+        }
+    }
+    let earlier_midnight = (now / DAY - 2) * DAY;
+    for second in 0..DENSE_POINTS {
+        lines.push_str(&format!("dense value={second} {}\n", earlier_midnight + second));
+    }
+    for (days, tags, value) in [(1, "a=x", "1e+300"), (5, "b=y", "-1e-9"), (20, "a=x,b=ü", "0.1")] {
+        lines.push_str(&format!("tagged,{tags} value={value} {}\n", now - days * DAY));
+    }
+    lines
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_receives_the_metric_history_and_plots_it() {
+    let test = TestCluster::one().await;
+    let old = test.api(1);
+    old.deploy("shop", HOSTS, &[]).await;
+    let hosts = old.column("/node-instances?node_id=host&_sort=id", "id").await;
+    let databases = ["default_tenant", "_managers"];
+    for database in databases {
+        wait_for("InfluxDB", TIMEOUT, || query(&old, database, "SHOW MEASUREMENTS")).await;
+    }
+    write_points(&test, &history(&hosts));
+    check_history_needs_a_member(&test);
+
+    test.cluster.join(2, &Map::new(), &Quiet).await.unwrap();
+    test.cluster.start(2).await.unwrap();
+    let is_copying =
+        |status: &Value| status["nodes"][1]["report"]["parts"]["metrics"]["details"]["is_copying_history"].as_bool();
+    let new = test.api(2);
+    wait_for("the new InfluxDB", TIMEOUT, || {
+        query(&new, "_managers", "SHOW MEASUREMENTS")
+    })
+    .await;
+    // The copy must remain due although InfluxDB's directory now exists.
+    test.stop(2).await;
+    test.cluster.start(2).await.unwrap();
+    wait_for("the restarted InfluxDB", TIMEOUT, || {
+        query(&new, "_managers", "SHOW MEASUREMENTS")
+    })
+    .await;
+    let is_logged = || async { test.log(2).contains("the metric history is complete").then_some(()) };
+    wait_for("the end of the copy", TIMEOUT, is_logged).await;
+    test.wait_for_status(2, "a complete history", |status| is_copying(status) == Some(false))
+        .await;
+
+    for database in databases {
+        for statement in [
+            "SELECT value FROM /^shop|^tagged/ GROUP BY *",
+            "SELECT count(value), sum(value) FROM dense",
+        ] {
+            let expected = query(&old, database, statement).await.unwrap();
+            assert!(expected.is_array(), "{statement}");
+            let copied = query(&new, database, statement).await.unwrap();
+            assert!(
+                copied == expected,
+                "{database}: {statement}: {:.500}",
+                copied.to_string()
+            );
+        }
+    }
+    check_plots(&test, &hosts);
+}
+
+fn check_history_needs_a_member(test: &TestCluster) {
+    let url = format!("https://{}:53333/metric-history", test.cluster.node(1).address);
+    let mut curl = Command::new("curl");
+    curl.args([
+        "-s",
+        "--noproxy",
+        "*",
+        "-w",
+        "%{http_code}",
+        "-H",
+        "Authorization: Bearer wrong",
+    ]);
+    curl.args(["-d", "\"Inventory\"", &url, "--cacert"])
+        .arg(test.cluster.ca_file());
+    let output = curl.output().unwrap();
+    assert!(output.stdout.ends_with(b"401"), "{output:?}");
+}
+
+fn check_plots(test: &TestCluster, hosts: &[String]) {
+    let browser = Browser::start();
+    let admin = test.cluster.admin();
+    let url = format!(
+        "{}/console/tenants/default_tenant/deployments/shop",
+        test.cluster.node(2).rest
+    );
+    browser.log_in(&url, &admin.username, admin.password.expose());
+    browser.click(".tabs a:text('Metrics')");
+    browser.wait_for_text(".chart:has-text('CPU') .legend", &hosts[4]);
+    browser.click("#metric-names summary");
+    browser.click("#metric-names a:text('queue_length')");
+    browser.wait_for_text(".chart:has-text('queue_length') .legend", &hosts[0]);
+    browser.screenshot_into("CONCLAVE_ALL_PICTURES", "host-metrics");
+    assert_eq!(browser.accessibility_violations(), [""; 0]);
+    browser.click("[aria-label=Hosts] a:text('Next')");
+    browser.wait_for_text(".chart:has-text('queue_length') .legend", &hosts[5]);
+}
