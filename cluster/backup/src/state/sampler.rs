@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::database::Lsn;
-use conclave_cluster_state::settings::is_backup_status;
+use conclave_cluster_state::settings::{DATABASE_TOKEN, is_backup_status};
 use conclave_consensus::Consensus;
 use conclave_runtime::clock;
 use imbl::ordmap::DiffItem;
@@ -59,7 +59,7 @@ impl Queue {
 pub(super) fn keys_differ(old: &ClusterState, new: &ClusterState) -> bool {
     let is_archived = |change: DiffItem<'_, '_, String, serde_json::Value>| {
         let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = change;
-        !is_backup_status(key)
+        !is_backup_status(key) && key != DATABASE_TOKEN.key()
     };
     old.settings().diff(new.settings()).any(is_archived)
         || old.certificate_generation() != new.certificate_generation()

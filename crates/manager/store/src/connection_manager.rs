@@ -4,6 +4,7 @@
 //! delays each of them, because a new session costs the server far more than a query. A pool therefore grows by slow
 //! start: it opens at most as many connections at a time as it already has, and the other callers share those.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_runtime::FailureTimeout;
@@ -11,6 +12,9 @@ use deadpool::managed::{self, Metrics, PoolError, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
 use parking_lot::Mutex;
 use tokio_postgres::{Config, NoTls};
+
+use crate::StoreError;
+use crate::identity::{IdentityGuard, check_connection};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
 /// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans expire; see
@@ -49,6 +53,8 @@ pub(crate) enum ConnectError {
     Throttled,
     #[error("timed out waiting for a response")]
     Timeout,
+    #[error("{0}")]
+    Refused(String),
     #[error(transparent)]
     Postgres(#[from] tokio_postgres::Error),
 }
@@ -91,13 +97,23 @@ impl Drop for Opening<'_> {
 pub(crate) struct ConnectionManager {
     postgres: deadpool_postgres::Manager,
     counts: Mutex<Counts>,
+    guard: Option<Arc<dyn IdentityGuard>>,
 }
 
 impl ConnectionManager {
-    pub(crate) fn new(config: Config) -> Self {
+    pub(crate) fn new(config: Config, guard: Option<Arc<dyn IdentityGuard>>) -> Self {
         Self {
             postgres: deadpool_postgres::Manager::new(config, NoTls),
             counts: Mutex::default(),
+            guard,
+        }
+    }
+
+    async fn check_identity(&self, client: &ClientWrapper) -> Result<(), ConnectError> {
+        let response = tokio::time::timeout(STATEMENT_TIMEOUT, check_connection(self.guard.as_deref(), client)).await;
+        match response.map_err(|_| ConnectError::Timeout)? {
+            Err(StoreError::Unavailable(reason)) => Err(ConnectError::Refused(reason)),
+            checked => checked.map_err(|error| ConnectError::Refused(error.to_string())),
         }
     }
 }
@@ -107,6 +123,9 @@ impl managed::Manager for ConnectionManager {
     type Error = ConnectError;
 
     async fn create(&self) -> Result<ClientWrapper, ConnectError> {
+        if let Some(reason) = self.guard.as_ref().and_then(|guard| guard.begin_check().err()) {
+            return Err(ConnectError::Refused(reason));
+        }
         let Some(_opening) = Opening::begin(&self.counts, Instant::now()) else {
             // The caller holds a slot of the pool meanwhile, so the pool's size limits the number of callers that poll.
             tokio::time::sleep(THROTTLE_DELAY).await;
@@ -115,7 +134,9 @@ impl managed::Manager for ConnectionManager {
         let mut client = self.postgres.create().await?;
         // This manager does not use the registry of statement caches, which would keep an entry for each connection.
         self.postgres.detach(&mut client);
-        run_statement(&client, &format!("{PLANNER_SETTINGS}; {TIMEOUT_SETTINGS}")).await?;
+        let settings = format!("{PLANNER_SETTINGS}; {TIMEOUT_SETTINGS}");
+        // The statements are pipelined, so the check adds no round trip to a failover.
+        futures::future::try_join(run_statement(&client, &settings), self.check_identity(&client)).await?;
         self.counts.lock().open += 1;
         Ok(client)
     }
@@ -132,8 +153,13 @@ impl managed::Manager for ConnectionManager {
         let age = metrics.age();
         let idle = metrics.last_used();
         let period = |age: Duration| age.as_millis() / GROWTH_CHECK_INTERVAL.as_millis();
-        if period(age) != period(age.saturating_sub(idle)) {
-            expire_plans(client).await?;
+        let has_new_verdict = self
+            .guard
+            .as_ref()
+            .is_some_and(|guard| guard.changed_at().elapsed() <= idle);
+        if has_new_verdict || period(age) != period(age.saturating_sub(idle)) {
+            // A dump can be restored into the database without closing its connections.
+            futures::future::try_join(expire_plans(client), self.check_identity(client)).await?;
         } else if idle > HEALTH_CHECK_IDLE_THRESHOLD {
             run_statement(client, "").await?;
         }
@@ -184,7 +210,9 @@ mod tests {
             .port(server.port)
             .dbname(TestPostgres::DATABASE);
         config.user(TestPostgres::USER).password(TestPostgres::PASSWORD);
-        let client = managed::Manager::create(&ConnectionManager::new(config)).await.unwrap();
+        let client = managed::Manager::create(&ConnectionManager::new(config, None))
+            .await
+            .unwrap();
         // The planner evaluates an immutable function, so its result shows when the plan was made.
         let setup = "CREATE FUNCTION planned_at() RETURNS text IMMUTABLE LANGUAGE plpgsql
             AS 'BEGIN RETURN clock_timestamp(); END'; SELECT pg_switch_wal()";

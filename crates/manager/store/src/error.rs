@@ -47,6 +47,11 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Creates the error for a change that must wait until the database is current or accepted.
+    pub fn outdated() -> Self {
+        Self::Unavailable("it went back in time, and an operator must run `conclave database accept`".into())
+    }
+
     /// Creates the error for a resource that does not exist, or not in this tenant. `resource` is the type name that
     /// the API uses.
     pub fn not_found(resource: &str, id: impl std::fmt::Display) -> Self {

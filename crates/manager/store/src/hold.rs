@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::authority::Bookkeeping;
 use crate::execution_states::ENDED;
 use crate::executions::EXECUTIONS_CHANNEL;
+use crate::identity::NOT_OUTDATED;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableCluster};
 
 /// SQL condition: the cluster is not held.
@@ -183,12 +184,15 @@ impl Store {
         self.writer(cluster).await?.write(sql, &[]).await.map(drop)
     }
 
-    /// Ends the hold. The managers find the released work with their next poll.
+    /// Ends the hold, unless the database is outdated. The managers find the released work with their next poll.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn hold_end(&self) -> Result<(), StoreError> {
-        let sql = "WITH released AS (DELETE FROM recovery.held_executions) DELETE FROM recovery.hold";
-        self.writer(&Bookkeeping).await?.write(sql, &[]).await.map(drop)
+        let sql = format!(
+            "WITH released AS (DELETE FROM recovery.held_executions WHERE {NOT_OUTDATED})
+            DELETE FROM recovery.hold WHERE {NOT_OUTDATED}"
+        );
+        self.writer(&Bookkeeping).await?.write(&sql, &[]).await.map(drop)
     }
 }

@@ -14,6 +14,7 @@ use tokio_postgres::Config;
 use crate::batcher::Batcher;
 use crate::connection::{Connection, Writer};
 use crate::connection_manager::{ConnectionManager, Object, Pool, check_out};
+use crate::identity::IdentityGuard;
 use crate::list::TotalsCache;
 use crate::request_transaction::{self, RequestTransaction};
 use crate::sessions::APPLICATION_NAME;
@@ -54,6 +55,7 @@ pub struct Store {
     config: Arc<Config>,
     timeout: Duration,
     pause: watch::Receiver<bool>,
+    pub(crate) guard: Option<Arc<dyn IdentityGuard>>,
     pub(crate) totals: Arc<TotalsCache>,
     pub(crate) preconditions: Arc<Coalescer<RequestPreconditions>>,
     /// The key is an execution and its owner epoch.
@@ -64,8 +66,13 @@ pub struct Store {
     pub(crate) instance_reads: Arc<Batcher<i64, Vec<String>, Vec<InstanceRow>>>,
 }
 
-fn build_pool(config: &Config, size: usize, timeout: Duration) -> Result<Pool, StoreError> {
-    Pool::builder(ConnectionManager::new(config.clone()))
+fn build_pool(
+    config: &Config,
+    size: usize,
+    timeout: Duration,
+    guard: Option<Arc<dyn IdentityGuard>>,
+) -> Result<Pool, StoreError> {
+    Pool::builder(ConnectionManager::new(config.clone(), guard))
         // LIFO order reuses the most recent connection, which has cached plans.
         .queue_mode(QueueMode::Lifo)
         .max_size(size)
@@ -107,16 +114,43 @@ impl Store {
         let request_connections = options.connections.div_ceil(3);
         let other_connections = options.connections - request_connections;
         Ok(Self {
-            pool: build_pool(&config, other_connections.max(1), options.timeout)?,
-            request_pool: build_pool(&config, request_connections, options.timeout)?,
+            pool: build_pool(&config, other_connections.max(1), options.timeout, None)?,
+            request_pool: build_pool(&config, request_connections, options.timeout, None)?,
             config: config.into(),
             timeout: options.timeout,
             pause: options.pause.clone(),
+            guard: None,
             totals: Arc::default(),
             preconditions: Arc::new(Coalescer::new(options.timeout)),
             new_leases: Arc::default(),
             ended_leases: Arc::default(),
             instance_reads: Arc::default(),
+        })
+    }
+
+    /// Returns a store whose connections must all pass the guard's check.
+    ///
+    /// # Errors
+    /// Fails if the options are inconsistent.
+    pub fn with_guard(&self, guard: Arc<dyn IdentityGuard>) -> Result<Self, StoreError> {
+        self.with_new_pools(Some(guard))
+    }
+
+    /// Returns a store that opens new connections without a check, in order to examine the database.
+    ///
+    /// # Errors
+    /// Fails if the options are inconsistent.
+    pub fn without_guard(&self) -> Result<Self, StoreError> {
+        self.with_new_pools(None)
+    }
+
+    fn with_new_pools(&self, guard: Option<Arc<dyn IdentityGuard>>) -> Result<Self, StoreError> {
+        let rebuild = |pool: &Pool| build_pool(&self.config, pool.status().max_size, self.timeout, guard.clone());
+        Ok(Self {
+            pool: rebuild(&self.pool)?,
+            request_pool: rebuild(&self.request_pool)?,
+            guard,
+            ..self.clone()
         })
     }
 

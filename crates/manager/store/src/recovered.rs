@@ -9,7 +9,7 @@ use crate::{EncryptedValueKind, EncryptedValueLocation, StoreError};
 
 const HOLD_SCHEMA_SQL: &str = include_str!("../migrations/V53__restore_hold.sql");
 /// Snapshots and log bundles affect only this cluster, and a snapshot's restore must finish. They are not held.
-const HOLD_EXECUTIONS_SQL: &str = concat!(
+pub(crate) const HOLD_EXECUTIONS_SQL: &str = concat!(
     "INSERT INTO recovery.held_executions SELECT id FROM executions
     WHERE status NOT IN ",
     ended!(),

@@ -16,6 +16,10 @@ impl Store {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn sessions_terminate(&self, managers: &[String]) -> Result<u64, StoreError> {
+        // Another cluster's managers may have the same names.
+        if self.is_distrusted() {
+            return Err(StoreError::Unavailable("the database is not current".into()));
+        }
         let connected = self.config().connect(NoTls).await;
         let (client, connection) = connected.map_err(|error| StoreError::Unavailable(error.to_string()))?;
         let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity

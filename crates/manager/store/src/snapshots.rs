@@ -9,6 +9,7 @@ use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::events::insert_events;
 use crate::executions::status;
+use crate::identity::NOT_OUTDATED;
 use crate::{Store, StoreError, Visibility, WritableCluster, WritableResource, WritableTenant};
 
 /// The workflow names under which clients see snapshot executions.
@@ -264,6 +265,7 @@ impl Store {
                 status = CASE status WHEN 'pending' THEN 'started' ELSE status END
             WHERE x.id = (SELECT e.id FROM executions e WHERE {IS_ACTIVE} AND e.is_system_workflow
                 AND e.workflow_id IN ('{CREATE}', '{RESTORE}') AND (e.owner IS NULL OR NOT e.owner = ANY($2))
+                AND {NOT_OUTDATED}
                 ORDER BY e.created_at, e.id LIMIT 1 FOR UPDATE SKIP LOCKED)
             RETURNING x.id, x.owner_epoch, x.parameters, coalesce(x.parameters ->> 'snapshot_id', '') AS snapshot,
                 x.workflow_id"

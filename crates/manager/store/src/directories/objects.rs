@@ -114,6 +114,9 @@ impl Store {
                 AND (v.is_checkpoint OR x.place > 50
                     OR x.replaced_at < (SELECT health.trusted_now()) - interval '30 days')";
         client.write(expire, &[]).await?;
+        // Recorded deletions last for about 90 days. A node that was down for longer quarantines its copies.
+        let expire = "DELETE FROM directories.deletions WHERE epoch < (SELECT epoch FROM directories.state) - 90 * 24";
+        client.write(expire, &[]).await?;
         let roots = "SELECT tree FROM directories.versions
             UNION SELECT tree FROM directories.heads UNION SELECT mirrored FROM directories.heads";
         Ok(client.read(roots, &[]).await?.iter().map(|row| row.get(0)).collect())

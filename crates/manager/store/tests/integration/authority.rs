@@ -9,7 +9,7 @@ use conclave_testkit_store::{TestDatabase, proofs};
 /// The crates that serve users' requests.
 const REQUEST_CRATES: [&str; 4] = ["console", "fileserver", "rest", "services"];
 /// The writes that a request causes without a proof. None of them changes an object that a user owns.
-const WRITES_WITHOUT_PROOF: [&str; 12] = [
+const WRITES_WITHOUT_PROOF: [&str; 13] = [
     // An agent or a worker reports about itself and its own tasks, after it has authenticated.
     "agent_update",
     "leases_renew",
@@ -23,6 +23,7 @@ const WRITES_WITHOUT_PROOF: [&str; 12] = [
     "idempotency_key_claim",
     "idempotency_key_complete",
     "idempotency_keys_expire",
+    "identity_renew",
     // Reading the mode completes an activation that an administrator has requested.
     "maintenance",
 ];

@@ -17,7 +17,11 @@ use super::clock::connect;
 
 /// The objects whose change the comparison rejects, although the previous release works with it. Each needs a comment
 /// that says why. Recording a release empties the list.
-const REVIEWED_CHANGES: &[&str] = &[];
+const REVIEWED_CHANGES: &[&str] = &[
+    // These triggers only insert into a new table without keys, so they cannot fail a deletion.
+    "directories.heads trigger record_deletion",
+    "tenants trigger record_deletion",
+];
 
 fn package_dir() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").unwrap().into()
