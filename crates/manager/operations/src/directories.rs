@@ -230,7 +230,15 @@ impl Directories {
     /// # Errors
     /// Fails on a file system error.
     pub fn list(&self, area: Area) -> io::Result<Vec<DirectoryName>> {
-        let area = self.root.join(area.path());
+        Self::list_in(&self.root, area)
+    }
+
+    /// Lists the directories of an area below `root`, without preparing the layout.
+    ///
+    /// # Errors
+    /// Fails on a file system error.
+    pub fn list_in(root: &Path, area: Area) -> io::Result<Vec<DirectoryName>> {
+        let area = root.join(area.path());
         let mut names = Vec::new();
         for tenant in subdirectories(&area)? {
             let ids = subdirectories(&area.join(&tenant))?;

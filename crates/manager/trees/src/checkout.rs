@@ -164,6 +164,29 @@ impl Checkout {
         Ok(true)
     }
 
+    /// Calls `move_away` to move the directories elsewhere, unless they are based on the repository's current version.
+    pub fn set_aside_unless_stored(
+        &mut self,
+        repository: &dyn Repository,
+        move_away: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let _lock = self.open(repository)?;
+        let head = repository.head()?;
+        let mut is_stored = true;
+        for (path, copy) in &self.copies {
+            let subtree = head.tree.subtree(repository, path);
+            is_stored &= match subtree.and_then(|subtree| subtree.entries(repository)) {
+                Err(FileSyncError::ContentMissing(_)) => false,
+                entries => copy.is_based_on(&entries?),
+            };
+        }
+        if is_stored {
+            return Ok(());
+        }
+        move_away()?;
+        self.copies.iter_mut().try_for_each(|(_, copy)| copy.delete_baseline())
+    }
+
     fn lock(&self) -> Result<LockGuard> {
         let failed = || FileSyncError::system("lock", &self.lock_dir);
         std::fs::create_dir_all(&self.lock_dir).map_err(failed())?;

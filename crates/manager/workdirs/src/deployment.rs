@@ -13,7 +13,7 @@ use crate::checkpoints::{CheckpointFailures, CheckpointSchedule};
 use crate::conclusion::Committed;
 use crate::state_dir::StateDir;
 use crate::storage::{DeploymentKey, RESOURCES, Storage, StoredDirectories};
-use crate::{Lease, Result, Workdirs, WorkdirsOptions};
+use crate::{Lease, Result, Workdirs, WorkdirsOptions, quarantine};
 
 pub(crate) struct Deployment {
     shared: Arc<WorkdirsOptions>,
@@ -87,17 +87,85 @@ impl Deployment {
 
     /// Opens a session, and leaves the directories as they are.
     pub(crate) fn open_session(self: &Arc<Self>, lease: Option<Lease>) -> Session {
-        let writer = Arc::new(StoredDirectories {
-            storage: self.storage.clone(),
-            key: self.key.clone(),
-            node: self.shared.node.name.clone(),
-            lease,
-        });
+        let writer = Arc::new(self.repository(lease));
         self.writers().push(Arc::clone(&writer));
         Session {
             deployment: Arc::clone(self),
             writer,
         }
+    }
+
+    fn repository(&self, lease: Option<Lease>) -> StoredDirectories {
+        StoredDirectories {
+            storage: self.storage.clone(),
+            key: self.key.clone(),
+            node: self.shared.node.name.clone(),
+            lease,
+        }
+    }
+
+    /// Quarantines the local directories if they may have files that the database has lost. This precedes everything
+    /// that overwrites or evicts them.
+    fn protect_local_files(&self, checkout: &mut Checkout) -> Result<()> {
+        let directories = &self.shared.directories;
+        let store = &self.shared.store;
+        let failed = || FileSyncError::system("quarantine", directories.path(Area::Work, &self.name));
+        let move_away = || quarantine::move_in(directories, &self.name).map_err(failed());
+        let lineage = store.lineage();
+        let is_compared = self.state.has_lineage(lineage);
+        let number = directories.number(&self.name).map_err(failed())?;
+        if number.is_some_and(|number| number != self.key.number) {
+            let is_deleted = quarantine::has_recorded_deletion(store, &self.state, &self.name, number);
+            if !self.storage.wait(is_deleted)? {
+                move_away()?;
+            }
+        } else if number.is_some() && !is_compared && !self.state.is_legacy() {
+            // An interrupted move may have left only one of the directories.
+            directories.create_deployment(&self.name, number).map_err(failed())?;
+            checkout.set_aside_unless_stored(&self.repository(None), || {
+                move_away()?;
+                directories
+                    .remove_deployment(&self.name, number)
+                    .map(drop)
+                    .map_err(failed())
+            })?;
+        }
+        if !is_compared {
+            self.state.set_lineage(lineage).map_err(failed())?;
+        }
+        Ok(())
+    }
+
+    /// Compares idle directories with a database that the cluster has accepted since their last use.
+    pub(crate) async fn compare_with_database(self: &Arc<Self>) -> Result<()> {
+        self.locked(|deployment, checkout| {
+            if !deployment.writers().is_empty() {
+                return Ok(());
+            }
+            deployment.protect_local_files(checkout)
+        })
+        .await
+    }
+
+    /// Fails while the stored version must not replace the local files.
+    fn require_comparable_database(&self) -> Result<()> {
+        let store = &self.shared.store;
+        if store.is_distrusted() || !self.state.has_lineage(store.lineage()) {
+            return Err(FileSyncError::Unavailable(
+                "the database may be older than the local files".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the current database has this deployment, so that the local copy is not the only one.
+    fn is_in_database(&self) -> Result<bool> {
+        let storage = &self.storage;
+        if !self.state.has_lineage(storage.store.lineage()) || !storage.is_database_current()? {
+            return Ok(false);
+        }
+        let head = storage.find_head(&storage.node, &self.key.tenant, &self.key.id)?;
+        Ok(head.is_some_and(|head| head.deployment == self.key.number))
     }
 
     fn prepare(
@@ -106,6 +174,10 @@ impl Deployment {
         writer: &StoredDirectories,
         others: &[Arc<StoredDirectories>],
     ) -> Result<()> {
+        if others.is_empty() && !self.shared.store.is_distrusted() {
+            self.protect_local_files(checkout)?;
+        }
+        self.require_comparable_database()?;
         let directories = &self.shared.directories;
         let created = directories.create_deployment(&self.name, Some(self.key.number));
         created.map_err(FileSyncError::system(
@@ -190,6 +262,7 @@ impl Deployment {
         {
             return Ok(());
         }
+        self.require_comparable_database()?;
         checkout.pull(&*writer).map(drop)
     }
 
@@ -203,7 +276,7 @@ impl Deployment {
                 state,
                 ..
             } = &**deployment;
-            if !deployment.writers().is_empty() || state.is_legacy() {
+            if !deployment.writers().is_empty() || state.is_legacy() || !deployment.is_in_database()? {
                 return Ok(false);
             }
             let failed = FileSyncError::system("remove", shared.directories.path(Area::Work, name));

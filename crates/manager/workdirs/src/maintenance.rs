@@ -1,5 +1,5 @@
 //! Adopts the working directories of earlier releases, and removes the local directories of deleted deployments
-//! and tenants.
+//! and tenants. A directory that has neither a row nor a recorded deletion is quarantined.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -13,10 +13,10 @@ use conclave_runtime::job::{Round, RoundResult, Work};
 use conclave_store::FileOwner;
 use conclave_trees::Purpose;
 
-use crate::Workdirs;
 use crate::jobs::{MIN_PAUSE, file_store_changed, is_tenant_error, maintenance_job};
 use crate::state_dir::StateDir;
 use crate::storage::{DeploymentKey, database_error};
+use crate::{Workdirs, quarantine};
 
 /// The longest pause between two passes, and the time for which an unused working copy stays in memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -51,7 +51,9 @@ impl Work for Cleanup {
         let workdirs = &self.workdirs;
         self.seen = workdirs.shared.files.watch_status().borrow().seen;
         self.directories = None;
-        let inventory = workdirs.inventory().await?;
+        let Some(inventory) = workdirs.inventory().await? else {
+            return Ok(Round::NotDue);
+        };
         self.directories = Some(u32::try_from(inventory.deployments.len()).unwrap_or(u32::MAX));
         let result = workdirs.run_pass(inventory).await;
         workdirs.deployments.evict(IDLE_TIMEOUT);
@@ -81,17 +83,25 @@ impl Workdirs {
         tasks.spawn_job(job, cleanup);
     }
 
-    /// Reads the database after the disk, so that every directory of an existing deployment is found there.
-    async fn inventory(&self) -> Result<Inventory, FileSyncError> {
+    /// Reads the database after the disk, so that every directory of an existing deployment is found there. Returns
+    /// `None` unless the database is current.
+    async fn inventory(&self) -> Result<Option<Inventory>, FileSyncError> {
+        let store = &self.shared.store;
+        if store.is_distrusted() {
+            return Ok(None);
+        }
         let directories = Arc::clone(&self.shared.directories);
         let mut inventory =
             run_blocking(move || list(&directories).map_err(FileSyncError::system("list", directories.root()))).await?;
         if !inventory.deployments.is_empty() || !inventory.blueprints.is_empty() {
             self.shared.files.catch_up().await?;
-            let recorded = self.shared.store.file_owners_list().await;
+            let recorded = store.file_owners_list().await;
             inventory.recorded = recorded.map_err(database_error)?;
+            if !store.proves_current().await.map_err(database_error)? {
+                return Ok(None);
+            }
         }
-        Ok(inventory)
+        Ok(Some(inventory))
     }
 
     /// Attempts every adoption and removal, even if one of them fails.
@@ -106,7 +116,7 @@ impl Workdirs {
             let name = local.name.clone();
             let result = match recorded.filter(|entry| local.number.is_none_or(|number| number == entry.row_id)) {
                 Some(deployment) if local.is_legacy => self.adopt(deployment).await,
-                Some(_) => Ok(()),
+                Some(deployment) => self.compare_after_acceptance(&name, deployment).await,
                 None if name.is_system() => self.remove_if_tenant_is_deleted(local).await,
                 None => self.remove_deployment(local).await,
             };
@@ -138,6 +148,17 @@ impl Workdirs {
             }
         }
         outcome
+    }
+
+    async fn compare_after_acceptance(&self, name: &DirectoryName, owner: &FileOwner) -> Result<(), FileSyncError> {
+        let lineage = self.shared.store.lineage();
+        if lineage.is_nil() || StateDir::of(&self.shared.directories, Area::Work, name).has_lineage(lineage) {
+            return Ok(());
+        }
+        let key = DeploymentKey::new(&owner.tenant, &owner.id, owner.row_id);
+        let compared = self.open_deployment(&key)?.compare_with_database().await;
+        self.deployments.close(name, || ());
+        compared
     }
 
     /// Merges a directory that an earlier release left on this node into the store.
@@ -172,6 +193,9 @@ impl Workdirs {
 
     /// Keeps a legacy directory that has files, because it is their only copy.
     async fn remove_deployment(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
+        let state = StateDir::of(&self.shared.directories, Area::Work, &local.name);
+        let is_deleted =
+            quarantine::has_recorded_deletion(&self.shared.store, &state, &local.name, local.number).await?;
         let workdirs = self.clone();
         run_blocking(move || {
             let directories = &workdirs.shared.directories;
@@ -180,6 +204,9 @@ impl Workdirs {
             let remove = || {
                 if local.is_legacy && path.read_dir()?.next().is_some() {
                     return Ok(());
+                }
+                if !is_deleted && directories.number(name)? == local.number {
+                    quarantine::move_in(directories, name)?;
                 }
                 if directories.remove_deployment(name, local.number)? {
                     StateDir::of(directories, Area::Work, name).remove()?;

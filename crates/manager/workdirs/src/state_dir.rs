@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use conclave_operations::{Area, Directories, DirectoryName};
 use conclave_runtime::durable::{self, Durability};
+use uuid::Uuid;
 
 const ROOT: &str = "sync";
 /// Marks a working directory that an earlier release created, and whose files have not been committed yet.
@@ -14,6 +15,8 @@ const LEGACY: &str = "legacy";
 /// generation at their start, after this prefix. Release 3 wrote no prefix, and its markers count as generation 0.
 const UNCOMMITTED: &str = "uncommitted";
 const GENERATION_PREFIX: &str = "generation ";
+/// A file with the lineage of the database that the copy was last compared with. A missing file means nil.
+const LINEAGE: &str = "lineage";
 
 pub(crate) struct StateDir(PathBuf);
 
@@ -49,6 +52,18 @@ impl StateDir {
 
     pub(crate) fn is_legacy(&self) -> bool {
         self.0.join(LEGACY).exists()
+    }
+
+    /// An unreadable file matches no lineage, which only causes another comparison.
+    pub(crate) fn has_lineage(&self, lineage: Uuid) -> bool {
+        match std::fs::read_to_string(self.0.join(LINEAGE)) {
+            Ok(text) => text == lineage.to_string(),
+            Err(error) => error.kind() == ErrorKind::NotFound && lineage.is_nil(),
+        }
+    }
+
+    pub(crate) fn set_lineage(&self, lineage: Uuid) -> io::Result<()> {
+        self.write(LINEAGE, &lineage.to_string())
     }
 
     /// Returns the generation at the start of operations that ended without a commit, if there were any.

@@ -150,6 +150,43 @@ async fn failed_collection_is_retried_in_its_epoch_until_it_succeeds() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_is_evicted_or_replaced_only_if_the_database_accounts_for_it() {
+    for is_recorded in [true, false] {
+        let node = Node::start().await;
+        // The open deployment keeps the cleanup job away from the directory.
+        let first = node
+            .workdirs
+            .open_deployment(&DeploymentKey::new(TENANT, "app", 1))
+            .unwrap();
+        let session = node.begin().await;
+        node.write_file(b"resources");
+        session.commit(Purpose::Final).await.unwrap();
+        node.execute("DELETE FROM directories.heads").await;
+        if !is_recorded {
+            node.execute("DELETE FROM directories.deletions").await;
+        }
+        assert!(!first.evict().await.unwrap());
+
+        node.execute("INSERT INTO directories.heads VALUES (2, 'default_tenant', 'app')")
+            .await;
+        let directories = &node.workdirs.shared.directories;
+        // Discarded directories are moved into this one, which a worker normally creates.
+        std::fs::create_dir(directories.root().join("scripts")).unwrap();
+        let second = node
+            .workdirs
+            .open_deployment(&DeploymentKey::new(TENANT, "app", 2))
+            .unwrap();
+        second.begin(None).await.unwrap();
+        let copies = crate::quarantined_copies(directories.root()).unwrap();
+        assert_eq!(copies.len(), usize::from(!is_recorded));
+        for copy in copies {
+            assert_eq!(std::fs::read(copy.join("files/state")).unwrap(), b"resources");
+        }
+        node.stop().await;
+    }
+}
+
 const REJECT_CHECKPOINTS: &str = "ALTER TABLE directories.versions ADD CONSTRAINT broken CHECK (NOT is_checkpoint)";
 
 #[tokio::test(flavor = "multi_thread")]

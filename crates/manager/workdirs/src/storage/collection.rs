@@ -102,6 +102,7 @@ impl Storage {
 
     /// Deletes unused packs, and moves the objects out of those that are less than half used.
     fn collect_packs(&self, oldest_valid: i64) -> Result<usize> {
+        let lineage = self.store.lineage();
         let usage = self.query(|| self.store.packs_usage())?;
         let mut unused = Vec::new();
         let mut sparse = Vec::new();
@@ -115,6 +116,11 @@ impl Storage {
             }
         }
         if !unused.is_empty() {
+            if !self.is_database_current()? || self.store.lineage() != lineage {
+                return Err(FileSyncError::Unavailable(
+                    "the database changed during the collection".into(),
+                ));
+            }
             self.wait(self.files.remove_all(&unused))?;
         }
         // A full disk must not prevent the sweep that frees it. A full disk, lost contents and an outage have their own

@@ -24,6 +24,7 @@ impl Storage {
                 ..self.clone()
             },
             is_migrated: false,
+            is_postponed: false,
             remaining: None,
             seen: None,
         };
@@ -35,6 +36,8 @@ impl Storage {
 struct Collector {
     storage: Storage,
     is_migrated: bool,
+    /// Whether the last round was skipped, because the database was not known to be current.
+    is_postponed: bool,
     /// The step at which this node's last collection failed.
     remaining: Option<CollectionStep>,
     /// The version of the file store at the start of the last round, if that round succeeded.
@@ -59,6 +62,10 @@ impl Work for Collector {
     async fn round(&mut self) -> RoundResult {
         let seen = self.storage.files.watch_status().borrow().seen;
         self.seen = None;
+        self.is_postponed = self.storage.store.is_distrusted();
+        if self.is_postponed {
+            return Ok(Round::NotDue);
+        }
         let mut collector = self.clone();
         let pass = self.storage.run(move |_| {
             let result = collector.run_pass();
@@ -81,6 +88,6 @@ impl Work for Collector {
 
     fn next_delay(&self) -> Option<Duration> {
         let is_waiting_for_upgrade = self.seen.is_some() && !self.is_migrated;
-        is_waiting_for_upgrade.then_some(MIN_PAUSE)
+        (is_waiting_for_upgrade || self.is_postponed).then_some(MIN_PAUSE)
     }
 }

@@ -81,7 +81,7 @@ impl Storage {
     /// Deletes a deployment's files from the manifest without reading them, unless the manifest is still a mirror.
     pub(crate) fn discard_unmigrated(&self, key: &DeploymentKey) -> Result<()> {
         let roots = remaining_roots(&self.files.manifest(), key)?;
-        if !roots.is_empty() && !self.announce()? {
+        if !roots.is_empty() && !self.announce()? && self.is_database_current()? {
             self.wait(self.files.remove_all(&roots))?;
         }
         Ok(())

@@ -121,6 +121,12 @@ impl Storage {
         finished.unwrap_or(Err(FileSyncError::Interrupted))
     }
 
+    /// Returns whether the database has the cluster's latest token. A deletion for a missing row needs this proof.
+    pub(crate) fn is_database_current(&self) -> Result<bool> {
+        self.wait(self.files.catch_up())?;
+        self.query(|| self.store.proves_current())
+    }
+
     /// Runs an idempotent database request, and retries it for the length of a failover.
     pub(crate) fn query<T, F>(&self, request: impl Fn() -> F) -> Result<T>
     where
