@@ -156,6 +156,9 @@ impl FileServer {
         if !principal.is_execution_in(tenant) {
             principal.authorize(Permission::ExecutionOperationInputs, Some(tenant))?;
         }
+        if self.store.is_distrusted() {
+            return Err(conclave_store::StoreError::outdated().into());
+        }
         if self.store.is_restoring().await? {
             return Err(FileServerError::Restoring);
         }

@@ -60,6 +60,9 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
             "Authorization failed: unknown tenant `{tenant}`"
         )));
     }
+    if state.store.is_distrusted() {
+        maintenance::check_with_outdated_database(parts)?;
+    }
     if preconditions.is_restoring {
         maintenance::check_during_restore(parts)?;
     }

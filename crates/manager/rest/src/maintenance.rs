@@ -81,6 +81,16 @@ pub(crate) fn check_during_restore(parts: &Parts) -> Result<()> {
     Err(Error::new(ErrorCode::InSnapshotRestore, message))
 }
 
+/// Rejects changes while the database is an earlier state of the cluster's. Users can still log in and read.
+pub(crate) fn check_with_outdated_database(parts: &Parts) -> Result<()> {
+    let path = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+    let first = path.split('/').nth(3).unwrap_or_default();
+    if parts.method.is_safe() || ["tokens", "searches"].contains(&first) {
+        return Ok(());
+    }
+    Err(conclave_store::StoreError::outdated().into())
+}
+
 fn is_served_while_restoring(method: &Method, path: &str) -> bool {
     let first = path.split('/').nth(3).unwrap_or_default();
     let is_read = method.is_safe() && (READABLE_DURING_RESTORE.contains(&first) || first == "snapshots");

@@ -99,7 +99,15 @@ impl Session {
         self.remove_files_unless_created(resource).await?;
         let staged = StagedFiles::stage(self, new.tenant.name(), id, root, archive_dir).await?;
         let store = self.store.clone();
-        let created = on_blocking_pool(async move { Ok(store.blueprint_create(&new).await?) }).await;
+        let digest = staged.archive_digest(&self.files);
+        let create = async move {
+            store.blueprint_create(&new).await?;
+            if let Some(digest) = digest {
+                store.blueprint_digest_set(&new.tenant, &new.id, &digest).await?;
+            }
+            Ok(())
+        };
+        let created = on_blocking_pool(create).await;
         if let Err(error) = created {
             staged.roll_back(&self.files).await;
             return Err(error);

@@ -132,7 +132,12 @@ impl Services {
         match self.store.file_usage(&cleanup.resource).await? {
             FileUsage::Undecided => return Ok(()),
             FileUsage::Used => {}
+            FileUsage::Unused if !self.store.proves_current().await? => return Ok(()),
             FileUsage::Unused => {
+                // The name becomes free for other scripts, so no database that still has the row may pass as current.
+                if matches!(cleanup.resource, ResourceWithFiles::Blueprint { .. }) {
+                    self.store.identity_renew().await?;
+                }
                 for (path, expected) in removals {
                     self.files.remove_if(path, expected).await?;
                 }

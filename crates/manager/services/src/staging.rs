@@ -61,6 +61,14 @@ impl StagedFiles {
         Err(already_exists_error(tenant, id))
     }
 
+    /// Returns the content hash of the archive, unless a concurrent upload has overwritten it.
+    pub(crate) fn archive_digest(&self, files: &FileSync) -> Option<String> {
+        let [_, (archive_dir, _)] = &self.trees;
+        let archive = files.list(archive_dir)?.pop()?;
+        let digest = archive.entry.file()?.content.to_string();
+        (files.entry(archive_dir)?.version == self.version).then_some(digest)
+    }
+
     /// Finalizes the files after the database has accepted this upload. If another upload overwrote them in the
     /// meantime, this writes them again.
     pub(crate) async fn commit(self, files: &FileSync) -> Result<()> {

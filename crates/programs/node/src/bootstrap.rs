@@ -1,29 +1,27 @@
-//! Initializes the database: migrates the schema and creates the first administrator.
+//! Initializes the database: waits for the check of its identity, migrates the schema and creates the first
+//! administrator.
 
 use std::time::Duration;
 
 use conclave_cluster_state::settings::ADMIN_PASSWORD_HASH;
-use conclave_consensus::Consensus;
 use conclave_postgres::{Database, DatabaseError};
 use conclave_runtime::{Retry, Shutdown, Tasks};
 use conclave_store::{SchemaRelease, Store, StoreError};
 use tokio::sync::watch;
 
+use crate::database_identity::Verification;
+
 /// Starts the bootstrap task. The returned value becomes `true` once the database is ready for this version.
 ///
 /// `managed` is the cluster's own database, or `None` if the database is external. It only exists once the cluster has
 /// agreed on a primary.
-pub(crate) fn start(
-    store: Store,
-    release: SchemaRelease,
-    consensus: Consensus,
-    managed: Option<Database>,
-    tasks: &Tasks,
-) -> watch::Receiver<bool> {
+pub(crate) fn start(verification: Verification, managed: Option<Database>, tasks: &Tasks) -> watch::Receiver<bool> {
     let (done, ready) = watch::channel(false);
+    let (role_created, can_connect) = watch::channel(false);
+    verification.clone().start(&can_connect, tasks);
     let shutdown = tasks.shutdown();
     tasks.spawn("database bootstrap", async move {
-        if run(&store, &release, &consensus, managed.as_ref(), &shutdown).await {
+        if run(&verification, &role_created, managed.as_ref(), &shutdown).await {
             done.send_replace(true);
         }
     });
@@ -31,12 +29,18 @@ pub(crate) fn start(
 }
 
 async fn run(
-    store: &Store,
-    release: &SchemaRelease,
-    consensus: &Consensus,
+    verification: &Verification,
+    role_created: &watch::Sender<bool>,
     managed: Option<&Database>,
     shutdown: &Shutdown,
 ) -> bool {
+    let Verification {
+        guard,
+        consensus,
+        store,
+        release,
+        ..
+    } = verification;
     let mut state = consensus.state();
     let hash = {
         let initialized = state.wait_for(|state| {
@@ -56,6 +60,8 @@ async fn run(
             let log = |error: &DatabaseError| tracing::debug!(%error, "the manager's database role is not set up yet");
             retry().until_ok(set_up, log).await;
         }
+        role_created.send_replace(true);
+        guard.wait_until_owned().await;
         let log = |error: &StoreError| match error {
             StoreError::Unavailable(reason) => tracing::debug!(reason, "the database is not ready yet"),
             error => tracing::warn!(%error, "failed to prepare the database; retrying"),
@@ -69,7 +75,11 @@ fn retry<E>() -> Retry<E> {
     Retry::with_backoff(Duration::from_millis(20), Duration::from_secs(1))
 }
 
-async fn prepare(store: &Store, release: &SchemaRelease, admin_hash: Option<&str>) -> Result<(), StoreError> {
+pub(crate) async fn prepare(
+    store: &Store,
+    release: &SchemaRelease,
+    admin_hash: Option<&str>,
+) -> Result<(), StoreError> {
     store.migrate_to(release).await?;
     match admin_hash {
         Some(hash) => store.admin_bootstrap(hash).await,

@@ -3,6 +3,7 @@
 //! This is the only crate that depends on all components. It binds every port before it starts anything, starts the
 //! components from the control plane upwards, and stops them in reverse order.
 
+mod agent_networks;
 mod api_probe;
 mod backlog;
 mod backup;
@@ -10,6 +11,7 @@ mod bootstrap;
 mod condition;
 mod data_dir;
 mod database;
+pub mod database_identity;
 mod disk;
 pub mod doctor;
 mod elections;
@@ -22,6 +24,7 @@ mod load_shedding;
 mod log_bundles;
 mod loopback;
 mod messaging;
+mod metric_history;
 mod monitors;
 mod operations;
 mod operator_store;
@@ -41,6 +44,7 @@ mod shared_settings;
 mod signals;
 mod standalone;
 mod startup;
+mod step_down;
 mod store_probe;
 mod stuck_executions;
 mod upgrade;
@@ -56,7 +60,7 @@ pub use conclave_services::isolated_jobs;
 pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_known_address, check_name, running_manager};
 pub use lifecycle::{ExitReason, run, run_embedded};
 pub use log_bundles::support_bundle;
-pub use operations::{init_logging, run_worker};
+pub use operations::{init_logging, local_deployments, quarantined_directories, run_worker};
 pub use operator_store::open_store;
 pub use password_reset::reset_password;
 pub use preflight::{check_config, check_settings};

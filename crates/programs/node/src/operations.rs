@@ -234,6 +234,29 @@ pub(crate) fn workdirs(
     Workdirs::start(options, tasks).context("prepare the replication of working directories")
 }
 
+/// Returns `TENANT/ID` for each deployment that has a working directory on this node.
+///
+/// # Errors
+/// Fails on a file system error.
+pub fn local_deployments(config: &NodeConfig) -> Result<Vec<String>> {
+    let listed = Directories::list_in(&config.data_dir.join(OPERATIONS), conclave_operations::Area::Work);
+    let mut names = listed.context("list the working directories")?;
+    names.retain(|name| !name.is_system());
+    Ok(names
+        .iter()
+        .map(|name| format!("{}/{}", name.tenant(), name.id()))
+        .collect())
+}
+
+/// Returns the absolute paths of this node's quarantined working directories.
+///
+/// # Errors
+/// Fails on a file system error.
+pub fn quarantined_directories(config: &NodeConfig) -> Result<Vec<std::path::PathBuf>> {
+    let root = std::path::absolute(config.data_dir.join(OPERATIONS))?;
+    conclave_workdirs::quarantined_copies(&root).context("list the quarantined working directories")
+}
+
 /// Returns the account that runs operations. The default account is created if it is missing, so that an upgraded node
 /// can start.
 fn account(accounts: &Accounts) -> Result<Account> {

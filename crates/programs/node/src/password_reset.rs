@@ -25,6 +25,12 @@ pub async fn reset_password(
         .user_find(&username.into())
         .await
         .context("failed to reach the database; is this node running?")?;
+    if let conclave_store::DatabaseIdentity::Marked(row) = store.identity().await? {
+        ensure!(
+            row.cluster_id == identity.cluster_id,
+            "the database belongs to another cluster"
+        );
+    }
     let user = user.with_context(|| format!("there is no user {username}"))?;
     ensure!(
         user.source() != AccountSource::Ldap,

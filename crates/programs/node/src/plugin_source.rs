@@ -50,7 +50,9 @@ impl PackageSource for ManagerPackageSource {
     }
 
     async fn existing_deployments(&self, rows: &[i64]) -> Option<Vec<i64>> {
-        self.store.deployments_existing(rows).await.ok()
+        let existing = self.store.deployments_existing(rows).await.ok()?;
+        self.files.catch_up().await.ok()?;
+        self.store.proves_current().await.ok()?.then_some(existing)
     }
 
     async fn fetch(&self, path: &str, into: &Path) -> Result<bool, OperationError> {

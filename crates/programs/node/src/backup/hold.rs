@@ -13,7 +13,8 @@ use tokio::sync::watch;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The job needs only one successful round. Only a restore, for which all nodes are stopped, starts another hold.
+/// The job needs only one successful round. All nodes are stopped for another restore, and the job "database
+/// identity" ends the holds that it starts.
 pub(super) fn follow_release(consensus: Consensus, store: Store, schema: watch::Receiver<bool>, tasks: &Tasks) {
     let job = Job::new("restore hold")
         .needs(&schema)

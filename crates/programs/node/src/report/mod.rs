@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use crate::backlog::Backlog;
 use crate::backup::Backups;
 use crate::database::DatabaseBackend;
+use crate::database_identity::DatabaseGuard;
 use crate::elections::Elections;
 use crate::load_shedding::LoadShedder;
 use crate::messaging::Messaging;
@@ -47,6 +48,7 @@ pub(crate) struct HealthReporter {
     pub(crate) operator_certificate: Option<PublicCertificate>,
     pub(crate) consensus: Consensus,
     pub(crate) database: DatabaseBackend,
+    pub(crate) database_guard: Arc<DatabaseGuard>,
     pub(crate) backups: Backups,
     pub(crate) files: FileSync,
     pub(crate) gossip: Gossip,

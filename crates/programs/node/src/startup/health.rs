@@ -46,6 +46,7 @@ impl Health {
         let monitors = start_monitors(startup, components);
         let condition = ConditionReporter {
             consensus: consensus.clone(),
+            step_down: Default::default(),
             never_primary: config.database.never_primary,
             database: control_plane.database.managed().cloned(),
             monitors: monitors.clone(),
@@ -81,6 +82,7 @@ impl Health {
             operator_certificate: options.certificate,
             consensus: control_plane.consensus.clone(),
             database: control_plane.database.clone(),
+            database_guard: Arc::clone(&storage.guard),
             backups: options.backups,
             files: storage.files.clone(),
             gossip: control_plane.gossip.clone(),

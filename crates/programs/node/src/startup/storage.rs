@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use super::Startup;
 use super::control_plane::ControlPlane;
 use crate::backup::{BackupParts, Backups};
+use crate::database_identity::{DatabaseGuard, Verification, start_renewal};
 use crate::messaging::Messaging;
 use crate::outages::OutageRecorder;
 use crate::upgrade::UpgradeDriver;
@@ -33,6 +34,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Storage {
     pub(super) files: FileSync,
     pub(super) store: Store,
+    pub(super) guard: Arc<DatabaseGuard>,
     /// This flag is set while writes must wait for a switchover.
     pub(super) write_pause: watch::Receiver<bool>,
     /// This flag becomes `true` when the database schema is ready.
@@ -63,8 +65,10 @@ impl Storage {
         };
         let files = FileSync::start(file_options, Arc::new(consensus.clone()), stores)?;
         let write_pause = database.holds(services);
-        let store = open_store(startup, control_plane, &write_pause)?;
-        let schema = start_schema_migrations(startup, control_plane, &store)?;
+        let guard = DatabaseGuard::new(consensus.clone());
+        let store = open_store(startup, control_plane, &write_pause, &guard)?;
+        let schema = start_schema_migrations(startup, control_plane, &store, &files, &guard)?;
+        start_renewal(&guard, consensus.clone(), store.clone(), &schema, services);
         retention::start(config, &store, &schema, services);
 
         let backup_parts = BackupParts {
@@ -95,6 +99,7 @@ impl Storage {
         let storage = Self {
             files,
             store,
+            guard,
             write_pause,
             schema,
             backup_target,
@@ -110,6 +115,7 @@ fn open_store(
     startup: &Startup<'_>,
     control_plane: &ControlPlane,
     write_pause: &watch::Receiver<bool>,
+    guard: &Arc<DatabaseGuard>,
 ) -> Result<Store> {
     let config = startup.config;
     let services = &startup.tasks.services;
@@ -124,7 +130,7 @@ fn open_store(
         timeout: STORE_TIMEOUT,
         pause: write_pause.clone(),
     };
-    let store = Store::open_for_node(&options, &config.node.name)?;
+    let store = Store::open_for_node(&options, &config.node.name)?.with_guard(guard.clone())?;
     if let Some(managed) = control_plane.database.managed() {
         let notifying = notify_when_store_idle(
             store.clone(),
@@ -142,16 +148,21 @@ fn start_schema_migrations(
     startup: &Startup<'_>,
     control_plane: &ControlPlane,
     store: &Store,
+    files: &FileSync,
+    guard: &Arc<DatabaseGuard>,
 ) -> Result<watch::Receiver<bool>> {
     let services = &startup.tasks.services;
     let release = upgrade::schema_release(startup.config)?;
-    let schema = bootstrap::start(
-        store.clone(),
-        release.clone(),
-        control_plane.consensus.clone(),
-        control_plane.database.managed().cloned(),
-        services,
-    );
+    let managed = control_plane.database.managed().cloned();
+    let verification = Verification {
+        guard: Arc::clone(guard),
+        consensus: control_plane.consensus.clone(),
+        store: store.clone(),
+        files: files.clone(),
+        release: release.clone(),
+        is_managed: managed.is_some(),
+    };
+    let schema = bootstrap::start(verification, managed, services);
     let upgrades = UpgradeDriver {
         release,
         data_dir: startup.config.data_dir.clone(),
@@ -161,6 +172,7 @@ fn start_schema_migrations(
         schema: schema.clone(),
     };
     upgrades.start(services);
+    crate::agent_networks::start(startup.config, &control_plane.consensus, services);
     Ok(schema)
 }
 

@@ -1,0 +1,16 @@
+//! Proves that the database is this cluster's, and current (docs/operations/database-identity.md).
+//!
+//! `verdict` and `file_plan` decide without I/O. `guard` applies the verdict to every connection of the store,
+//! `verification` establishes the verdict and carries out an operator's acceptance, and `renewal` advances the token.
+
+mod file_plan;
+mod guard;
+mod renewal;
+mod verdict;
+mod verification;
+
+pub use file_plan::{FilePlan, quarantined_paths};
+pub(crate) use guard::DatabaseGuard;
+pub(crate) use renewal::start_renewal;
+pub use verdict::{ExpectedDatabase, Verdict};
+pub(crate) use verification::Verification;
