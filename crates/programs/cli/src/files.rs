@@ -4,6 +4,8 @@
 //! `\\`. Exit codes are the same as for `conclave cluster`. In addition, `status` exits with 1 if the node's files are
 //! not in sync, and `scrub` exits with 1 if some damage is not repaired yet.
 
+mod quarantine;
+
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -84,6 +86,9 @@ pub(crate) enum FilesCommand {
     },
     /// Verify all chunks and files on this node, and repair any damage.
     Scrub(NodeArgs),
+    /// Manage the files that were kept because the database does not account for them.
+    #[command(subcommand)]
+    Quarantine(quarantine::QuarantineCommand),
 }
 
 fn connect(node: &NodeArgs) -> Result<FilesClient> {
@@ -139,6 +144,7 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
             let version = connect(&node)?.restore(&parse(&path)?, version).await?;
             print_change(&node, &path, "restored", version);
         }
+        FilesCommand::Quarantine(command) => quarantine::run(command).await?,
         FilesCommand::Scrub(node) => return scrub(&node).await,
     }
     Ok(ExitCode::SUCCESS)

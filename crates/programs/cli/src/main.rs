@@ -15,12 +15,15 @@ mod drill;
 mod files;
 mod inputs;
 mod interrupt;
+#[cfg(test)]
+mod irreversible_steps;
 mod local;
 mod out;
 #[cfg(test)]
 mod reference;
 mod secrets;
 mod snapshot;
+mod state_copy;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

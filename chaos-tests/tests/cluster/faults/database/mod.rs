@@ -3,6 +3,7 @@
 mod drills;
 mod external;
 mod failover;
+mod identity;
 mod list_cache;
 mod proxy;
 mod wal_retention;

@@ -4,7 +4,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
 use conclave_cluster_state::settings::RESTORE_HOLD;
 use conclave_config::NodeConfig;
-use conclave_store::{HeldWork, Store, WritableCluster};
+use conclave_store::{DatabaseIdentity, HeldWork, Store, WritableCluster};
 use conclave_types::ExecutionId;
 use serde_json::json;
 use uuid::Uuid;
@@ -102,7 +102,7 @@ async fn list(node: &NodeArgs) -> Result<()> {
     Ok(())
 }
 
-fn describe(work: &HeldWork) -> String {
+pub(crate) fn describe(work: &HeldWork) -> String {
     let mut lines = vec![format!("executions: {}", work.executions.len())];
     for execution in &work.executions {
         let deployment = execution.deployment.as_deref().unwrap_or("-");
@@ -133,6 +133,11 @@ fn operator() -> WritableCluster {
 
 async fn release(selection: &Selection) -> Result<()> {
     let hold = Hold::read(&selection.node).await?;
+    let is_outdated = matches!(hold.store.identity().await?, DatabaseIdentity::Marked(row) if row.is_outdated);
+    ensure!(
+        !is_outdated,
+        "the database went back in time: only `conclave database accept` ends this hold"
+    );
     let ids = hold.select(selection)?;
     let text = if selection.all {
         end(&hold.config, &hold.local).await?;

@@ -26,6 +26,8 @@ use serde_json::{Value, json};
 use crate::cluster::NodeArgs;
 use local_cluster::LocalCluster;
 
+pub(crate) use hold::describe as describe_held_work;
+
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
     /// Back up the database, the files and the cluster state.
