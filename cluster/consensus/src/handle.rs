@@ -19,7 +19,9 @@ use tonic::transport::Channel;
 use crate::ConsensusError;
 use crate::encoding::EncodedProposal;
 use crate::group_commit::GroupCommit;
+use crate::guard::{Guard, Participation, Refusal};
 use crate::leader_watch::UnreachableLeader;
+use crate::lost_entries::KeptLogs;
 use crate::peers::{Peer, Peers};
 use crate::proposal_stream::ProposalStream;
 use crate::rpc::{CALL_TIMEOUT, ProposeOutcome};
@@ -72,6 +74,8 @@ pub struct Consensus {
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) peers: Arc<dyn Peers>,
+    pub(crate) guard: Guard,
+    pub(crate) kept_logs: KeptLogs,
     pub(crate) unreachable_leader: UnreachableLeader,
     /// The term in which this node last began to transfer its leadership.
     pub(crate) last_transfer: Arc<AtomicU64>,
@@ -144,6 +148,26 @@ impl Consensus {
         self.unreachable_leader.get().is_some()
     }
 
+    /// Returns whether this process takes part in Raft. After a start, it first compares itself with the other voters.
+    pub fn is_admitted(&self) -> bool {
+        self.guard.is_admitted()
+    }
+
+    /// Returns whether the other nodes have found another machine with this node's identity at its address.
+    pub fn is_duplicate(&self) -> bool {
+        self.guard.participation() == Participation::Duplicate
+    }
+
+    /// Returns the nodes with which this node cannot exchange full-size packets, although it can with a majority.
+    pub fn unreachable_peers(&self) -> BTreeSet<NodeId> {
+        self.guard.unreachable_peers().into_iter().map(NodeId).collect()
+    }
+
+    /// Returns the names of the directories in `data_dir` that keep committed entries which the cluster has lost.
+    pub fn lost_entry_dirs(&self) -> Vec<String> {
+        self.kept_logs.names()
+    }
+
     /// Returns whether this node gave up the leadership of `term` on purpose.
     pub fn has_transferred_leadership(&self, term: u64) -> bool {
         self.last_transfer.load(Ordering::Relaxed) == term
@@ -207,6 +231,9 @@ impl Consensus {
 
     /// Makes one attempt to commit a proposal through the given leader.
     pub(crate) async fn try_propose(&self, leader: Option<NodeId>, proposal: &EncodedProposal) -> ProposeOutcome {
+        if !self.is_admitted() {
+            return ProposeOutcome::Failed(Refusal::NotAdmitted.to_string());
+        }
         match leader {
             None => ProposeOutcome::NotLeader,
             Some(leader) if leader == self.me => self.propose_as_leader(proposal.clone()).await,
@@ -248,6 +275,10 @@ impl Consensus {
     /// # Errors
     /// [`ConsensusError::Unavailable`] if no majority is reachable.
     pub async fn linearizable(&self) -> Result<Arc<ClusterState>, ConsensusError> {
+        if !self.is_admitted() {
+            let admitted = tokio::time::timeout(NEW_LEADER_TIMEOUT.get(), self.guard.wait_until_admitted()).await;
+            admitted.map_err(|_| ConsensusError::Unavailable(Refusal::NotAdmitted.to_string()))?;
+        }
         let mut server_metrics = self.raft.server_metrics();
         // `self.leadership` lags slightly behind Raft's own metrics, so the metrics are the fallback. A caller that has
         // just proposed must find the leader.
@@ -434,7 +465,8 @@ impl Consensus {
             let last_ack = heartbeats.get(id).copied().flatten();
             last_ack.is_some_and(|last_ack| last_ack.elapsed() < CALL_TIMEOUT.get() / 3)
         };
-        let avoided = crate::avoided_nodes(&self.state().borrow());
+        let mut avoided = crate::avoided_nodes(&self.state().borrow());
+        avoided.extend(self.unreachable_peers());
         let candidates = metrics.replication?.into_iter();
         candidates
             .filter(|(id, _)| *id != metrics.id && voters.contains(id) && is_responsive(id))
@@ -466,7 +498,7 @@ async fn wait_for_new_leader(server_metrics: &mut ServerMetrics, leader: Option<
 pub struct AdminClient {
     pub(crate) channel: Channel,
     proposals: ProposalStream,
-    identity: NodeIdentity,
+    pub(crate) identity: NodeIdentity,
 }
 
 impl AdminClient {

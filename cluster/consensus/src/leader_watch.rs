@@ -13,7 +13,8 @@
 //!
 //! A firewall can also block the connections *to* a leader whose own heartbeats still arrive. No timer expires then,
 //! but the followers cannot forward their writes. The same protocol replaces such a leader once a majority has failed
-//! to reach it for [`UNREACHABLE_TIMEOUT`].
+//! to reach it for [`UNREACHABLE_TIMEOUT`]. It also replaces a leader whose heartbeats arrive but whose entries do not,
+//! which the probes of [`crate::guard`] detect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::guard::Guard;
 use crate::log_store::LogStore;
 use crate::peers::{Peer, Peers};
 use crate::state_machine::Raft;
@@ -33,6 +35,8 @@ use crate::types::{LogId, Vote};
 const ELECTION_STAGGER: Duration = Duration::from_millis(25);
 /// Delay before watching the leader again when its stream closed but its process is still running.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// Delay before the other voters are asked again whether the leader fails for them too.
+const CONFIRMATION_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long all requests to the leader must fail before it counts as unreachable.
 const UNREACHABLE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(2500);
@@ -67,15 +71,17 @@ pub(crate) struct LeaderWatch {
     raft: Raft,
     log: LogStore,
     peers: Arc<dyn Peers>,
+    guard: Guard,
     unreachable: UnreachableLeader,
 }
 
 impl LeaderWatch {
-    pub(crate) fn new(raft: Raft, log: LogStore, peers: Arc<dyn Peers>) -> Self {
+    pub(crate) fn new(raft: Raft, log: LogStore, peers: Arc<dyn Peers>, guard: Guard) -> Self {
         Self {
             raft,
             log,
             peers,
+            guard,
             unreachable: UnreachableLeader::default(),
         }
     }
@@ -102,6 +108,7 @@ impl LeaderWatch {
                 () = shutdown.requested() => return,
                 changed = server_metrics.changed() => if changed.is_err() { return },
                 () = watching => {}
+                () = self.replace_failing_leader() => {}
             }
         }
     }
@@ -138,6 +145,19 @@ impl LeaderWatch {
         })
     }
 
+    /// Tries to replace the leader whenever the probes show that it cannot commit. This function never returns.
+    async fn replace_failing_leader(&self) {
+        let Some(view) = self.view() else {
+            return std::future::pending().await;
+        };
+        loop {
+            self.guard.wait_until_failing(view.vote).await;
+            self.start_election(&view, "the leader cannot replicate its entries")
+                .await;
+            tokio::time::sleep(CONFIRMATION_RETRY_DELAY).await;
+        }
+    }
+
     /// Probes the leader until it responds, and tries to replace it while it has exited or is unreachable.
     async fn probe_until_reachable(&self, view: &FollowerView) {
         let since = Instant::now();
@@ -159,7 +179,7 @@ impl LeaderWatch {
         let me = self.raft.node_id();
         let rank = view.others.iter().position(|peer| peer.id == *me).unwrap_or(0);
         tokio::time::sleep(ELECTION_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
-        if self.view().as_ref() != Some(view) {
+        if self.view().as_ref() != Some(view) || !self.guard.is_admitted() {
             return;
         }
         let last = self.log.last_log_id();
@@ -202,7 +222,11 @@ impl LeaderWatch {
         if self.log.last_log_id() > last {
             return Err("its Raft log is longer");
         }
-        if self.unreachable.get() != Some(leader) && !self.peers.has_exited(&view.leader).await {
+        if !self.guard.is_admitted() {
+            return Err("it has just started, and cannot vote yet");
+        }
+        let has_failed = self.unreachable.get() == Some(leader) || self.guard.is_failing(leader);
+        if !has_failed && !self.peers.has_exited(&view.leader).await {
             return Err("the leader's process is still running");
         }
         Ok(())

@@ -112,10 +112,12 @@ fn current_leadership(raft: &Raft, leader_contact: &LastLeaderContact) -> (Leade
     };
     let remaining = since_contact.and_then(|since_contact| QUORUM_TIMEOUT.get().checked_sub(since_contact));
     let has_quorum = remaining.is_some_and(|remaining| !remaining.is_zero());
+    // A leader that has removed itself leads until that change is committed, but must not start another one.
+    let is_member = role.membership_config.membership().get_node(&role.id).is_some();
     let view = Leadership {
         term: now.current_term,
         leader,
-        is_leader: has_leader_role && caught_up && has_quorum,
+        is_leader: has_leader_role && is_member && caught_up && has_quorum,
         has_quorum,
     };
     let is_stable = is_current && (view.is_leader || !has_leader_role);

@@ -7,6 +7,7 @@
 //! Invariants:
 //! - A vote or entry is acknowledged only after it is on disk.
 //! - An acknowledged proposal survives the loss of any minority of the nodes.
+//! - A node that has started counts only after it has compared its term and log with those of the other voters.
 //! - Node IDs are never reused.
 //! - Every message except a join request comes from an authenticated current member.
 
@@ -20,14 +21,18 @@ mod conditions;
 mod drain;
 mod encoding;
 mod error;
+mod evidence;
 mod failover_policy;
 mod group_commit;
+mod guard;
 mod handle;
 mod incarnation;
+mod irreversible;
 mod key_generations;
 mod leader_watch;
 mod leadership;
 mod log_store;
+mod lost_entries;
 mod member;
 mod members_only;
 mod membership;
@@ -65,9 +70,12 @@ pub use bootstrap::{
 pub use conclave_cluster_state::NodeCondition;
 pub use drain::is_drained;
 pub use error::ConsensusError;
+pub use evidence::copies::DataLoss;
+pub use evidence::presence::MemberResponses;
 pub use failover_policy::{avoided_nodes, is_failover_paused};
 pub use handle::{AdminClient, Consensus, Leadership, ReportSource};
 pub use incarnation::cluster_incarnation;
+pub use irreversible::{IrreversibleStep, StepKind};
 pub use operator::Inspection;
 pub use raft_status::{RaftMemberStatus, RaftStatus, Role};
 pub use recovery::{RecoveredCluster, RestoredCluster, StoppedNode, recover_single_node, restore};

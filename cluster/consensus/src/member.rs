@@ -1,6 +1,7 @@
 //! Assembles this node's member of the group: Raft with its storage and network, and the background tasks around it.
 //! The network is either gRPC or simulated.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,9 +13,11 @@ use tokio::sync::watch;
 
 use crate::compaction::{self, CompactionPolicy};
 use crate::group_commit::GroupCommit;
+use crate::guard::{Guard, prober, term_skips};
 use crate::handle::{Leadership, ReportSource, StampSource};
 use crate::leader_watch::LeaderWatch;
 use crate::log_store::LogStore;
+use crate::lost_entries::KeptLogs;
 use crate::membership::Reconciler;
 use crate::offload::Offload;
 use crate::peers::Peers;
@@ -43,6 +46,11 @@ pub(crate) struct MemberComponents<N> {
     pub(crate) network: N,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) storage: Storage,
+    /// The guard, which the network layer shares.
+    pub(crate) guard: Guard,
+    /// The node's data directory. A simulated node has none.
+    pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) kept_logs: KeptLogs,
     pub(crate) offload: Offload,
     pub(crate) policy: CompactionPolicy,
     pub(crate) stamp_source: StampSource,
@@ -91,7 +99,12 @@ where
         what: "start raft",
         reason: error.to_string(),
     })?;
-    let watch = LeaderWatch::new(raft.clone(), log.clone(), Arc::clone(&components.peers));
+    let watch = LeaderWatch::new(
+        raft.clone(),
+        log.clone(),
+        Arc::clone(&components.peers),
+        components.guard.clone(),
+    );
     let leader_contact = LastLeaderContact::default();
     let (publish, leadership) = watch::channel(Leadership::default());
     let consensus = Consensus {
@@ -101,6 +114,8 @@ where
         state,
         leadership,
         peers: components.peers,
+        guard: components.guard,
+        kept_logs: components.kept_logs,
         stamp_source: components.stamp_source,
         report: components.report,
         leader_contact: leader_contact.clone(),
@@ -108,6 +123,8 @@ where
         last_transfer: Arc::default(),
         timings,
     };
+    prober::start(consensus.clone(), components.data_dir, tasks).await?;
+    term_skips::start(consensus.clone(), tasks);
     leadership::start(raft.clone(), leader_contact.clone(), publish, tasks);
     Reconciler::start(raft.clone(), consensus.clone(), tasks);
     tasks.spawn_event_loop("leader watch", watch.clone().run(tasks.shutdown()));

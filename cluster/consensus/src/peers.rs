@@ -6,17 +6,19 @@ use std::sync::Arc;
 
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::raft_client::RaftClient;
-use conclave_proto::consensus::{AttendRequest, ConfirmLossRequest, ReadIndexRequest};
+use conclave_proto::consensus::{
+    AttendRequest, ConfirmLossRequest, Frame, ProbeRequest, ProbeResponse, ReadIndexRequest,
+};
 use conclave_runtime::{FailureTimeout, Tasks};
+use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
-use crate::encoding::EncodedProposal;
+use crate::encoding::{EncodedProposal, pack, unpack};
 use crate::network::{ChannelCache, TrafficClass};
 use crate::proposal_stream::ProposalStream;
 use crate::rpc::{CALL_TIMEOUT, PeerError, ProposeOutcome};
-use crate::types::{LogId, Vote};
+use crate::types::{Group, LogId, Vote};
 use crate::wire::{log_id_to_proto, vote_to_proto};
 
 /// A member's ID and its `host:port` address.
@@ -34,6 +36,8 @@ pub(crate) trait Peers: Send + Sync + 'static {
     async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError>;
     /// Fetches from the leader the log index that a linearizable read must wait for.
     async fn read_index(&self, leader: &Peer) -> Result<u64, PeerError>;
+    /// Fetches the peer's position, over a connection that carries only probes.
+    async fn probe(&self, peer: &Peer, request: ProbeRequest) -> Result<ProbeResponse, PeerError>;
     /// Opens an idle stream to the peer. Returns when the stream closes or cannot be opened.
     async fn wait_for_disconnect(&self, peer: &Peer);
     /// Returns whether the peer's machine refuses connections to the peer's port. A timeout returns `false`.
@@ -76,6 +80,21 @@ impl GrpcPeers {
     }
 }
 
+/// Fetches the position of a node of release 0.4. It rejects a pre-vote for term 0 with its term and its last entry.
+async fn probe_with_pre_vote(mut client: RaftClient<Channel>) -> Result<ProbeResponse, PeerError> {
+    let invalid = |error: io::Error| PeerError::InvalidResponse(error.to_string());
+    let request = VoteRequest::<Group>::new(Vote::new(0, 0), None);
+    let body = pack(&request).map_err(invalid)?.into();
+    let frame = client.pre_vote(Frame { body }).await?.into_inner();
+    let response: VoteResponse<Group> = unpack(&frame.body).map_err(invalid)?;
+    Ok(ProbeResponse {
+        term: response.vote.leader_id.term,
+        last: response.last_log_id.map(log_id_to_proto),
+        is_admitted: true,
+        ..ProbeResponse::default()
+    })
+}
+
 #[async_trait::async_trait]
 impl Peers for GrpcPeers {
     fn channel(&self, peer: &Peer) -> Result<Channel, PeerError> {
@@ -97,6 +116,20 @@ impl Peers for GrpcPeers {
         Ok(response.into_inner().index)
     }
 
+    async fn probe(&self, peer: &Peer, request: ProbeRequest) -> Result<ProbeResponse, PeerError> {
+        let channel = self.channels.get(peer.id, &peer.address, TrafficClass::Probe);
+        let mut client = RaftClient::new(channel.map_err(|error| PeerError::Channel(Arc::new(error)))?);
+        let probing = async move {
+            match client.probe(request).await {
+                Ok(response) => Ok(response.into_inner()),
+                Err(status) if status.code() == tonic::Code::Unimplemented => probe_with_pre_vote(client).await,
+                Err(status) => Err(status.into()),
+            }
+        };
+        let response = tokio::time::timeout(CALL_TIMEOUT.get(), probing).await;
+        response.map_err(|_| PeerError::ResponseTimeout)?
+    }
+
     async fn wait_for_disconnect(&self, peer: &Peer) {
         let Ok(channel) = self.channel(peer) else { return };
         let mut client = RaftClient::new(channel);
@@ -109,7 +142,10 @@ impl Peers for GrpcPeers {
     }
 
     async fn has_exited(&self, peer: &Peer) -> bool {
-        let probe = tokio::time::timeout(PROBE_TIMEOUT.get(), TcpStream::connect(&peer.address)).await;
+        let Some((host, port)) = conclave_net::split_host_port(&peer.address) else {
+            return false;
+        };
+        let probe = tokio::time::timeout(PROBE_TIMEOUT.get(), conclave_net::dial(host, port)).await;
         matches!(probe, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
     }
 

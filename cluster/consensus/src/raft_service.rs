@@ -3,9 +3,11 @@
 use std::io;
 use std::time::Duration;
 
+use conclave_net::PeerIdentity;
 use conclave_proto::consensus::raft_server::Raft as RaftService;
 use conclave_proto::consensus::{
-    AppendRequest, AppendResponse, AttendRequest, ConfirmLossRequest, ConfirmLossResponse, Frame,
+    AppendRequest, AppendResponse, AttendRequest, ConfirmLossRequest, ConfirmLossResponse, Frame, ProbeRequest,
+    ProbeResponse,
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -14,6 +16,8 @@ use tokio::sync::mpsc;
 use tonic::{Request as Rpc, Response as RpcResponse, Status, Streaming};
 
 use crate::encoding::unpack;
+use crate::guard::Refusal;
+use crate::network::ProcessHeader;
 use crate::offload::Offload;
 use crate::server::{Service, frame, internal};
 use crate::snapshot::{Snapshot, TempSnapshot};
@@ -27,13 +31,29 @@ const CHUNK_QUEUE_CAPACITY: usize = 4;
 /// Timeout for receiving the next snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        Self::unavailable(refusal.to_string())
+    }
+}
+
+/// Returns the ID of the node whose certificate authenticated the request.
+fn sender<T>(request: &Rpc<T>) -> Result<u64, Status> {
+    match request.extensions().get::<PeerIdentity>() {
+        Some(peer) => Ok(peer.node_id),
+        None => Err(Status::permission_denied("the peer presented no certificate")),
+    }
+}
+
 #[tonic::async_trait]
 impl RaftService for Service {
     type AppendStreamStream = BoxStream<'static, Result<AppendResponse, Status>>;
     type AttendStream = BoxStream<'static, Result<Frame, Status>>;
 
     async fn append(&self, request: Rpc<AppendRequest>) -> Result<RpcResponse<AppendResponse>, Status> {
+        let process = ProcessHeader::read(&request);
         let request = append_from_proto(request.into_inner()).map_err(internal)?;
+        self.member.consensus.guard.check_append(&request, process)?;
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let result = match self.member.raft.append_entries(request).await.map_err(internal)? {
@@ -56,6 +76,9 @@ impl RaftService for Service {
         &self,
         request: Rpc<Streaming<AppendRequest>>,
     ) -> Result<RpcResponse<Self::AppendStreamStream>, Status> {
+        let process = ProcessHeader::read(&request);
+        let guard = self.member.consensus.guard.clone();
+        guard.check_leader(sender(&request)?, process)?;
         // A transport or decoding error ends the stream. Requests read before the error still get responses.
         let requests = futures::stream::unfold(request.into_inner(), |mut requests| async {
             let next = requests.message().await.map_err(|status| status.to_string());
@@ -71,6 +94,8 @@ impl RaftService for Service {
                 }
             }
         });
+        // A refused request ends the stream too. The leader receives the reason when it opens the next one.
+        let requests = requests.take_while(move |next| std::future::ready(guard.check_append(next, process).is_ok()));
         let leader_contact = self.member.leader_contact.clone();
         let responses = self
             .member
@@ -91,16 +116,22 @@ impl RaftService for Service {
     }
 
     async fn vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
+        let process = ProcessHeader::read(&request);
         let body = unpack(&request.into_inner().body).map_err(internal)?;
+        self.member.consensus.guard.check_vote(&body, process)?;
         frame(&self.member.raft.vote(body).await.map_err(internal)?)
     }
 
     async fn pre_vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
+        let process = ProcessHeader::read(&request);
         let body = unpack(&request.into_inner().body).map_err(internal)?;
+        self.member.consensus.guard.check_vote(&body, process)?;
         frame(&self.member.raft.pre_vote(body).await.map_err(internal)?)
     }
 
     async fn transfer_leader(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
+        let process = ProcessHeader::read(&request);
+        self.member.consensus.guard.check_leader(sender(&request)?, process)?;
         let body = unpack(&request.into_inner().body).map_err(internal)?;
         frame(&self.member.raft.handle_transfer_leader(body).await.map_err(internal)?)
     }
@@ -111,12 +142,14 @@ impl RaftService for Service {
         fields(vote = tracing::field::Empty, last_index = tracing::field::Empty)
     )]
     async fn install_snapshot(&self, request: Rpc<Streaming<Frame>>) -> Result<RpcResponse<Frame>, Status> {
+        let process = ProcessHeader::read(&request);
         let mut frames = request.into_inner();
         let head = frames
             .message()
             .await?
             .ok_or_else(|| Status::invalid_argument("an empty snapshot stream"))?;
         let (vote, meta): (Vote, SnapshotMeta) = unpack(&head.body).map_err(internal)?;
+        self.member.consensus.check_snapshot(vote, &meta, process).await?;
         let span = tracing::Span::current();
         span.record("vote", tracing::field::display(&vote));
         span.record("last_index", meta.last_log_id.map(|log_id| log_id.index));
@@ -151,6 +184,12 @@ impl RaftService for Service {
             .raft
             .install_full_snapshot(vote, Snapshot { meta, snapshot });
         frame(&installing.await.map_err(internal)?)
+    }
+
+    async fn probe(&self, request: Rpc<ProbeRequest>) -> Result<RpcResponse<ProbeResponse>, Status> {
+        let node = sender(&request)?;
+        let response = self.member.consensus.handle_probe(node, request.into_inner()).await;
+        Ok(RpcResponse::new(response))
     }
 
     async fn attend(&self, _: Rpc<AttendRequest>) -> Result<RpcResponse<Self::AttendStream>, Status> {

@@ -15,7 +15,7 @@ use conclave_net::NodeIdentity;
 use conclave_runtime::{Shutdown, clock};
 use openraft::async_runtime::WatchReceiver;
 
-use crate::{AdminClient, Consensus, ConsensusError};
+use crate::{AdminClient, Consensus, ConsensusError, IrreversibleStep, StepKind};
 
 /// File with a copy of the members' addresses, stored outside the Raft directory, which may be corrupt. It is only used
 /// to find one reachable member.
@@ -61,7 +61,11 @@ pub fn known_members(data_dir: &Path, identity: &NodeIdentity) -> BTreeMap<u64, 
 
 /// Moves the corrupt Raft directory to quarantine, if that is safe, and returns its new path. The node must not be
 /// serving its peers during the call.
-pub(crate) async fn quarantine_raft_dir(data_dir: &Path, identity: &NodeIdentity) -> Result<PathBuf, ConsensusError> {
+pub(crate) async fn quarantine_raft_dir(
+    data_dir: &Path,
+    identity: &NodeIdentity,
+    damage: &str,
+) -> Result<PathBuf, ConsensusError> {
     let connect = |id, host: &str, port| AdminClient::for_member(identity.clone(), NodeId(id), host, port);
     let text = tokio::fs::read(data_dir.join(MEMBERS_FILE)).await;
     let stored = text.and_then(|text| Ok(serde_json::from_slice::<Members>(&text)?));
@@ -90,6 +94,12 @@ pub(crate) async fn quarantine_raft_dir(data_dir: &Path, identity: &NodeIdentity
             return Err(ConsensusError::Setup("the other nodes are holding an election".into()));
         }
     }
+    let action = format!("{} moved its damaged Raft state to {QUARANTINE_DIR}", identity.name);
+    let evidence = format!(
+        "{damage}; the other nodes committed an entry without it, and were all in term {}",
+        inspection.term
+    );
+    IrreversibleStep::new(StepKind::RaftStateDiscarded, &identity.name, &action, &evidence).queue(data_dir)?;
     let quarantine_dir = data_dir.join(QUARANTINE_DIR);
     let moved = match tokio::fs::remove_dir_all(&quarantine_dir).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

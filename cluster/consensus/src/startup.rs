@@ -12,8 +12,11 @@ use tokio::sync::Semaphore;
 
 use crate::certificates::CertificateRenewer;
 use crate::compaction::{CompactionPolicy, RETAINED_ENTRIES};
+use crate::guard::Guard;
 use crate::handle::ReportSource;
+use crate::irreversible::StepQueue;
 use crate::log_store::LogStore;
+use crate::lost_entries::KeptLogs;
 use crate::member::{self, Member, MemberComponents, Storage};
 use crate::members_only::{MembersOnly, members_only};
 use crate::network::{ChannelCache, GrpcNetwork};
@@ -54,25 +57,33 @@ pub struct StartOptions {
 /// Fails if the files cannot be read or Raft does not start.
 pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, Routes), ConsensusError> {
     let channels = ChannelCache::new(PeerConnector::new(&options.identity)?);
+    let kept_logs = KeptLogs::open(options.data_dir.clone(), options.identity.name.clone()).await;
+    let kept_logs = kept_logs.map_err(ConsensusError::storage("keep the lost Raft entries"))?;
     let storage = open_or_repair(&options).await?;
+    let restored = kept_logs
+        .restore_term(storage.log.clone(), options.identity.node_id)
+        .await;
+    restored.map_err(ConsensusError::storage("save the Raft term"))?;
+    kept_logs.clone().watch(options.data_dir.clone(), tasks);
+    let (_, process) = uuid::Uuid::new_v4().as_u64_pair();
+    let guard = Guard::new(process, storage.log.clone());
     let timings = Timings::default();
     let member = member::start(
         MemberComponents {
             node_id: options.identity.node_id,
-            config: Config {
-                // A member may return with a shorter log after a restore from a machine image or an automatic repair.
-                // The leader then resends the missing entries.
-                allow_log_reversion: Some(true),
-                ..config(options.profile, &options.identity.cluster_id)?
-            },
+            config: config(options.profile, &options.identity.cluster_id)?,
             heartbeat_interval: options.profile.heartbeat_interval(),
             network: GrpcNetwork {
                 channels: channels.clone(),
                 log: storage.log.clone(),
+                guard: guard.clone(),
                 timings: timings.clone(),
             },
             peers: Arc::new(GrpcPeers::new(channels, tasks)),
             storage,
+            guard,
+            data_dir: Some(options.data_dir.clone()),
+            kept_logs,
             offload: Offload::Threads,
             policy: CompactionPolicy::default(),
             stamp_source: Arc::new(|| (RequestId(uuid::Uuid::now_v7()), clock::now())),
@@ -91,6 +102,7 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
     tasks.spawn("address book", async move { shutdown.run_until(moves).await });
     tasks.spawn("member list writer", member_list_writer);
     CertificateRenewer::start(options.identity.clone(), dir, member.consensus.clone(), tasks);
+    StepQueue::start(member.consensus.clone(), &options.data_dir, tasks);
     let member_check = MembersOnly::new(&options.identity.cluster_id, member.consensus.state());
     let consensus = member.consensus.clone();
     let service = Service {
@@ -115,7 +127,7 @@ async fn open_or_repair(options: &StartOptions) -> Result<Storage, ConsensusErro
         Err(ConsensusError::Damaged(damage)) => damage,
         opened => return opened,
     };
-    let quarantine_dir = repair::quarantine_raft_dir(&options.data_dir, &options.identity).await;
+    let quarantine_dir = repair::quarantine_raft_dir(&options.data_dir, &options.identity, &damage).await;
     let quarantine_dir = quarantine_dir
         .map_err(|reason| ConsensusError::Damaged(format!("{damage}; automatic repair failed ({reason})")))?;
     tracing::warn!(
@@ -190,6 +202,11 @@ pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, Conse
         // A leader that lost the end of its log in a crash must not resume its old term, because it would write
         // different entries at indexes that a majority has committed. It has to win a new election instead.
         enable_leader_restore: Some(false),
+        // The guard enables elections once this node is admitted.
+        enable_elect: false,
+        // A member may return with a shorter log after a restore from a machine image or an automatic repair. The
+        // leader then resends the missing entries.
+        allow_log_reversion: Some(true),
         // The `compaction` module triggers snapshots.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: RETAINED_ENTRIES,

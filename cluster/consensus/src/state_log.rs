@@ -18,6 +18,11 @@ pub trait StateLog: Send + Sync + 'static {
     fn state(&self) -> watch::Receiver<Arc<ClusterState>>;
     fn linearizable(&self) -> BoxFuture<'_, Result<Arc<ClusterState>, ConsensusError>>;
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Response, ConsensusError>>;
+
+    /// Returns whether this node keeps entries that the cluster has lost. Its files may belong to those entries.
+    fn keeps_lost_entries(&self) -> bool {
+        false
+    }
 }
 
 pub type SharedStateLog = Arc<dyn StateLog>;
@@ -37,6 +42,10 @@ impl StateLog for Consensus {
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Response, ConsensusError>> {
         Box::pin(Consensus::propose(self, command))
+    }
+
+    fn keeps_lost_entries(&self) -> bool {
+        !self.lost_entry_dirs().is_empty()
     }
 }
 

@@ -63,6 +63,20 @@ impl Cache {
         self.entries.back().map(|entry| entry.log_id).or(self.purged)
     }
 
+    pub(super) fn committed_term_skips(&self, min_terms: u64) -> Vec<LogId> {
+        let log_ids = self
+            .purged
+            .into_iter()
+            .chain(self.entries.iter().map(|entry| entry.log_id));
+        let mut skips = Vec::new();
+        for (previous, next) in log_ids.clone().zip(log_ids.skip(1)) {
+            if next.leader_id.term >= previous.leader_id.term + min_terms && Some(next) <= self.committed {
+                skips.push(next);
+            }
+        }
+        skips
+    }
+
     pub(super) fn size(&self) -> LogSize {
         LogSize {
             entries: self.entries.len() as u64,

@@ -110,6 +110,16 @@ impl LogStore {
         self.read(Cache::last_log_id)
     }
 
+    /// Returns the ID of the last entry that this node knows to be committed.
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        self.read(|cache| cache.committed.max(cache.purged))
+    }
+
+    /// Returns the committed entries whose term exceeds that of the previous entry by at least `min_terms`.
+    pub(crate) fn committed_term_skips(&self, min_terms: u64) -> Vec<LogId> {
+        self.read(|cache| cache.committed_term_skips(min_terms))
+    }
+
     /// Returns whether the entry after `previous` has been purged.
     pub(crate) fn has_purged_after(&self, previous: Option<LogId>) -> bool {
         let next = previous.map_or(0, |previous| previous.index + 1);

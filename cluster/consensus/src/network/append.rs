@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_proto::consensus::AppendRequest;
-use conclave_proto::consensus::raft_client::RaftClient;
 use conclave_runtime::FailureTimeout;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -15,10 +14,9 @@ use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
-use tonic::transport::Channel;
 
 use super::purged::StuckFlag;
-use super::unreachable;
+use super::{MemberClient, unreachable};
 use crate::timings::DurationStats;
 use crate::types::Group;
 use crate::wire::{append_to_proto, result_from_proto};
@@ -37,7 +35,7 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<Group>, RPCError<Group>>>;
 
 pub(super) async fn stream<'s, S>(
-    mut client: RaftClient<Channel>,
+    mut client: MemberClient,
     input: S,
     stuck: StuckFlag,
     stats: DurationStats,
@@ -145,18 +143,20 @@ mod tests {
     use axum::extract::Request;
     use axum::response::Response;
     use axum::routing::post;
+    use conclave_proto::consensus::raft_client::RaftClient;
     use futures::stream;
     use tokio::net::TcpListener;
     use tokio_stream::wrappers::TcpListenerStream;
 
     use super::*;
+    use crate::network::ProcessHeader;
     use crate::types::Vote;
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// Starts a mock member that accepts appends and never responds.
     #[allow(clippy::disallowed_methods, reason = "the server ends with the test's runtime")]
-    async fn unresponsive_member() -> RaftClient<Channel> {
+    async fn unresponsive_member() -> MemberClient {
         let never_respond = |request: Request| async move {
             let taken = request.into_body().into_data_stream().map(|_| None::<Bytes>);
             let responses = taken
@@ -173,7 +173,8 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let server = tonic::transport::Server::builder().add_routes(routes.into());
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-        RaftClient::connect(format!("http://{address}")).await.unwrap()
+        let endpoint = tonic::transport::Endpoint::new(format!("http://{address}")).unwrap();
+        RaftClient::with_interceptor(endpoint.connect().await.unwrap(), ProcessHeader(1))
     }
 
     /// openraft's request stream holds a lock that its next stream needs, so it must be dropped together with the

@@ -6,7 +6,6 @@
 
 use std::time::Instant;
 
-use conclave_proto::consensus::raft_client::RaftClient;
 use conclave_proto::consensus::{AppendRequest, AppendResponse};
 use conclave_runtime::FailureTimeout;
 use futures::{Stream, StreamExt};
@@ -15,10 +14,9 @@ use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 
 use super::append::AppendResponses;
-use super::unreachable;
+use super::{MemberClient, unreachable};
 use crate::timings::DurationStats;
 use crate::types::Group;
 use crate::wire::{append_to_proto, result_from_proto};
@@ -38,7 +36,7 @@ pub(super) struct HeartbeatStream {
 impl HeartbeatStream {
     /// Opens a stream and sends its first request in the same round trip. With two round trips, openraft's timeout
     /// would cancel every attempt on a slow link.
-    async fn open(mut client: RaftClient<Channel>, first: AppendRequest) -> Result<Self, Unreachable<Group>> {
+    async fn open(mut client: MemberClient, first: AppendRequest) -> Result<Self, Unreachable<Group>> {
         let (requests, stream) = mpsc::channel(QUEUE_CAPACITY);
         let opening = client.append_stream(futures::stream::iter([first]).chain(ReceiverStream::new(stream)));
         let responses = tokio::time::timeout(TIMEOUT.get(), opening)
@@ -75,7 +73,7 @@ fn closed() -> Unreachable<Group> {
 /// `cached` for the next call.
 pub(super) fn stream<'s, S>(
     cached: &'s mut Option<HeartbeatStream>,
-    client: RaftClient<Channel>,
+    client: MemberClient,
     input: S,
     stats: DurationStats,
 ) -> AppendResponses<'s>
@@ -101,7 +99,7 @@ where
 
 async fn send(
     cached: &mut Option<HeartbeatStream>,
-    client: &RaftClient<Channel>,
+    client: &MemberClient,
     request: AppendEntriesRequest<Group>,
 ) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
     let request = append_to_proto(request).map_err(unreachable)?;

@@ -5,6 +5,7 @@
 
 mod append;
 mod heartbeats;
+mod process_header;
 pub(crate) mod purged;
 mod snapshot;
 
@@ -28,9 +29,12 @@ use openraft::{BasicNode, OptionalSend};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
+pub(crate) use self::process_header::ProcessHeader;
 use crate::encoding::{pack, unpack};
+use crate::guard::Guard;
 use crate::log_store::LogStore;
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::timings::{DurationStats, Timings};
@@ -41,6 +45,8 @@ use crate::wire::{append_to_proto, response_from_proto};
 /// single entry.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
+type MemberClient = RaftClient<InterceptedService<Channel, ProcessHeader>>;
+
 /// Each traffic class has its own connection, so that a heartbeat never waits behind a large append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum TrafficClass {
@@ -48,6 +54,7 @@ pub(crate) enum TrafficClass {
     Heartbeat,
     Snapshot,
     Rpc,
+    Probe,
 }
 
 /// Key of the channel cache: member ID, address and traffic class.
@@ -91,6 +98,7 @@ pub(crate) struct GrpcNetwork {
     pub(crate) channels: ChannelCache,
     /// The Raft log from which entries are sent.
     pub(crate) log: LogStore,
+    pub(crate) guard: Guard,
     pub(crate) timings: Timings,
 }
 
@@ -114,13 +122,15 @@ impl GrpcNetwork {
     fn link(&self, target: u64, node: &BasicNode, class: TrafficClass) -> GrpcLink {
         let channel = self.channels.get(target, &node.addr, class);
         let client = channel.map(|channel| {
-            RaftClient::new(channel)
+            RaftClient::with_interceptor(channel, ProcessHeader(self.guard.process))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX)
         });
         let stats = match class {
             TrafficClass::Heartbeat => &self.timings.heartbeat,
-            TrafficClass::Log | TrafficClass::Snapshot | TrafficClass::Rpc => &self.timings.append,
+            TrafficClass::Log | TrafficClass::Snapshot | TrafficClass::Rpc | TrafficClass::Probe => {
+                &self.timings.append
+            }
         };
         GrpcLink {
             target,
@@ -128,6 +138,7 @@ impl GrpcNetwork {
             class,
             heartbeats: None,
             log: self.log.clone(),
+            guard: self.guard.clone(),
             stats: stats.clone(),
         }
     }
@@ -137,11 +148,12 @@ impl GrpcNetwork {
 pub(crate) struct GrpcLink {
     /// The member's ID.
     target: u64,
-    client: Result<RaftClient<Channel>, conclave_net::NetError>,
+    client: Result<MemberClient, conclave_net::NetError>,
     class: TrafficClass,
     /// The heartbeat stream, while it is open.
     heartbeats: Option<heartbeats::HeartbeatStream>,
     log: LogStore,
+    guard: Guard,
     /// Latency statistics for this client's appends or heartbeats.
     stats: DurationStats,
 }
@@ -151,7 +163,7 @@ fn unreachable(reason: impl ToString) -> Unreachable<Group> {
 }
 
 impl GrpcLink {
-    fn client(&mut self) -> Result<&mut RaftClient<Channel>, Unreachable<Group>> {
+    fn client(&mut self) -> Result<&mut MemberClient, Unreachable<Group>> {
         self.client.as_mut().map_err(|reason| unreachable(&*reason))
     }
 
@@ -161,7 +173,7 @@ impl GrpcLink {
     where
         B: Serialize,
         A: DeserializeOwned,
-        F: FnOnce(RaftClient<Channel>, Frame) -> Fut,
+        F: FnOnce(MemberClient, Frame) -> Fut,
         Fut: Future<Output = Result<tonic::Response<Frame>, tonic::Status>>,
     {
         let frame = Frame {
@@ -223,6 +235,7 @@ impl RaftNetworkV2<Group> for GrpcLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
+        self.guard.check_vote(&rpc, None).map_err(unreachable)?;
         self.exchange(&rpc, option.hard_ttl(), |mut client, frame| async move {
             client.vote(frame).await
         })
@@ -234,6 +247,7 @@ impl RaftNetworkV2<Group> for GrpcLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
+        self.guard.check_vote(&rpc, None).map_err(unreachable)?;
         self.exchange(&rpc, option.hard_ttl(), |mut client, frame| async move {
             client.pre_vote(frame).await
         })

@@ -7,15 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use conclave_proto::consensus::Frame;
-use conclave_proto::consensus::raft_client::RaftClient;
 use openraft::OptionalSend;
 use openraft::errors::{ReplicationClosed, StreamingError};
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 
-use super::unreachable;
+use super::{MemberClient, unreachable};
 use crate::encoding::{pack, unpack};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::types::{Group, Vote};
@@ -36,7 +34,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 )]
 pub(super) async fn send(
     peer: u64,
-    mut client: RaftClient<Channel>,
+    mut client: MemberClient,
     vote: Vote,
     snapshot: Snapshot,
     cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,

@@ -1,0 +1,135 @@
+//! Responds to the probes of other members.
+
+use conclave_proto::consensus::{ProbeRequest, ProbeResponse, ProbeSender, ProcessVerdict};
+use conclave_runtime::FailureTimeout;
+use openraft::async_runtime::WatchReceiver;
+
+use super::{ProcessId, Refusal, term_skips};
+use crate::Consensus;
+use crate::peers::Peer;
+use crate::types::{LogId, SnapshotMeta, Vote};
+use crate::wire::{log_id_from_proto, log_id_to_proto};
+
+/// Timeout for finding out which process has a member's address. It is shorter than the timeout of the probe that waits
+/// for the result.
+const CALLBACK_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(750);
+
+/// A peer's response to a probe. `consensus.proto` describes the fields.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Position {
+    pub(super) verdict: ProcessVerdict,
+    pub(super) term: u64,
+    pub(super) last: Option<LogId>,
+    pub(super) committed: Option<LogId>,
+    pub(super) term_skips: Vec<LogId>,
+    pub(super) is_admitted: bool,
+    pub(super) is_leader: bool,
+    pub(super) is_sole_voter: bool,
+}
+
+impl From<ProbeResponse> for Position {
+    fn from(response: ProbeResponse) -> Self {
+        Self {
+            verdict: response.verdict(),
+            term: response.term,
+            last: response.last.map(log_id_from_proto),
+            committed: response.committed.map(log_id_from_proto),
+            term_skips: response.term_skips.into_iter().map(log_id_from_proto).collect(),
+            is_admitted: response.is_admitted,
+            is_leader: response.is_leader,
+            is_sole_voter: response.is_sole_voter,
+        }
+    }
+}
+
+impl Consensus {
+    /// Returns the other members in this node's Raft log.
+    pub(super) fn raft_peers(&self) -> Vec<Peer> {
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let others = metrics.membership_config.nodes().filter(|(id, _)| **id != self.me.0);
+        let peers = others.map(|(id, node)| Peer {
+            id: *id,
+            address: node.addr.clone(),
+        });
+        peers.collect()
+    }
+
+    pub(super) fn raft_peer(&self, node: u64) -> Option<Peer> {
+        self.raft_peers().into_iter().find(|peer| peer.id == node)
+    }
+
+    /// Handles a probe from the member `node`.
+    pub(crate) async fn handle_probe(&self, node: u64, request: ProbeRequest) -> ProbeResponse {
+        // The sender's previous process is fenced first, so that it cannot add to the log after the position is read.
+        let verdict = match request.sender {
+            Some(sender) => self.judge_sender(node, sender).await,
+            None => ProcessVerdict::Unverified,
+        };
+        let log = &self.guard.log;
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let saved_term = log.vote().map_or(0, |vote| vote.leader_id.term);
+        let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
+        ProbeResponse {
+            process: Some(self.guard.process),
+            verdict: verdict.into(),
+            term: saved_term.max(metrics.vote.leader_id.term),
+            last: log.last_log_id().map(log_id_to_proto),
+            committed: log.committed().map(log_id_to_proto),
+            term_skips: term_skips::recorded(&self.state.borrow()),
+            is_admitted: self.guard.is_admitted(),
+            is_leader: self.leadership.borrow().is_leader,
+            is_sole_voter: voters == [self.me.0],
+            padding: request.padding,
+        }
+    }
+
+    async fn judge_sender(&self, node: u64, sender: ProbeSender) -> ProcessVerdict {
+        let evidence = &self.guard.evidence;
+        let known = evidence
+            .lock()
+            .processes
+            .record_probe(node, sender.process, sender.sequence);
+        if let Some(verdict) = known {
+            return verdict;
+        }
+        let at_address = self.process_at_address(node).await;
+        let mut evidence = evidence.lock();
+        let previous = evidence.processes.accepted(node);
+        let verdict = evidence.processes.verify(node, sender.process, at_address);
+        if evidence.processes.accepted(node) != previous {
+            evidence.links.record_restart(node);
+        }
+        verdict
+    }
+
+    async fn process_at_address(&self, node: u64) -> Option<ProcessId> {
+        let peer = self.raft_peer(node)?;
+        let callback = self.peers.probe(&peer, ProbeRequest::default());
+        match tokio::time::timeout(CALLBACK_TIMEOUT.get(), callback).await {
+            Ok(Ok(response)) => response.process,
+            Ok(Err(_)) | Err(_) => None,
+        }
+    }
+
+    /// Checks that a snapshot may replace this node's state. Its last entry does not show whether it includes this
+    /// node's entries, so the leader is asked where its log has skipped terms.
+    pub(crate) async fn check_snapshot(
+        &self,
+        leader: Vote,
+        meta: &SnapshotMeta,
+        process: Option<ProcessId>,
+    ) -> Result<(), Refusal> {
+        let node = leader.leader_id.voted_for;
+        self.guard.check_leader(node, process)?;
+        let mut log_ids = Vec::from_iter(meta.last_log_id);
+        if let Some(committed) = self.guard.log.committed()
+            && leader.leader_id.term >= committed.leader_id.term + term_skips::MIN_SKIP
+            && let Some(peer) = self.raft_peer(node)
+        {
+            let response = self.peers.probe(&peer, ProbeRequest::default()).await;
+            let response = response.map_err(|_| Refusal::HistoryUnknown)?;
+            log_ids.extend(Position::from(response).term_skips);
+        }
+        self.guard.check_history(leader, log_ids.into_iter())
+    }
+}
