@@ -18,14 +18,18 @@
     reason = "simulated messages are delivered by detached tasks"
 )]
 
+mod large_messages;
 mod linearizability;
+mod mutants;
 mod network;
 mod node;
+mod reverted_nodes;
 mod runtime;
 mod scenario;
 mod single_faults;
 mod world;
 
+pub(crate) use mutants::is_disabled;
 pub(crate) use runtime::SimRuntime;
 pub(crate) use world::{applied, count};
 
@@ -51,7 +55,7 @@ mod tests {
     }
 
     /// Events that must occur in at least one run, to show that the simulation covers them.
-    const REQUIRED_EVENTS: [&str; 11] = [
+    const REQUIRED_EVENTS: [&str; 12] = [
         "leader elected",
         "started an election because the leader's process exited",
         "log truncated",
@@ -60,6 +64,7 @@ mod tests {
         "crash",
         "one-way cut",
         "blocked port",
+        "large message lost",
         "leadership handed over",
         "node replaced",
         "write of unknown outcome",

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use conclave_proto::consensus::{ProbeRequest, ProbeResponse};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -14,13 +15,14 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, OptionalSend};
+use openraft::{BasicNode, EntryPayload, OptionalSend};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use super::world::{Origin, World, chance, count, random_below, random_millis, trace};
+use super::world::{CLONE_OFFSET, Origin, World, chance, count, random_below, random_millis, trace};
 use crate::encoding::EncodedProposal;
+use crate::guard::Guard;
 use crate::log_store::LogStore;
 use crate::member::Member;
 use crate::network::purged::until_stuck;
@@ -32,6 +34,7 @@ use crate::types::{Group, LogId, Vote};
 /// RPC timeouts, with the same values as in production.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CHUNK_BYTES: usize = 2048;
 
 fn unreachable(reason: impl ToString) -> Unreachable<Group> {
@@ -45,7 +48,28 @@ fn peer_error(error: SimError) -> PeerError {
     PeerError::Status(tonic::Status::unavailable(error))
 }
 
+fn payload_bytes(request: &AppendEntriesRequest<Group>) -> usize {
+    let sizes = request.entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(proposal) => proposal.0.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    });
+    sizes.sum()
+}
+
 impl World {
+    /// Returns whether a message of this size passes between two nodes.
+    fn passes(&self, from: Origin, to: u64, bytes: usize) -> bool {
+        let limit = |node: u64| self.conditions(|conditions| conditions.max_message_bytes.get(&node).copied());
+        let fits = [from.node, to]
+            .into_iter()
+            .filter_map(limit)
+            .all(|limit| bytes <= limit);
+        if !fits {
+            count("large message lost");
+        }
+        fits
+    }
+
     /// Simulates the delivery of one message. If the link is partitioned, the future never completes, so the sender
     /// gets no error.
     pub(super) async fn deliver(&self, from: Origin, to: u64, kind: &'static str) -> Result<(), SimError> {
@@ -81,6 +105,7 @@ impl World {
         F: Fn(Member) -> Fut,
         Fut: Future<Output = Result<T, SimError>> + Send + 'static,
     {
+        let to = self.machine_at(to);
         self.deliver_request(from, to, kind).await?;
         let Some((member, receiver)) = self.target(to) else {
             return Err("refused".into());
@@ -106,6 +131,7 @@ impl World {
 pub(super) struct SimNetwork {
     pub(super) world: World,
     pub(super) me: Origin,
+    pub(super) guard: Guard,
     pub(super) log: LogStore,
 }
 
@@ -148,9 +174,15 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: AppendEntriesRequest<Group>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Group>, RPCError<Group>> {
+        let process = Some(self.network.guard.process);
         self.call("append", &option, |member| {
             let rpc = rpc.clone();
             async move {
+                member
+                    .consensus
+                    .guard
+                    .check_append(&rpc, process)
+                    .map_err(|refusal| refusal.to_string())?;
                 let response = member
                     .raft
                     .append_entries(rpc)
@@ -175,13 +207,19 @@ impl RaftNetworkV2<Group> for SimLink {
     {
         let world = self.network.world.clone();
         let me = self.network.me;
-        let to = self.target;
+        let to = world.machine_at(self.target);
+        let process = Some(self.network.guard.process);
         let log = self.network.log.clone();
         let (input, stuck) = until_stuck(input, move |previous| log.has_purged_after(previous));
         Box::pin(async move {
             let opening = tokio::time::timeout(CALL_TIMEOUT, world.deliver_request(me, to, "open")).await;
             opening.map_err(|_| unreachable("not opened"))?.map_err(unreachable)?;
             let (member, receiver) = world.target(to).ok_or_else(|| unreachable("refused"))?;
+            let guard = member.consensus.guard.clone();
+            if let Err(refusal) = guard.check_leader(me.node % CLONE_OFFSET, process) {
+                tokio::time::sleep(RETRY_DELAY).await;
+                return Err(unreachable(refusal).into());
+            }
             let (requests, arriving) = mpsc::channel(64);
             let sent = Arc::new(AtomicU64::new(0));
             let counter = Arc::clone(&sent);
@@ -192,12 +230,15 @@ impl RaftNetworkV2<Group> for SimLink {
             tokio::spawn(async move {
                 while let Some(request) = input.next().await {
                     counter.fetch_add(1, Ordering::SeqCst);
+                    if !sender_world.passes(me, to, payload_bytes(&request)) {
+                        return tokio::time::sleep(RESPONSE_TIMEOUT * 2).await;
+                    }
                     if sender_world.deliver_request(me, to, "stream").await.is_err()
                         || !sender_world.is_current(receiver)
                     {
                         return;
                     }
-                    if requests.send(request).await.is_err() {
+                    if guard.check_append(&request, process).is_err() || requests.send(request).await.is_err() {
                         return;
                     }
                 }
@@ -263,9 +304,18 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
+        self.network.guard.check_vote(&rpc, None).map_err(unreachable)?;
+        let process = Some(self.network.guard.process);
         self.call("vote", &option, |member| {
             let rpc = rpc.clone();
-            async move { member.raft.vote(rpc).await.map_err(|error| error.to_string()) }
+            async move {
+                member
+                    .consensus
+                    .guard
+                    .check_vote(&rpc, process)
+                    .map_err(|refusal| refusal.to_string())?;
+                member.raft.vote(rpc).await.map_err(|error| error.to_string())
+            }
         })
         .await
     }
@@ -275,9 +325,18 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
+        self.network.guard.check_vote(&rpc, None).map_err(unreachable)?;
+        let process = Some(self.network.guard.process);
         self.call("pre-vote", &option, |member| {
             let rpc = rpc.clone();
-            async move { member.raft.pre_vote(rpc).await.map_err(|error| error.to_string()) }
+            async move {
+                member
+                    .consensus
+                    .guard
+                    .check_vote(&rpc, process)
+                    .map_err(|refusal| refusal.to_string())?;
+                member.raft.pre_vote(rpc).await.map_err(|error| error.to_string())
+            }
         })
         .await
     }
@@ -287,9 +346,16 @@ impl RaftNetworkV2<Group> for SimLink {
         req: TransferLeaderRequest<Group>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Group>, RPCError<Group>> {
+        let process = Some(self.network.guard.process);
         self.call("transfer", &option, |member| {
             let req = req.clone();
             async move {
+                let leader = req.from_leader().leader_id.voted_for;
+                member
+                    .consensus
+                    .guard
+                    .check_leader(leader, process)
+                    .map_err(|refusal| refusal.to_string())?;
                 let handled = member.raft.handle_transfer_leader(req).await;
                 handled.map_err(|error| error.to_string())
             }
@@ -305,10 +371,13 @@ impl RaftNetworkV2<Group> for SimLink {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Group>, StreamingError<Group>> {
         let SimNetwork { world, me, .. } = self.network.clone();
-        let to = self.target;
+        let to = world.machine_at(self.target);
+        let process = Some(self.network.guard.process);
         let sending = async move {
             world.deliver_request(me, to, "snapshot").await?;
             let (member, receiver) = world.target(to).ok_or("refused")?;
+            let checked = member.consensus.check_snapshot(vote, &snapshot.meta, process).await;
+            checked.map_err(|refusal| refusal.to_string())?;
             let mut temp_file = member
                 .snapshots
                 .new_temp_snapshot()
@@ -319,6 +388,9 @@ impl RaftNetworkV2<Group> for SimLink {
                 let chunk = chunk.map_err(|error| error.to_string())?;
                 if chunk.is_empty() {
                     break;
+                }
+                if !world.passes(me, to, chunk.len()) {
+                    return std::future::pending().await;
                 }
                 world.deliver_request(me, to, "piece").await?;
                 if !world.is_current(receiver) {
@@ -352,6 +424,10 @@ impl Peers for SimNetwork {
     }
 
     async fn forward(&self, leader: &Peer, proposal: &EncodedProposal) -> Result<ProposeOutcome, PeerError> {
+        if !self.world.passes(self.me, leader.id, proposal.0.len()) {
+            tokio::time::sleep(CALL_TIMEOUT * 2).await;
+            return Err(PeerError::ResponseTimeout);
+        }
         let work = |member: Member| {
             let proposal = proposal.clone();
             async move { Ok(member.consensus.propose_as_leader(proposal).await) }
@@ -368,6 +444,20 @@ impl Peers for SimNetwork {
         };
         let response =
             tokio::time::timeout(CALL_TIMEOUT, self.world.call(self.me, leader.id, "read index", work)).await;
+        response.map_err(|_| PeerError::ResponseTimeout)?.map_err(peer_error)
+    }
+
+    async fn probe(&self, peer: &Peer, request: ProbeRequest) -> Result<ProbeResponse, PeerError> {
+        if !self.world.passes(self.me, peer.id, request.padding.len()) {
+            tokio::time::sleep(CALL_TIMEOUT).await;
+            return Err(PeerError::ResponseTimeout);
+        }
+        let sender = self.me.node % CLONE_OFFSET;
+        let work = |member: Member| {
+            let request = request.clone();
+            async move { Ok(member.consensus.handle_probe(sender, request).await) }
+        };
+        let response = tokio::time::timeout(CALL_TIMEOUT, self.world.call(self.me, peer.id, "position", work)).await;
         response.map_err(|_| PeerError::ResponseTimeout)?.map_err(peer_error)
     }
 

@@ -6,14 +6,18 @@ use std::time::Duration;
 
 use conclave_cluster_state::RequestId;
 use conclave_runtime::Tasks;
-use conclave_wal::{Disk, Options};
+use conclave_wal::{Disk, MemoryDisk, Options};
+use futures::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
 use super::network::SimNetwork;
 use super::runtime::next_random;
-use super::world::{Origin, World, chance, random_below, random_millis, record_leader};
+use super::world::{
+    CLONE_OFFSET, Origin, World, chance, may_lose_entries, random_below, random_millis, record_leader, require,
+};
 use crate::compaction::CompactionPolicy;
+use crate::guard::{Guard, Participation};
 use crate::log_store::{LogStore, Writer};
 use crate::member::{self, MemberComponents, Storage};
 use crate::offload::Offload;
@@ -45,14 +49,25 @@ pub(super) async fn start(world: &World, node: u64) {
         SnapshotStore::open(Arc::clone(&disk), Path::new("/raft"), false).expect("snapshots open");
     let (log, writer) = LogStore::open(disk, Path::new("/raft/log"), OPTIONS).expect("the log opens");
     tokio::spawn(run_log_writer(writer, world.clone(), me));
+    let node_id = node % CLONE_OFFSET;
+    let kept_logs = world.node(node, |slot| slot.kept_logs.clone());
+    kept_logs
+        .restore_term(log.clone(), node_id)
+        .await
+        .expect("the term is saved");
+    let guard = Guard::new(next_random(), log.clone());
     let network = SimNetwork {
+        guard: guard.clone(),
         world: world.clone(),
         me,
         log: log.clone(),
     };
     let clock = world.clone();
     let components = MemberComponents {
-        node_id: node,
+        node_id,
+        guard: guard.clone(),
+        data_dir: None,
+        kept_logs,
         config: config(Profile::Lan, "simulation").expect("the configuration is valid"),
         heartbeat_interval: Profile::Lan.heartbeat_interval(),
         network: network.clone(),
@@ -75,12 +90,67 @@ pub(super) async fn start(world: &World, node: u64) {
     let member = member::start(components, &tasks)
         .await
         .expect("a member starts from the files left by a crash");
-    tokio::spawn(report_leadership(member.raft.clone(), node));
+    tokio::spawn(supervise(world.clone(), me, member.raft.clone(), guard));
     world.node(node, |slot| {
         slot.member = Some(member);
         slot.tasks = Some(tasks);
     });
     world.log(|| format!("node {node} starts"));
+}
+
+/// Observes a node until its Raft stops, and restarts the node if its guard has requested that.
+fn supervise(world: World, me: Origin, raft: crate::state_machine::Raft, guard: Guard) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        report_leadership(raft, me.node).await;
+        if !world.is_current(me) {
+            return;
+        }
+        let participation = guard.participation();
+        world.log(|| format!("node {} stops: {participation:?}", me.node));
+        match participation {
+            Participation::Superseded => crash(&world, me.node),
+            Participation::Diverged(lost) => {
+                require(may_lose_entries(), "no committed entry is lost");
+                crash(&world, me.node);
+                world.node(me.node, |slot| {
+                    slot.disk = MemoryDisk::default();
+                    slot.kept_logs.add_simulated(lost);
+                });
+            }
+            _ => return require(false, "Raft does not crash"),
+        }
+        start(&world, me.node).await;
+    })
+}
+
+fn copy_disk(disk: &MemoryDisk) -> std::io::Result<MemoryDisk> {
+    let copy = MemoryDisk::default();
+    for dir in ["/raft", "/raft/log"].map(Path::new) {
+        for name in disk.list(dir)? {
+            let path = dir.join(name);
+            let source = disk.open(&path)?;
+            let mut bytes = vec![0; source.len()? as usize];
+            source.read_at(0, &mut bytes)?;
+            let target = copy.create(&path)?;
+            target.write_at(0, &bytes)?;
+            target.sync()?;
+        }
+        copy.sync_dir(dir)?;
+    }
+    Ok(copy)
+}
+
+pub(super) fn take_image(world: &World, node: u64) {
+    world.node(node, |slot| {
+        slot.image = copy_disk(&slot.disk).expect("the disk is readable")
+    });
+}
+
+/// Stops a node, and replaces its disk with its image.
+pub(super) fn revert(world: &World, node: u64) {
+    crash(world, node);
+    world.log(|| format!("the disk of node {node} is reverted"));
+    world.node(node, |slot| slot.disk = std::mem::take(&mut slot.image));
 }
 
 /// Returns the node's wall clock time, including its clock skew.

@@ -110,6 +110,11 @@ pub(super) fn run_scenario(seed: u64, verbose: bool, scenario: impl AsyncFnOnce(
 }
 
 async fn inject_random_faults(world: &World) {
+    run_clients_during(world, inject_fault).await;
+}
+
+/// Runs clients while `fault` is called repeatedly, and then checks their history.
+pub(super) async fn run_clients_during(world: &World, fault: impl AsyncFn(&World)) {
     let recorder = SharedHistory::default();
     world.conditions(|conditions| {
         conditions.loss_permille = random_below(30);
@@ -122,7 +127,7 @@ async fn inject_random_faults(world: &World) {
         .collect();
     while world.elapsed() < deadline {
         tokio::time::sleep(random_millis(50, 900)).await;
-        inject_fault(world).await;
+        fault(world).await;
     }
     heal(world).await;
     for client in clients {
@@ -177,6 +182,7 @@ async fn bootstrap(world: &World) -> Result<(), String> {
         settings: BTreeMap::new(),
     };
     propose(&member, command).await?;
+    node::take_image(world, 1);
     for name in ["node2", "node3"] {
         let id = register(&member, name).await?;
         node::start(world, id).await;
@@ -298,7 +304,7 @@ fn restart_after(world: &World, node: u64, after: Duration) {
 async fn inject_fault(world: &World) {
     let one = random_node(world);
     let other = random_node(world);
-    match random_below(15) {
+    match random_below(16) {
         0..=2 => {
             node::crash(world, one);
             restart_after(world, one, random_millis(10, 3000));
@@ -338,6 +344,7 @@ async fn inject_fault(world: &World) {
             world.conditions(|conditions| {
                 conditions.cut.clear();
                 conditions.blocked_ports.clear();
+                conditions.max_message_bytes.clear();
             });
         }
         10 => {
@@ -373,6 +380,10 @@ async fn inject_fault(world: &World) {
                     world.node(one, |slot| slot.is_disk_hung = false);
                 }
             });
+        }
+        14 => {
+            world.log(|| format!("large messages from and to node {one} are dropped"));
+            world.conditions(|conditions| conditions.max_message_bytes.insert(one, 400));
         }
         _ => {
             if chance(700) {
@@ -427,6 +438,7 @@ async fn heal(world: &World) {
     world.conditions(|conditions| {
         conditions.cut.clear();
         conditions.blocked_ports.clear();
+        conditions.max_message_bytes.clear();
         conditions.loss_permille = 0;
         conditions.duplicate_permille = 0;
         conditions.delay_ms_max = 2;

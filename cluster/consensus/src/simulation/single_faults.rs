@@ -23,7 +23,7 @@ fn for_each_seed(scenario: impl AsyncFn(&World, u64)) {
 }
 
 /// Returns the leader with the highest term, and that term.
-fn leader(world: &World) -> (u64, u64) {
+pub(super) fn leader(world: &World) -> (u64, u64) {
     let leaders = world.members().into_iter().filter_map(|(node, member)| {
         let leadership = member.consensus.leadership().borrow().clone();
         leadership.is_leader.then_some((node, leadership.term))

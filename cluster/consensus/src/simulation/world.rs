@@ -11,8 +11,12 @@ use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::runtime::next_random;
+use crate::lost_entries::KeptLogs;
 use crate::member::Member;
 use crate::types::Entry;
+
+/// The machine with this number plus a node's ID is a clone of that node.
+pub(super) const CLONE_OFFSET: u64 = 100;
 
 thread_local! {
     static SEEN: RefCell<Observations> = RefCell::default();
@@ -26,6 +30,8 @@ struct Observations {
     requests: BTreeSet<u64>,
     leaders: BTreeMap<u64, u64>,
     counters: BTreeMap<&'static str, u64>,
+    /// Whether the scenario exceeds the guarantee on purpose, so that the group has two histories.
+    may_lose_entries: bool,
     violations: Vec<String>,
     trace: DefaultHasher,
 }
@@ -47,7 +53,7 @@ pub(crate) fn applied(entry: &Entry) {
             observations.requests.insert(content);
         }
         let first = *observations.applied.entry(index).or_insert((term, content));
-        if first != (term, content) {
+        if first != (term, content) && !observations.may_lose_entries {
             observations.violations.push(format!(
                 "index {index} was applied as entry of term {} and as another of term {term}",
                 first.0
@@ -69,6 +75,21 @@ pub(super) fn report_violation(message: String) {
     SEEN.with_borrow_mut(|observations| observations.violations.push(message));
 }
 
+/// Reports a violation unless the expectation holds.
+pub(super) fn require(holds: bool, expectation: &str) {
+    if !holds {
+        report_violation(format!("expected that {expectation}"));
+    }
+}
+
+pub(super) fn allow_lost_entries() {
+    SEEN.with_borrow_mut(|observations| observations.may_lose_entries = true);
+}
+
+pub(super) fn may_lose_entries() -> bool {
+    SEEN.with_borrow(|observations| observations.may_lose_entries)
+}
+
 /// Records that `node` is the leader of `term`, and checks that the term has no other leader.
 pub(super) fn record_leader(node: u64, term: u64) {
     let before = SEEN.with_borrow_mut(|observations| {
@@ -77,7 +98,9 @@ pub(super) fn record_leader(node: u64, term: u64) {
     });
     match before {
         None => count("leader elected"),
-        Some(other) if other != node => report_violation(format!("nodes {other} and {node} led in term {term}")),
+        Some(other) if other != node && !may_lose_entries() => {
+            report_violation(format!("nodes {other} and {node} led in term {term}"))
+        }
         Some(_) => {}
     }
 }
@@ -121,6 +144,9 @@ pub(super) fn random_millis(from: u64, to: u64) -> Duration {
 /// The disk and process state of one simulated node.
 pub(super) struct SimNode {
     pub(super) disk: MemoryDisk,
+    /// An earlier copy of the disk.
+    pub(super) image: MemoryDisk,
+    pub(super) kept_logs: KeptLogs,
     pub(super) member: Option<Member>,
     pub(super) tasks: Option<conclave_runtime::Tasks>,
     /// Incremented on each start and crash. Messages from or to an earlier incarnation are discarded.
@@ -142,6 +168,10 @@ pub(super) struct NetworkConditions {
     pub(super) held: BTreeSet<u64>,
     /// Nodes that receive no requests, as behind a firewall. The responses to their own requests still arrive.
     pub(super) blocked_ports: BTreeSet<u64>,
+    /// The size above which the messages from and to a node are dropped.
+    pub(super) max_message_bytes: BTreeMap<u64, usize>,
+    /// Nodes whose clone receives the requests to their address.
+    pub(super) taken_addresses: BTreeSet<u64>,
     /// Delay that every message has in addition to its random delay.
     pub(super) latency: Duration,
     pub(super) loss_permille: u64,
@@ -196,6 +226,8 @@ impl World {
         let mut inner = self.lock();
         let slot = inner.nodes.entry(node).or_insert_with(|| SimNode {
             disk: MemoryDisk::default(),
+            image: MemoryDisk::default(),
+            kept_logs: KeptLogs::default(),
             member: None,
             tasks: None,
             incarnation: 0,
@@ -244,6 +276,14 @@ impl World {
             incarnation: slot.incarnation,
         };
         Some((slot.member.clone()?, origin))
+    }
+
+    /// Returns the machine that has the node's address.
+    pub(super) fn machine_at(&self, node: u64) -> u64 {
+        match self.lock().conditions.taken_addresses.contains(&node) {
+            true => node + CLONE_OFFSET,
+            false => node,
+        }
     }
 
     pub(super) fn is_port_blocked(&self, node: u64) -> bool {

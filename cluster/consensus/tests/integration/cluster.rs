@@ -277,6 +277,73 @@ fn reads_succeed_during_leadership_transfer() {
     }
 }
 
+fn start_three_voters(root: &std::path::Path) -> [Node; 3] {
+    let one = bootstrap_node(root);
+    let two = join_node(root, &one, "node2", &one.token(TIMEOUT * 3)).unwrap();
+    let three = join_node(root, &one, "node3", &one.token(TIMEOUT * 3)).unwrap();
+    let nodes = [one, two, three];
+    wait_until("three voters", || nodes.iter().all(|node| voters(node).len() == 3));
+    nodes
+}
+
+/// Kills a node, copies its data directory and starts it again.
+fn copy_node(node: &mut Node, copy: &std::path::Path) {
+    node.kill();
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .arg(&node.dir)
+        .arg(copy)
+        .status();
+    assert!(copied.unwrap().success());
+    *node = Node::start(node.dir.clone(), "127.0.0.1", node.port);
+    wait_until("the restarted node's first write", || node.put("restarted").is_ok());
+}
+
+#[test]
+fn clone_of_a_running_node_is_not_admitted() {
+    let root = tempfile::tempdir().unwrap();
+    let [_one, _two, mut three] = start_three_voters(root.path());
+    let image = root.path().join("image");
+    copy_node(&mut three, &image);
+    let clone = Node::start(image, "127.0.0.1", free_port());
+    wait_until("the detection of the clone", || clone.consensus.is_duplicate());
+    assert!(clone.block_on(clone.consensus.linearizable()).is_err());
+    three.put("original").unwrap();
+}
+
+#[test]
+fn node_with_lost_entries_keeps_them_and_records_the_loss() {
+    let root = tempfile::tempdir().unwrap();
+    let [mut one, mut two, mut three] = start_three_voters(root.path());
+    let image = root.path().join("image");
+    copy_node(&mut one, &image);
+    two.kill();
+    // Each entry saves the commit of the previous one.
+    for key in ["lost", "lost too", "lost as well"] {
+        wait_until("a write on two nodes", || three.put(key).is_ok());
+    }
+    one.kill();
+    three.kill();
+    let one = Node::start(image, "127.0.0.1", one.port);
+    let _two = Node::start(two.dir.clone(), "127.0.0.1", two.port);
+    wait_until("the end of the wait", || one.put("later").is_ok());
+
+    let mut three = Node::start(three.dir.clone(), "127.0.0.1", three.port);
+    wait_until("the request for a restart", || three.consensus.fatal_error().is_some());
+    three.kill();
+    let three = Node::start(three.dir.clone(), "127.0.0.1", three.port);
+    wait_until("the late node's catch-up", || three.has("later"));
+    assert!(!three.has("lost"));
+    let kept = three.consensus.lost_entry_dirs().pop().unwrap();
+    assert!(three.dir.join(&kept).join("log").is_dir());
+    wait_until("the record for the history", || {
+        let state = one.consensus.state().borrow().clone();
+        conclave_consensus::IrreversibleStep::pending(&state).any(|step| step.unwrap().text.contains(&kept))
+    });
+    std::fs::rename(three.dir.join(&kept), root.path().join("archived")).unwrap();
+    wait_until("the end of the report", || three.consensus.lost_entry_dirs().is_empty());
+}
+
 #[test]
 fn five_voters_tolerate_two_failures() {
     let root = tempfile::tempdir().unwrap();
