@@ -159,10 +159,14 @@ impl Maintenance {
             arrived.mark_unchanged();
             let store = self.store.clone();
             let state = self.consensus.state().borrow().clone();
+            let keeps_lost_entries = self.consensus.keeps_lost_entries();
             let (referenced, swept) = run_blocking(move || {
                 let referenced = referenced(&store, state.files());
                 // Garbage collection is unsafe while a list is missing, because its references are unknown.
-                let swept = if referenced.missing_lists == 0 {
+                let swept = if keeps_lost_entries {
+                    // This node may have the only copy of the chunks that the lost entries reference.
+                    Swept::default()
+                } else if referenced.missing_lists == 0 {
                     store.sweep(&referenced.live, GC_GRACE_PERIOD)
                 } else {
                     let count = referenced.missing_lists;

@@ -231,8 +231,10 @@ impl Reconciler {
         } = opened;
         self.disk.send_replace(Some(Arc::clone(&applier.disk)));
         let mut debouncer = Debouncer::default();
+        // The files of lost entries look like edits, but could overwrite what the cluster has written since.
+        let may_publish = !self.consensus.keeps_lost_entries();
         for path in untracked {
-            if is_editable(&path) && is_local_edit(&startup_manifest, &path, saved_version) {
+            if may_publish && is_editable(&path) && is_local_edit(&startup_manifest, &path, saved_version) {
                 debouncer.record(Duration::ZERO, path, FileEventKind::Created);
             } else {
                 applier.evict(&path)?;

@@ -26,6 +26,13 @@ impl EvictionQueue {
         self.order.push_back((since, path));
     }
 
+    /// Returns whether the size limit may have evicted an entry that was added after index `since`. Eviction leaves the
+    /// queue nearly full.
+    pub(super) fn may_have_overflowed(&self, since: u64, max_bytes: usize) -> bool {
+        let starts_later = self.order.front().is_some_and(|(oldest, _)| *oldest > since);
+        starts_later && self.bytes > max_bytes / 2
+    }
+
     /// Removes and returns the oldest entry if it is older than index `since`, or if all entries together use more than
     /// `max_bytes`.
     pub(super) fn pop(&mut self, since: u64, max_bytes: usize) -> Option<(u64, FilePath)> {
@@ -69,6 +76,9 @@ mod tests {
             .map(|(since, _)| since)
             .collect();
         assert_eq!(evicted, [1, 2, 3, 4, 5, 6]);
+        assert!(queue.may_have_overflowed(5, three_entries_bytes));
+        assert!(!queue.may_have_overflowed(7, three_entries_bytes));
+        assert!(!queue.may_have_overflowed(5, usize::MAX));
         let stored: Vector<(u64, FilePath)> = queue.clone().into();
         assert_eq!((stored.len(), EvictionQueue::from(stored)), (3, queue));
     }

@@ -103,6 +103,11 @@ impl Manifest {
         self.past.get(path).into_iter().flatten()
     }
 
+    /// Returns whether so many files changed after `version` that the memory limit may have evicted some of the changes.
+    pub fn may_have_evicted_since(&self, version: u64) -> bool {
+        self.aging.may_have_overflowed(version, MAX_PREVIOUS_VERSIONS_BYTES)
+    }
+
     /// Returns the retained previous versions of all paths.
     pub fn all_previous_versions(&self) -> impl Iterator<Item = (&FilePath, &PreviousVersion)> {
         self.past

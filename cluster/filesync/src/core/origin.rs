@@ -3,6 +3,9 @@
 //! A node that was down for a long time may have a version that the manifest no longer retains. Publishing it as an
 //! edit would resurrect content that was replaced long ago, while treating a real edit as an old version would lose it.
 //! The two cannot always be distinguished, so uncertain files are quarantined.
+//!
+//! A disk that went back in time can also hold an edit that was in progress when its image was taken. A file is
+//! therefore never published at startup if the cluster has changed its path in the meantime.
 
 use conclave_cluster_state::files::{FilePath, Manifest};
 
@@ -13,7 +16,8 @@ const HISTORY_HORIZON: u64 = 100_000;
 /// Returns whether the entry at `path`, which matches no retained version, is certainly a local edit. `applied_version`
 /// is the manifest version that this node had fully applied when it stopped.
 pub(crate) fn is_local_edit(manifest: &Manifest, path: &FilePath, applied_version: u64) -> bool {
-    if manifest.version().saturating_sub(applied_version) > HISTORY_HORIZON {
+    let is_far_behind = manifest.version().saturating_sub(applied_version) > HISTORY_HORIZON;
+    if is_far_behind || manifest.may_have_evicted_since(applied_version) {
         return false;
     }
     let changed_since = manifest.get(path).is_some_and(|live| live.version > applied_version)
@@ -21,13 +25,7 @@ pub(crate) fn is_local_edit(manifest: &Manifest, path: &FilePath, applied_versio
             .past(path)
             .next_back()
             .is_some_and(|past| past.until > applied_version);
-    if !changed_since {
-        return true;
-    }
-    // If the version that this node had applied is still retained, the caller has already compared the file with it.
-    let oldest = manifest.past(path).next().map(|past| past.version);
-    let has_full_history = manifest.past(path).count() < conclave_cluster_state::files::MAX_PREVIOUS_VERSIONS;
-    has_full_history || oldest.is_some_and(|oldest| oldest <= applied_version)
+    !changed_since
 }
 
 #[cfg(test)]
@@ -66,8 +64,8 @@ mod tests {
         }
         assert!(is_local_edit(&manifest, &path, 30), "nothing has changed since");
         assert!(
-            is_local_edit(&manifest, &path, 25),
-            "the applied version is retained and differs from the file"
+            !is_local_edit(&manifest, &path, 25),
+            "the cluster's version may be newer than the file"
         );
         assert!(
             !is_local_edit(&manifest, &path, 5),

@@ -346,6 +346,40 @@ fn large_file_torn_by_machine_crash_is_rewritten() {
 }
 
 #[test]
+fn reverted_node_publishes_no_stale_files_and_fetches_the_lost_ones() {
+    let mut cluster = Cluster::with_nodes(3);
+    for name in ["edited", "removed", "missing"] {
+        cluster.nodes[0].put(&format!("global-resources/{name}"), "old");
+    }
+    cluster.wait_until_converged();
+    cluster.nodes[2].kill();
+    let dir = cluster.nodes[2].dir.clone();
+    let image = cluster.dir.path().join("image");
+    let copied = std::process::Command::new("cp").arg("-a").args([&dir, &image]).status();
+    assert!(copied.unwrap().success());
+    // The image was taken in the middle of a user's changes.
+    fs::write(image.join("resources/global-resources/edited"), "half written").unwrap();
+    fs::remove_file(image.join("resources/global-resources/missing")).unwrap();
+    cluster.nodes[2].resume();
+    let writer = &cluster.nodes[0];
+    writer.put("global-resources/edited", "new");
+    writer.put("global-resources/added", "added");
+    writer
+        .block_on(writer.files().remove("global-resources/removed"))
+        .unwrap();
+    cluster.wait_until_converged();
+    let expected = tree(&cluster.nodes[0].root());
+
+    cluster.nodes[2].kill();
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&image, &dir).unwrap();
+    cluster.nodes[2].resume();
+    cluster.wait_until_converged();
+    assert_eq!(tree(&cluster.nodes[2].root()), expected);
+    assert_eq!(cluster.nodes[2].status().quarantined, 1);
+}
+
+#[test]
 fn restarted_node_does_not_resurrect_a_removed_file() {
     let mut cluster = Cluster::with_nodes(3);
     cluster.wait_until_converged();
