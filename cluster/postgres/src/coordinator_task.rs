@@ -30,6 +30,8 @@ const DEGRADED_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between decisions while a change is in progress.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(15);
+/// A node that Raft reports as unreachable has failed its probes for at least this long.
+const MIN_UNREACHABLE_TIME: FailureTimeout = FailureTimeout::from_millis(1500);
 /// Maximum duration of an election. It caps how much of the previous leader's silence counts towards its timeout,
 /// because earlier silence is not meaningful.
 const MAX_PREDECESSOR_SILENCE: FailureTimeout = FailureTimeout::from_millis(600);
@@ -146,8 +148,19 @@ impl CoordinatorTask {
                 self.polls.push(self.long_poll(*id));
             }
         }
+        for id in self.consensus.unreachable_peers() {
+            if !self.tracker.has_result(id) {
+                self.record_unreachable(id);
+            }
+        }
         let local = self.drivers.local.observation();
         self.record_response(me, self.started.elapsed(), Ok(local));
+    }
+
+    /// Records a node that loses full-size packets. It may respond to polls, but it can neither send nor receive WAL.
+    fn record_unreachable(&mut self, id: NodeId) {
+        let since = self.started.elapsed().saturating_sub(MIN_UNREACHABLE_TIME.get());
+        self.record_response(id, since, Err(ObserveError::NoResponse));
     }
 
     fn long_poll(&self, id: NodeId) -> LongPoll {
@@ -170,6 +183,9 @@ impl CoordinatorTask {
 
     fn handle_poll_result(&mut self, (id, sent_at, response): PollResult) {
         self.in_flight.remove(&id);
+        if response.is_ok() && self.consensus.unreachable_peers().contains(&id) {
+            return self.record_unreachable(id);
+        }
         let sent_at = match self.predecessor.filter(|(predecessor, _)| *predecessor == id) {
             // After its first response, the previous leader is treated like any other node.
             Some(_) if response.is_ok() => {
