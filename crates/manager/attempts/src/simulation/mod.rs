@@ -3,6 +3,7 @@
 //! The decisions are the crate's real functions. The database, the managers, the workers and the disks are models. A
 //! directory is one file to which every attempt appends lines, so any lost update is visible.
 
+mod agents;
 mod database;
 mod faults;
 mod manager;
@@ -41,6 +42,10 @@ enum Violation {
     NeedlessRepeat,
     /// The files of a recorded result, or an acknowledged upload, are missing.
     LostFiles,
+    /// A result was recorded although a resume had undone its work.
+    StaleResult,
+    /// A clone got an agent's session, or the original host was refused.
+    WrongHost,
     NeverEnded,
 }
 
@@ -151,14 +156,17 @@ fn run(seed: u64, rules: Rules) -> Checked {
     Ok(())
 }
 
-#[test]
-fn attempts_never_overlap_or_lose_files_and_everything_ends() {
+fn seeds() -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds = match number("CONCLAVE_SIM_SEED") {
+    match number("CONCLAVE_SIM_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS),
-    };
-    for seed in seeds {
+    }
+}
+
+#[test]
+fn attempts_never_overlap_or_lose_files_and_everything_ends() {
+    for seed in seeds() {
         assert_eq!(run(seed, Rules::real()), Ok(()), "replay with CONCLAVE_SIM_SEED={seed}");
     }
 }
