@@ -41,6 +41,16 @@ pub struct Agent {
     pub updated_at: Time,
     pub last_seen: Option<Time>,
     pub state: AgentState,
+    /// Whether the agent's heartbeats reach the API.
+    #[serde(default)]
+    pub api_connected: bool,
+    /// Whether the agent is connected to a broker.
+    #[serde(default)]
+    pub broker_connected: bool,
+    /// The address of a copy of the host, whose agent is being refused.
+    pub duplicate_host: Option<String>,
+    /// The version of the addresses, CAs and settings that were last sent to the agent, once it has acknowledged them.
+    pub document_version: Option<String>,
     pub install_method: String,
     pub ip: Option<String>,
     pub host_key: Option<String>,

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use conclave_attempts::AgentSession;
 use conclave_model::{AgentName, DeploymentId, TenantName};
 use tokio_postgres::Row;
+use tokio_postgres::types::Json;
 
 use crate::authority::Bookkeeping;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
@@ -34,6 +36,16 @@ pub struct AgentRow {
     pub incarnation: Option<String>,
     /// Time since the agent was last seen, or `None` if it has never been seen.
     pub since_last_seen: Option<Duration>,
+    pub session: AgentSession,
+    /// The silence after which a channel counts as lost. This and the next fields come from the view `agent_liveness`.
+    pub timeout: Duration,
+    /// Whether the agent reaches both the API and a broker.
+    pub is_alive: bool,
+    pub has_api: bool,
+    /// Whether the host has been heard on any channel within the timeout.
+    pub has_contact: bool,
+    /// The address of a copy of the host, whose agent is being refused.
+    pub duplicate_host: Option<String>,
 }
 
 /// Changes to an agent. Fields that are `None` are left unchanged.
@@ -48,23 +60,36 @@ pub struct AgentChange<'a> {
     pub system: Option<&'a str>,
     /// Version of the agent program.
     pub version: Option<&'a str>,
-    /// See [`AgentRow::incarnation`].
-    pub incarnation: Option<&'a str>,
-    /// Whether the agent has just reported in. Unless `state` is set, this marks the agent as started if it was never
-    /// seen before, has a new incarnation ID, or is in state `restored` or `upgraded`.
+    /// Whether the agent has just responded. Unless `state` is set, this marks the agent as started if it was never
+    /// seen before, or is in state `restored` or `upgraded`. It does not count as a heartbeat.
     pub is_seen: bool,
 }
 
 const SELECT: &str =
     "SELECT tenant_name AS tenant, name, node_instance_id AS host, queue, password_hash, settings, state,
         install_method, heartbeat, host_key, life AS incarnation,
-        extract(epoch FROM now() - last_seen)::float8 AS since_last_seen
-    FROM agents WHERE state <> 'deleted'";
+        extract(epoch FROM now() - last_seen)::float8 AS since_last_seen,
+        CASE WHEN session ->> 'incarnation' = life THEN session END AS session,
+        extract(epoch FROM timeout)::float8 AS timeout, is_alive, has_api, has_contact, duplicate
+    FROM agents JOIN (SELECT queue, timeout, is_alive, has_api, has_contact, duplicate_host AS duplicate
+        FROM agent_liveness) liveness USING (queue)
+    WHERE state <> 'deleted'";
 
 fn agent_from_row(row: &Row) -> AgentRow {
     let since_last_seen: Option<f64> = row.get("since_last_seen");
+    let incarnation: Option<String> = row.get("incarnation");
+    let session = match row.try_get("session") {
+        Ok(Some(Json(session))) => session,
+        // A manager of version 0.4 has granted the session, or a snapshot has brought an unreadable one.
+        _ => AgentSession {
+            incarnation: incarnation.unwrap_or_default(),
+            ..AgentSession::default()
+        },
+    };
     from_row! { row => AgentRow,
         tenant, name, host, queue, password_hash, settings, state, install_method, heartbeat, host_key, incarnation,
+        is_alive, has_api, has_contact, session: session, duplicate_host: row.get("duplicate"),
+        timeout: Duration::from_secs_f64(row.get("timeout")),
         since_last_seen: since_last_seen.map(|seconds| Duration::from_secs_f64(seconds.max(0.0)))
     }
 }
@@ -110,8 +135,10 @@ impl Store {
         let sql = "INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state,
                 install_method, heartbeat, host_key) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
             ON CONFLICT (tenant_name, node_instance_id) DO UPDATE SET name = $2, queue = $4, password_hash = $5,
+                bastion_host_keys = CASE WHEN agents.state <> 'deleted' THEN agents.bastion_host_keys END,
                 settings = $6, state = $7, install_method = $8, heartbeat = $9, host_key = $10, life = NULL,
-                last_seen = NULL, updated_at = now()";
+                last_seen = NULL, session = NULL, broker_checked_at = NULL, broker_seen_at = NULL, refused_at = NULL,
+                updated_at = now()";
         let client = self.writer(by).await?;
         client
             .write(
@@ -156,12 +183,12 @@ impl Store {
 
     async fn agent_write(&self, by: &dyn Authority, queue: &str, change: AgentChange<'_>) -> Result<(), StoreError> {
         let sql = "UPDATE agents SET ip = coalesce($3, ip), host_key = coalesce($4, host_key),
-                system = coalesce($5, system), version = coalesce($6, version), life = coalesce($7, life),
-                last_seen = CASE WHEN $8 THEN now() ELSE last_seen END,
+                system = coalesce($5, system), version = coalesce($6, version),
+                last_seen = CASE WHEN $7 AND life IS NULL THEN now() ELSE last_seen END,
                 state = coalesce($2, CASE
-                    WHEN $8 AND (last_seen IS NULL OR life <> $7 OR state IN ('restored', 'upgraded')) THEN 'started'
+                    WHEN $7 AND (last_seen IS NULL OR state IN ('restored', 'upgraded')) THEN 'started'
                     ELSE state END),
-                updated_at = CASE WHEN $8 THEN updated_at ELSE now() END
+                updated_at = CASE WHEN $7 THEN updated_at ELSE now() END
             WHERE queue = $1 AND state <> 'deleted'";
         let AgentChange {
             state,
@@ -169,24 +196,11 @@ impl Store {
             host_key,
             system,
             version,
-            incarnation,
             is_seen,
         } = change;
         let client = self.writer(by).await?;
         client
-            .write(
-                sql,
-                &[
-                    &queue,
-                    &state,
-                    &ip,
-                    &host_key,
-                    &system,
-                    &version,
-                    &incarnation,
-                    &is_seen,
-                ],
-            )
+            .write(sql, &[&queue, &state, &ip, &host_key, &system, &version, &is_seen])
             .await
             .map(drop)
     }

@@ -12,6 +12,7 @@ use crate::dependencies::reject_if_depended_on;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
 use crate::execution_states::ENDED;
+use crate::remote_tasks::IS_UNSETTLED;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// The `NOTIFY` channel that wakes the managers.
@@ -201,9 +202,12 @@ impl Store {
         let replace_leases = "UPDATE directories.leases SET owner_epoch = -1 WHERE token_hash = ANY(ARRAY(
             SELECT token_hash FROM directories.leases WHERE execution_id = $1 ORDER BY 1 FOR UPDATE))";
         transaction.write(replace_leases, &[&id.0]).await?;
-        let clear_tasks = "WITH cleared AS (DELETE FROM remote_tasks WHERE execution_id = $1)
-            UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1";
-        transaction.write(clear_tasks, &[&id.0]).await?;
+        let clear_tasks = format!(
+            "WITH cleared AS (DELETE FROM remote_tasks t WHERE execution_id = $1 AND NOT {IS_UNSETTLED}),
+                kept AS (UPDATE remote_tasks t SET is_unknown = true WHERE execution_id = $1 AND {IS_UNSETTLED})
+            UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1"
+        );
+        transaction.write(&clear_tasks, &[&id.0]).await?;
         restart_if_rolled_back(&transaction, id).await?;
         notify(&transaction, id).await?;
         transaction.commit().await?;

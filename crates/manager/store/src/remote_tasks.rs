@@ -39,7 +39,17 @@ pub struct RemoteTask {
     pub reply: Option<String>,
     /// Number of lease renewals, if the task runs in a management worker.
     pub renewals: Option<i64>,
+    /// Whether an agent has claimed the task, and no attempt follows it at present.
+    pub is_unknown: bool,
+    /// Whether a retry or a resume has taken the task over.
+    pub is_adopted: bool,
+    /// Whether a resume has undone the task's work.
+    pub is_superseded: bool,
 }
+
+/// Whether an agent may still be running the task `t`, or has a result for it that no attempt has used.
+pub(crate) const IS_UNSETTLED: &str = "EXISTS (SELECT FROM agents a WHERE a.queue = t.worker AND a.state <> 'deleted'
+    AND (t.is_unknown OR t.reply IS NULL AND t.taken_by = a.life))";
 
 pub(crate) const SHOULD_RUN: &str = concat!(
     "NOT t.is_cancelled AND EXISTS (
@@ -55,16 +65,21 @@ pub(crate) const STORE_REPLY: &str = "WITH replied AS (
     FROM replied LEFT JOIN agents a ON a.queue = $1 WHERE o.id = replied.id";
 
 impl Store {
-    async fn remote_tasks(&self, condition: &str, value: &(dyn ToSql + Sync)) -> Result<Vec<RemoteTask>, StoreError> {
+    async fn remote_tasks(
+        &self,
+        condition: &str,
+        values: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<RemoteTask>, StoreError> {
         let sql = format!(
             "SELECT id, worker, task, is_resumed, token_hash, execution_id, taken_by, {SHOULD_RUN} AS should_run,
-                reply, renewals
+                reply, renewals, is_unknown, adopted_by IS NOT NULL AS is_adopted, is_superseded
             FROM remote_tasks t WHERE {condition}"
         );
-        let rows = self.client().await?.read(&sql, &[value]).await?;
+        let rows = self.client().await?.read(&sql, values).await?;
         let task = |row: tokio_postgres::Row| {
             from_row! { row => RemoteTask,
-                taken_by, should_run, reply, renewals, execution: ExecutionId(row.get("execution_id")),
+                taken_by, should_run, reply, renewals, is_unknown, is_adopted, is_superseded,
+                execution: ExecutionId(row.get("execution_id")),
                 offer: from_row! { row => TaskOffer, worker, task, is_resumed, token_hash, id:
                 OperationId(row.get("id")) }
             }
@@ -72,12 +87,12 @@ impl Store {
         Ok(rows.into_iter().map(task).collect())
     }
 
-    /// Returns the remote task of an operation.
+    /// Returns the remote task that an operation has offered or adopted.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn remote_task_get(&self, id: OperationId) -> Result<Option<RemoteTask>, StoreError> {
-        Ok(self.remote_tasks("id = $1", &id.0).await?.pop())
+        Ok(self.remote_tasks("id = $1 OR adopted_by = $1", &[&id.0]).await?.pop())
     }
 
     /// Returns the task with this token, unless it already has a reply.
@@ -86,7 +101,7 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn remote_task_find(&self, token_hash: &str) -> Result<Option<RemoteTask>, StoreError> {
         Ok(self
-            .remote_tasks("token_hash = $1 AND reply IS NULL", &token_hash)
+            .remote_tasks("token_hash = $1 AND reply IS NULL", &[&token_hash])
             .await?
             .pop())
     }
@@ -101,7 +116,47 @@ impl Store {
             "worker = $1 AND reply IS NULL AND renewals IS NULL
             AND (taken_by IS NOT NULL OR execution_id NOT IN {HELD_EXECUTIONS})"
         );
-        self.remote_tasks(&condition, &worker).await
+        self.remote_tasks(&condition, &[&worker]).await
+    }
+
+    /// Returns the tasks of a node instance that an agent has claimed and not replied to.
+    pub async fn remote_tasks_claimed(&self, queue: &str, instance: &str) -> Result<Vec<RemoteTask>, StoreError> {
+        let condition = "worker = $1 AND reply IS NULL AND renewals IS NULL AND taken_by IS NOT NULL
+            AND task ->> 'instance' = $2 ORDER BY id";
+        self.remote_tasks(condition, &[&queue, &instance]).await
+    }
+
+    /// Leaves the task of a silent agent for the next attempt to adopt. Returns false if the agent has replied.
+    pub async fn remote_task_mark_unknown(
+        &self,
+        claim: &ClaimedExecution,
+        task: &RemoteTask,
+    ) -> Result<bool, StoreError> {
+        let sql = "UPDATE remote_tasks SET is_unknown = true WHERE id = $1 AND reply IS NULL";
+        self.execute_fenced(claim, sql, &[&task.offer.id.0]).await
+    }
+
+    /// Lets the attempt `id` adopt the unknown task of its previous attempt, and returns whether there was one.
+    ///
+    /// A resumed attempt keeps its ID, and a retry names the previous one. The retry of a plugin workflow does not, but
+    /// differs from it only in its number. A resumed install may have run a cleanup that `precedes` the attempt.
+    pub async fn remote_task_adopt(
+        &self,
+        claim: &ClaimedExecution,
+        id: OperationId,
+        task: &Value,
+    ) -> Result<bool, StoreError> {
+        let sql = "UPDATE remote_tasks SET is_unknown = false, adopted_by = $2, task = $3,
+                is_superseded = is_superseded OR EXISTS (
+                    SELECT FROM operations own JOIN operations cleanup USING (tasks_graph_id)
+                    WHERE own.id = $2 AND cleanup.parameters ->> 'precedes' = own.id::text)
+            WHERE id = (SELECT t.id FROM remote_tasks t WHERE t.execution_id = $1 AND t.is_unknown
+                AND (coalesce(t.adopted_by, t.id) IN ($2::uuid, ($3::jsonb ->> 'retried_task')::uuid)
+                    OR t.task || jsonb_build_object('retry_number', (t.task ->> 'retry_number')::bigint + 1) = $3)
+                AND NOT EXISTS (SELECT FROM remote_tasks held
+                    WHERE (held.id = $2 OR held.adopted_by = $2) AND held.id <> t.id)
+                LIMIT 1)";
+        self.execute_fenced(claim, sql, &[&claim.id.0, &id.0, task]).await
     }
 
     /// Runs a statement under the owner's fence, and returns whether it changed a row.
@@ -180,12 +235,14 @@ impl Store {
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn remote_task_cancel(&self, claim: &ClaimedExecution, id: OperationId) -> Result<bool, StoreError> {
         let sql = "UPDATE remote_tasks t SET is_cancelled = true FROM executions e
-            WHERE t.id = $1 AND e.id = $2 AND e.id = t.execution_id AND e.status NOT IN ('pending', 'started')";
+            WHERE (t.id = $1 OR t.adopted_by = $1) AND e.id = $2 AND e.id = t.execution_id
+                AND e.status NOT IN ('pending', 'started')";
         self.execute_fenced(claim, sql, &[&id.0, &claim.id.0]).await
     }
 
     /// Takes an offered task for one incarnation of its worker, and changes its token hash to `next_token_hash`.
-    /// Returns false if the task must not run. The same incarnation may repeat the call.
+    /// Returns false if the task must not run, or if another incarnation holds the agent's session. The same
+    /// incarnation may repeat the call.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
@@ -197,7 +254,8 @@ impl Store {
     ) -> Result<bool, StoreError> {
         let sql = format!(
             "UPDATE remote_tasks t SET taken_by = $3, token_hash = $2
-            WHERE token_hash IN ($1, $2) AND coalesce(taken_by, $3) = $3 AND reply IS NULL AND {SHOULD_RUN}"
+            WHERE token_hash IN ($1, $2) AND coalesce(taken_by, $3) = $3 AND reply IS NULL AND {SHOULD_RUN}
+                AND NOT EXISTS (SELECT FROM agents a WHERE a.queue = t.worker AND a.life <> $3)"
         );
         let taken = self
             .writer(&Bookkeeping)
@@ -220,14 +278,17 @@ impl Store {
     }
 
     /// Deletes the tasks of executions that ended more than a minute ago. The delay lets killed operations still store
-    /// what they have created.
+    /// what they have created. An agent's unsettled task stays for as long as it may be running or be resumed.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn remote_tasks_clear(&self) -> Result<(), StoreError> {
-        let sql = "DELETE FROM remote_tasks t WHERE NOT EXISTS (
+        let sql = format!(
+            "DELETE FROM remote_tasks t WHERE NOT EXISTS (
             SELECT FROM executions e WHERE e.id = t.execution_id
-                AND coalesce(e.ended_at > (SELECT health.trusted_now()) - interval '1 min', true))";
-        self.writer(&Bookkeeping).await?.write(sql, &[]).await.map(drop)
+                AND (coalesce(e.ended_at > (SELECT health.trusted_now()) - interval '1 min', true)
+                    OR {IS_UNSETTLED} AND (t.reply IS NULL OR e.status <> 'terminated')))"
+        );
+        self.writer(&Bookkeeping).await?.write(&sql, &[]).await.map(drop)
     }
 }
