@@ -1,19 +1,15 @@
-//! The owner's side of an operation that runs in a host's agent.
-
-use std::time::{Duration, Instant};
+//! Finds the agent that runs a host's operation, and builds the operation's message.
 
 use conclave_agent_manager::AgentConfig;
 use conclave_agent_protocol::STOP_OPERATION;
-use conclave_auth::Permission;
-use conclave_auth::{Principal, new_secret, secret_hash};
+use conclave_auth::{Permission, Principal};
 use conclave_model::{DeploymentId, NodeInstanceId, TenantName, Username};
 use conclave_operations::{OperationCall, OperationError, Outcome};
-use conclave_runtime::{Backoff, Shutdown};
+use conclave_runtime::Shutdown;
 use conclave_store::{AgentRow, StoreError, TenantScope, TenantUser, retry_on_unavailable};
 use serde_json::{Value, json};
 
-use super::watchdog::{AgentObservation, WatchdogDecision, decide};
-use super::{POLL_INTERVAL, failed, outcome, wait_for_change};
+use super::failed;
 use crate::Audience;
 use crate::data::{DataError, DeploymentData};
 use crate::handle::Executor;
@@ -155,10 +151,7 @@ impl Attempt {
     }
 
     async fn follow_agent(&self, host: &str) -> Result<Outcome, DataError> {
-        let inner = &self.executor.inner;
-        let store = self.executor.store();
-        let mut changes = inner.remote_task_changes.subscribe();
-        let initial_agent = match self.agent(host).await? {
+        let agent = match self.agent(host).await? {
             Ok(agent) => agent,
             Err(_) if self.task.function == STOP_OPERATION => return Ok(Outcome::Succeeded(Value::Null)),
             Err(reason) => {
@@ -169,88 +162,7 @@ impl Attempt {
                 ))));
             }
         };
-        let name = &initial_agent.name;
-        let mut last_connected = Instant::now();
-        let mut offered = None;
-        let lost = |reason: String| Outcome::Failed(OperationError::recoverable(reason));
-        let mut poll_backoff = Backoff::new(Duration::from_millis(100), POLL_INTERVAL);
-        loop {
-            // The task must be read before the agent, so that the incarnation that accepted the task is never newer
-            // than the agent's.
-            let task = store
-                .remote_task_get(self.id)
-                .await?
-                .filter(|task| task.execution == self.claim.id);
-            match task.as_ref().and_then(outcome) {
-                Some(Outcome::Cancelled) => {
-                    return Ok(lost(format!("Agent {name} was stopped while the operation ran")));
-                }
-                Some(outcome) => return Ok(outcome),
-                None => {}
-            }
-            let agent = store.agent_find(&initial_agent.queue).await?;
-            let route = inner.options.agent_manager.route(&initial_agent.queue).await;
-            if route.is_some() {
-                last_connected = Instant::now();
-            }
-            let decision = agent.as_ref().map(|agent| {
-                decide(AgentObservation {
-                    taken_by: task.as_ref().and_then(|task| task.taken_by.as_deref()),
-                    incarnation: agent.incarnation.as_deref(),
-                    heartbeat_interval: Duration::from_secs(agent.heartbeat.unsigned_abs().into()),
-                    since_heartbeat: agent.since_last_seen.unwrap_or_default().min(inner.started.elapsed()),
-                    disconnected_for: route.is_none().then(|| last_connected.elapsed()),
-                    offer_age: offered
-                        .as_ref()
-                        .filter(|(offer_route, _)| route.as_ref() == Some(offer_route))
-                        .map(|(_, at): &(_, Instant)| at.elapsed()),
-                })
-            });
-            let give_up_outcome = match (decision, agent.zip(route)) {
-                (Some(WatchdogDecision::Offer(lifetime)), Some((agent, route))) => {
-                    let token = new_secret(32);
-                    let message = self.message(&agent, &token).await?.to_string();
-                    if self.offer(&agent.queue, &token, false).await?
-                        && route.send(&secret_hash(&token), message.into(), lifetime).await
-                    {
-                        offered = Some((route, Instant::now()));
-                    }
-                    None
-                }
-                (Some(WatchdogDecision::Wait | WatchdogDecision::Offer(_)), _) => None,
-                // The operation's purpose was to stop the agent, so losing the agent counts as success.
-                _ if self.task.function == STOP_OPERATION => Some(Outcome::Succeeded(Value::Null)),
-                (None, _) => Some(lost(format!("Agent {name} was replaced or deleted"))),
-                (Some(WatchdogDecision::Restarted), _) => Some(lost(format!(
-                    "Agent {name} or its host restarted while the operation ran"
-                ))),
-                (Some(WatchdogDecision::Lost), _) => {
-                    Some(lost(format!("Agent {name} stopped responding while the operation ran")))
-                }
-                (Some(WatchdogDecision::Absent), _) => Some(lost(format!("Timed out waiting for agent: {name}"))),
-            };
-            match (give_up_outcome, task) {
-                (None, _) => {
-                    wait_for_change(
-                        self.id,
-                        &mut changes,
-                        if offered.is_some() {
-                            POLL_INTERVAL
-                        } else {
-                            poll_backoff.next_delay()
-                        },
-                    )
-                    .await
-                }
-                (Some(outcome), None) => return Ok(outcome),
-                // If the agent's own reply is stored first, it takes precedence.
-                (Some(outcome), Some(task)) => {
-                    store
-                        .remote_task_give_up(&self.claim, &task, &json!(outcome).to_string())
-                        .await?
-                }
-            }
-        }
+        self.follow_agent_task(&agent).await
     }
 
     /// Builds the operation's call with the context fields for an agent.
@@ -269,11 +181,19 @@ impl Attempt {
 
     /// Builds the message that offers the task. A Python agent gets the complete call in the message. A Conclave agent
     /// fetches the call when it accepts the task, so that no inputs pass through a broker.
-    async fn message(&self, agent: &AgentRow, token: &str) -> Result<Value, DataError> {
+    pub(super) async fn message(&self, agent: &AgentRow, token: &str) -> Result<Value, DataError> {
         let kwargs = match agent.incarnation {
             Some(_) => json!({"__cloudify_context": {"execution_token": token}}),
             None => {
-                let cluster = self.executor.inner.options.agent_manager.cluster();
+                let agent_manager = &self.executor.inner.options.agent_manager;
+                let cluster = match agent_manager.setup(agent).await {
+                    Ok(setup) => setup.cluster,
+                    Err(error) => {
+                        // The settings of an agent from another cluster cannot be decrypted.
+                        tracing::warn!(agent = agent.name, %error, "using the default network for an agent");
+                        agent_manager.cluster(None)
+                    }
+                };
                 self.call_for(agent, token)
                     .await?
                     .to_kwargs(&cluster.rest_host, cluster.rest_port)

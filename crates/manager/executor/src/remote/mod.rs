@@ -4,11 +4,11 @@
 //! The entire state of such a task is its database row. The task therefore keeps running when the owner dies, and the
 //! next owner finds its reply.
 
+mod agent_task;
 mod follow;
 mod host;
 mod peers;
 mod serving;
-mod watchdog;
 
 use std::time::Duration;
 

@@ -51,6 +51,10 @@ impl Executor {
                         call => json!(call?),
                     }
                 }
+                // The response to the agent's first claim was lost. It will now neither run the task nor reply.
+                Some(_) if task.taken_by.as_ref() == Some(&incarnation) => {
+                    json!(self.reply(offer, &Outcome::Cancelled).await?)
+                }
                 _ => Value::Null,
             },
             TaskRequest::Lines(lines) => {
