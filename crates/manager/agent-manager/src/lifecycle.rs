@@ -11,8 +11,8 @@ use conclave_worker::ManagementWorker;
 use serde_json::{Value, json};
 
 use crate::config::AGENT_PROPERTY;
-use crate::ssh::SshLogin;
-use crate::{AgentConfig, AgentManager, AgentManagerError, script};
+use crate::ssh_connector::SshConnector;
+use crate::{AgentConfig, AgentManager, AgentManagerError, script, unreachable_reason};
 
 /// How long to wait for an agent that the manager has just started.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -207,7 +207,7 @@ impl HostOperation<'_> {
                 self.store_agent_properties(&agent, &self.manager.setup(&agent).await?.settings)
                     .await
             }
-            Some(agent) if self.ping(&agent).await.is_ok() => self.set_state(&agent, "started").await,
+            Some(agent) if self.check_alive(&agent).await.is_ok() => self.set_state(&agent, "started").await,
             _ => self.install().await,
         }
     }
@@ -233,7 +233,7 @@ impl HostOperation<'_> {
         agent: &AgentRow,
         settings: &AgentSettings,
     ) -> Result<(), AgentManagerError> {
-        let cluster = self.manager.cluster();
+        let cluster = self.manager.cluster(settings.network.as_deref());
         let mut properties = json!({
             "name": agent.name,
             "queue": agent.queue,
@@ -256,68 +256,15 @@ impl HostOperation<'_> {
     }
 
     async fn run_over_ssh(&self, agent: &AgentRow, script: &str) -> Result<(), AgentManagerError> {
-        let config = &self.config;
-        let missing = |requirement: &str| {
-            AgentManagerError::NonRecoverable(format!(
-                "SSH to {} needs {requirement}; for a host without an agent, set agent_config.install_method to none",
-                config.host
-            ))
+        let connector = SshConnector {
+            options: &self.manager.options,
+            call: self.call,
+            services: self.services,
+            runner: self.runner,
+            config: &self.config,
+            agent,
         };
-        let key = match config.get_str("key") {
-            Some(path) if !path.contains('\n') && path.starts_with(['/', '~']) => {
-                let unreadable = |reason| {
-                    AgentManagerError::NonRecoverable(format!(
-                        "agent_config.key: {reason}; provide the key itself with get_secret"
-                    ))
-                };
-                Some(
-                    String::from_utf8_lossy(
-                        &self
-                            .runner
-                            .read_file(&self.call.context, path)
-                            .await
-                            .map_err(unreadable)?,
-                    )
-                    .into_owned(),
-                )
-            }
-            text => text.map(str::to_owned),
-        };
-        let login = SshLogin {
-            host: config
-                .get_str("ip")
-                .ok_or_else(|| missing("its property or runtime property ip"))?,
-            port: config.get_number("port", 22)?,
-            user: config.get_str("user").ok_or_else(|| missing("agent_config.user"))?,
-            key,
-            password: config.get_str("password"),
-            host_key: config.get_str("host_key").or(agent.host_key.as_deref()),
-        };
-        if login.key.is_none() && login.password.is_none() {
-            return Err(missing("agent_config.key or agent_config.password"));
-        }
-        if login.host_key.is_none() && self.manager.options.require_host_keys {
-            return Err(missing(
-                "agent_config.extra.host_key, because agents.require_host_keys is set on the managers",
-            ));
-        }
-        let session = login.connect().await?;
-        if agent.host_key.as_ref() != Some(&session.host_key) {
-            self.services
-                .log(
-                    "info",
-                    &format!("Recorded the SSH host key of {}: {}", login.host, session.host_key),
-                )
-                .await;
-            self.update_agent(
-                agent,
-                AgentChange {
-                    host_key: Some(&session.host_key),
-                    ..AgentChange::default()
-                },
-            )
-            .await?;
-        }
+        let session = Box::pin(connector.connect()).await?;
         session.run(script).await
     }
 
@@ -360,6 +307,17 @@ impl HostOperation<'_> {
             .await
     }
 
+    /// Checks that the agent responds through a broker now, and that its heartbeats arrive.
+    async fn check_alive(&self, agent: &AgentRow) -> Result<(), AgentManagerError> {
+        self.ping(agent).await?;
+        let queues = std::slice::from_ref(&agent.queue);
+        retry_on_unavailable(|| self.manager.options.store.agents_pinged(queues, &[true])).await?;
+        if !agent.has_api {
+            return Err(AgentManagerError::Unreachable(unreachable_reason(agent).into()));
+        }
+        Ok(())
+    }
+
     /// Waits until the agent responds with an incarnation other than `previous_incarnation`.
     async fn wait_until_started(
         &self,
@@ -375,7 +333,7 @@ impl HostOperation<'_> {
             let current =
                 retry_on_unavailable(|| self.manager.options.store.agent_get(&agent.tenant, &agent.host)).await?;
             let current = current.ok_or_else(|| self.no_agent_error())?;
-            let reason = match self.ping(&current).await {
+            let reason = match self.check_alive(&current).await {
                 Ok(()) if previous_incarnation.is_none() || current.incarnation.as_deref() != previous_incarnation => {
                     return self
                         .update_agent(
@@ -393,7 +351,7 @@ impl HostOperation<'_> {
             };
             let seconds = start.elapsed().as_secs();
             if start.elapsed() >= timeout {
-                let cluster = self.manager.cluster();
+                let cluster = self.manager.cluster(self.config.network());
                 let text = format!(
                     "Agent {name} did not respond within {seconds} seconds: {reason}. Its host must be able to reach \
                      ports {} and {} of the managers; see agent.log in the agent's directory",
@@ -444,8 +402,7 @@ impl HostOperation<'_> {
     async fn upgrade(&self, agent: Option<AgentRow>) -> Result<(), AgentManagerError> {
         let timeout = Duration::from_secs(self.input("install_agent_timeout").as_u64().unwrap_or(300));
         let text = |name| self.input(name).as_str().filter(|text| !text.is_empty());
-        let other_cluster =
-            text("manager_ip").filter(|address| !self.manager.cluster().rest_host.iter().any(|host| host == address));
+        let other_cluster = text("manager_ip").filter(|address| !self.manager.has_address(address));
         match (agent.filter(|agent| agent.incarnation.is_some()), other_cluster) {
             (Some(agent), Some(address)) => {
                 let missing = || {
@@ -471,7 +428,8 @@ impl HostOperation<'_> {
                     .await;
                 self.set_state(&agent, "upgraded").await
             }
-            (Some(agent), None) if self.ping(&agent).await.is_ok() => {
+            (Some(agent), None) if self.check_alive(&agent).await.is_ok() => {
+                self.manager.refresh_settings(&agent, &self.config).await?;
                 self.manager
                     .run_service_task(&agent, "upgrade", json!({}), timeout)
                     .await?;

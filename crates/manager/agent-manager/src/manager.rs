@@ -3,9 +3,8 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use conclave_agent_protocol::ClusterEndpoints;
 use conclave_messaging::{AgentRoute, Broker, BrokerAddress, BrokerCredentials, Publisher};
 use conclave_runtime::Tasks;
 use conclave_secrets::Secrets;
@@ -27,12 +26,16 @@ pub struct AgentManagerOptions {
     pub broker: Broker,
     /// The brokers of all nodes.
     pub brokers: watch::Receiver<Vec<BrokerAddress>>,
+    /// The nodes' addresses in each network of agents.
+    pub networks: watch::Receiver<crate::AgentNetworks>,
     /// The managers' broker credentials.
     pub access: BrokerCredentials,
     /// The nodes' internal REST port.
     pub rest_port: u16,
     /// The agent's executable, for hosts with the same architecture as this machine.
     pub program: PathBuf,
+    /// The directory that holds the [`crate::AgentRoster`].
+    pub data_dir: PathBuf,
     /// Whether SSH connections require the blueprint to specify the host key.
     pub require_host_keys: bool,
 }
@@ -41,6 +44,8 @@ pub struct AgentManagerOptions {
 pub struct AgentManager {
     pub(crate) options: AgentManagerOptions,
     pub(crate) changed: Notify,
+    pub(crate) roster_changed: Notify,
+    pub(crate) started_at: Instant,
     pub(crate) plugin_jobs: mpsc::Sender<PluginJob>,
     publisher: Publisher,
     /// A cache of the route on which each agent was last found, keyed by queue name.
@@ -57,6 +62,8 @@ impl AgentManager {
             plugin_jobs,
             options,
             changed: Notify::new(),
+            roster_changed: Notify::new(),
+            started_at: Instant::now(),
             publisher,
             routes: Mutex::default(),
         });
@@ -67,33 +74,20 @@ impl AgentManager {
             reply_tasks.shutdown().run_until(loops).await;
         });
         manager.start_account_sync(tasks);
+        manager.start_broker_check(tasks);
+        manager.start_roster_writer(tasks);
         manager
     }
 
     /// Triggers a synchronization of the broker accounts, because agents may have been added or removed.
     pub fn notify_agents_changed(&self) {
         self.changed.notify_one();
+        self.roster_changed.notify_one();
     }
 
     /// Returns the agent's executable, for hosts with the same architecture as this machine.
     pub fn program(&self) -> &std::path::Path {
         &self.options.program
-    }
-
-    /// Returns the addresses and CA certificates that agents use to reach the cluster.
-    pub fn cluster(&self) -> ClusterEndpoints {
-        ClusterEndpoints {
-            rest_host: self
-                .options
-                .brokers
-                .borrow()
-                .iter()
-                .map(|broker| broker.host.clone())
-                .collect(),
-            rest_port: self.options.rest_port,
-            broker_port: self.options.broker.address().port,
-            authorities: self.options.access.authorities.pem().to_string(),
-        }
     }
 
     pub(crate) fn routes(&self) -> MutexGuard<'_, HashMap<String, AgentRoute>> {

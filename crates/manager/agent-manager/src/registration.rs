@@ -1,16 +1,14 @@
-//! Agent registration, setup tokens, authentication and heartbeats.
+//! Agent registration, setup tokens and authentication.
 
 use std::collections::BTreeMap;
 
-use conclave_agent_protocol::{AgentSettings, Heartbeat, HeartbeatResponse, SETUP_TOKEN_PREFIX, SetupResponse};
+use conclave_agent_protocol::{AgentSettings, RuntimeSettings, SETUP_TOKEN_PREFIX, SetupResponse};
 use conclave_auth::{new_secret, secret_hash};
 use conclave_messaging::{AgentAccount, topology};
 use conclave_model::{DeploymentId, TenantName};
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::Store;
-use conclave_store::{
-    AgentChange, AgentRow, EncryptedValueKind, EncryptedValueLocation, ObjectAuthority, retry_on_unavailable,
-};
+use conclave_store::{AgentRow, EncryptedValueKind, EncryptedValueLocation, ObjectAuthority, retry_on_unavailable};
 use conclave_types::InstallToken;
 use uuid::Uuid;
 
@@ -37,7 +35,7 @@ fn setup_secret(settings: &AgentSettings) -> String {
     secret_hash(&format!("{SETUP_TOKEN_PREFIX}{}", settings.broker_pass.expose()))
 }
 
-async fn stored_settings(secrets: &Secrets, agent: &AgentRow) -> Result<AgentSettings, AgentManagerError> {
+pub(crate) async fn stored_settings(secrets: &Secrets, agent: &AgentRow) -> Result<AgentSettings, AgentManagerError> {
     let text = secrets
         .decrypt(&associated_data(&agent.tenant, &agent.name), &agent.settings)
         .await?;
@@ -114,6 +112,7 @@ impl AgentManager {
         config: &AgentConfig,
     ) -> Result<(AgentRow, AgentSettings), AgentManagerError> {
         let tenant = by.tenant_of(deployment)?;
+        self.check_network(config)?;
         let store = &self.options.store;
         let previous = retry_on_unavailable(|| store.agent_get(tenant, &config.host))
             .await?
@@ -156,10 +155,9 @@ impl AgentManager {
     /// # Errors
     /// Returns an error if the settings cannot be decrypted because another cluster encrypted them.
     pub async fn setup(&self, agent: &AgentRow) -> Result<SetupResponse, AgentManagerError> {
-        Ok(SetupResponse {
-            settings: stored_settings(&self.options.secrets, agent).await?,
-            cluster: self.cluster(),
-        })
+        let settings = stored_settings(&self.options.secrets, agent).await?;
+        let cluster = self.cluster(settings.network.as_deref());
+        Ok(SetupResponse { settings, cluster })
     }
 
     /// Like [`Self::setup`], for a caller that presents the token of an install script.
@@ -181,29 +179,34 @@ impl AgentManager {
             .ok_or(AgentManagerError::InvalidCredentials)
     }
 
-    /// Records an agent's heartbeat, and returns the current cluster and the tasks that may continue.
-    ///
-    /// # Errors
-    /// [`AgentManagerError::InvalidCredentials`] if the account or password is wrong.
-    pub async fn heartbeat(&self, heartbeat: &Heartbeat) -> Result<HeartbeatResponse, AgentManagerError> {
-        let store = &self.options.store;
-        self.authenticate(&heartbeat.queue, heartbeat.password.expose()).await?;
-        let change = AgentChange {
-            incarnation: Some(&heartbeat.incarnation),
-            version: Some(&heartbeat.version),
-            system: Some(&heartbeat.system),
-            is_seen: true,
-            ..AgentChange::default()
+    /// Puts the host's present configuration into the agent's document.
+    pub(crate) async fn refresh_settings(
+        &self,
+        agent: &AgentRow,
+        config: &AgentConfig,
+    ) -> Result<(), AgentManagerError> {
+        let secrets = &self.options.secrets;
+        let mut settings = match stored_settings(secrets, agent).await {
+            // A snapshot has brought the agent from a cluster with other keys, so its document has no settings.
+            Err(AgentManagerError::Secret(SecretError::Unreadable(_))) => return Ok(()),
+            settings => settings?,
         };
-        store.agent_update(&heartbeat.queue, change).await?;
-        let tasks = store.remote_tasks_open(&heartbeat.queue).await?.into_iter();
-        Ok(HeartbeatResponse {
-            cluster: self.cluster(),
-            wanted: tasks
-                .filter(|task| task.should_run)
-                .map(|task| task.offer.id.0)
-                .collect(),
-        })
+        let configured = config.settings(
+            &settings.deployment_id,
+            agent.queue.clone(),
+            settings.broker_pass.clone(),
+        )?;
+        let mut changed = RuntimeSettings::of(&configured);
+        // The environment may have been an input of the installation, which the host's properties do not record.
+        if changed.extra_env.is_empty() {
+            changed.extra_env = settings.extra_env.clone();
+        }
+        changed.apply_to(&mut settings);
+        let text = serde_json::json!(settings).to_string();
+        let encrypted = secrets
+            .encrypt(&associated_data(&agent.tenant, &agent.name), &text)
+            .await?;
+        Ok(retry_on_unavailable(|| self.options.store.agent_settings_set(&agent.queue, &encrypted)).await?)
     }
 
     /// Returns the agent that has these credentials.

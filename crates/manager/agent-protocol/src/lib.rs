@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+pub use conclave_attempts::HostIdentity;
 use conclave_operations::{Origin, Outcome};
 use conclave_types::Credential;
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,9 @@ pub struct AgentSettings {
     pub broker_pass: Credential,
     /// The host account that runs the agent. Defaults to the account that runs the setup.
     pub user: Option<String>,
+    /// The agent's network, unless it is the default one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
     /// The parent of the agent's directory. Defaults to the account's home directory.
     pub basedir: Option<String>,
     /// The service name in the host's init system.
@@ -56,6 +60,40 @@ pub struct AgentSettings {
     pub log_max_bytes: u64,
     /// The number of rotated log files to keep.
     pub log_max_history: u16,
+}
+
+/// The [`AgentSettings`] that can change without a new installation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuntimeSettings {
+    pub max_workers: u16,
+    pub heartbeat: u16,
+    pub extra_env: BTreeMap<String, String>,
+    pub log_level: String,
+    pub log_max_bytes: u64,
+    pub log_max_history: u16,
+}
+
+impl RuntimeSettings {
+    #[must_use]
+    pub fn of(settings: &AgentSettings) -> Self {
+        Self {
+            max_workers: settings.max_workers,
+            heartbeat: settings.heartbeat,
+            extra_env: settings.extra_env.clone(),
+            log_level: settings.log_level.clone(),
+            log_max_bytes: settings.log_max_bytes,
+            log_max_history: settings.log_max_history,
+        }
+    }
+
+    pub fn apply_to(self, settings: &mut AgentSettings) {
+        settings.max_workers = self.max_workers;
+        settings.heartbeat = self.heartbeat;
+        settings.extra_env = self.extra_env;
+        settings.log_level = self.log_level;
+        settings.log_max_bytes = self.log_max_bytes;
+        settings.log_max_history = self.log_max_history;
+    }
 }
 
 /// What keeps an agent running.
@@ -98,6 +136,9 @@ pub struct Heartbeat {
     /// The agent's account name.
     pub queue: String,
     pub password: Credential,
+    /// The agent's network, unless it is the default one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
     /// An ID that changes each time the agent starts. Tasks that an earlier incarnation claimed are treated as lost.
     #[serde(rename = "life")]
     pub incarnation: String,
@@ -105,13 +146,43 @@ pub struct Heartbeat {
     pub version: String,
     /// The host's operating system.
     pub system: String,
+    /// Agents of version 0.4 send no status.
+    pub status: Option<AgentStatus>,
 }
 
-/// The response to a [`Heartbeat`].
+/// The state of the process that sends a [`Heartbeat`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct AgentStatus {
+    pub host: HostIdentity,
+    /// Seconds since the process started.
+    pub uptime: u64,
+    /// Seconds between its heartbeats.
+    pub interval: u16,
+    /// Whether it is connected to a broker.
+    pub has_broker: bool,
+    /// Acknowledges the document that the agent has stored on disk.
+    pub document_version: Option<String>,
+}
+
+/// The reply to the service task `ping`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PingReply {
+    /// The host's time, in seconds since the Unix epoch.
+    pub time: f64,
+    /// Python agents and those of version 0.4 send none.
+    pub incarnation: Option<String>,
+}
+
+/// The response to a [`Heartbeat`]. `cluster` and `settings` are the agent's document.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HeartbeatResponse {
     /// The current nodes and CA certificates.
     pub cluster: ClusterEndpoints,
+    /// Without settings, the agent keeps those that it has.
+    pub settings: Option<RuntimeSettings>,
+    /// A hash of the document. Managers of version 0.4 send none.
+    pub document_version: Option<String>,
     /// The tasks that may continue. The agent cancels the others.
     pub wanted: Vec<Uuid>,
 }

@@ -9,6 +9,7 @@ mod cli;
 mod daemon;
 mod daemon_config;
 mod error;
+mod heartbeat;
 mod log_file;
 mod monitoring;
 mod package_source;

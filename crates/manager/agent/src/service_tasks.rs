@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use conclave_agent_protocol::shell_quote;
+use conclave_agent_protocol::{PingReply, shell_quote};
 use conclave_messaging::{Delivery, Message};
 use conclave_net::CaBundle;
 use conclave_operations::ApiAccess;
@@ -14,7 +14,7 @@ use conclave_worker::{ManagerClient, ManagerRequest};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::daemon_config::{DaemonConfig, write_file};
+use crate::daemon_config::write_file;
 use crate::worker::{Agent, ExitReason, lock};
 use crate::{AgentError, daemon};
 
@@ -81,7 +81,13 @@ impl Agent {
 
     async fn run_service_task(&self, task: ServiceTask) -> Result<Value, AgentError> {
         match task {
-            ServiceTask::Ping {} => return Ok(json!({"time": clock::now().as_duration().as_secs_f64()})),
+            ServiceTask::Ping {} => {
+                let reply = PingReply {
+                    time: clock::now().as_duration().as_secs_f64(),
+                    incarnation: Some(self.incarnation.clone()),
+                };
+                return Ok(json!(reply));
+            }
             ServiceTask::CancelOperation { execution_id } => {
                 let running = lock(&self.running);
                 running
@@ -99,17 +105,13 @@ impl Agent {
                 new_manager_ca,
                 new_broker_ca,
             } => {
-                let mut cluster = self.cluster.lock().await;
+                let mut document = self.document.lock().await;
                 let trusted = &self.managers.access.authorities;
                 for new_ca in [new_manager_ca, new_broker_ca].iter().flatten() {
                     trusted.replace(&trusted.with_prepended(new_ca)?);
                 }
-                cluster.authorities = trusted.pem().to_string();
-                DaemonConfig {
-                    cluster: cluster.clone(),
-                    ..self.config.clone()
-                }
-                .save()?;
+                document.config.cluster.authorities = trusted.pem().to_string();
+                document.config.save()?;
             }
             ServiceTask::InstallPlugin { plugin } => self
                 .environments

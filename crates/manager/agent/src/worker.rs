@@ -1,11 +1,11 @@
-//! The agent's main loop: sends heartbeats and maintains a connection to one of the brokers.
+//! The agent's main loop: starts its components, and maintains a connection to one of the brokers.
 
 use std::collections::HashMap;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use conclave_agent_protocol::{ClusterEndpoints, Heartbeat, HeartbeatResponse};
+use conclave_agent_protocol::ClusterEndpoints;
 use conclave_messaging::{AgentLink, BrokerAddress, BrokerCredentials, Message, topology};
 use conclave_net::CaBundle;
 use conclave_operations::{
@@ -16,7 +16,7 @@ use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
 use conclave_runtime::account::Account;
 use conclave_runtime::process::Process;
 use conclave_runtime::{Backoff, Tasks};
-use conclave_worker::{ManagerClient, ManagerRequest};
+use conclave_worker::ManagerClient;
 use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,6 +24,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use uuid::Uuid;
 
 use crate::daemon_config::{DaemonConfig, find_account};
+use crate::heartbeat::StoredDocument;
 use crate::monitoring::Monitoring;
 use crate::package_source::HostPackageSource;
 use crate::task::RunningTask;
@@ -56,12 +57,14 @@ pub(crate) struct Agent {
     pub(crate) running: Mutex<HashMap<Uuid, RunningTask>>,
     pub(crate) exit: watch::Sender<Option<ExitReason>>,
     pub(crate) tasks: Tasks,
-    /// The current cluster. The lock is held during a heartbeat, so that a late response from the previous cluster
-    /// cannot undo a move to a new one.
-    pub(crate) cluster: tokio::sync::Mutex<ClusterEndpoints>,
-    brokers: watch::Sender<Vec<BrokerAddress>>,
-    link: Mutex<Option<Arc<AgentLink>>>,
-    heartbeat_trigger: Notify,
+    pub(crate) started_at: Instant,
+    /// The lock is held during a heartbeat, so that a late response from the previous cluster cannot undo a move to a
+    /// new one.
+    pub(crate) document: tokio::sync::Mutex<StoredDocument>,
+    /// The list is empty while this process does not hold the session.
+    pub(crate) brokers: watch::Sender<Vec<BrokerAddress>>,
+    pub(crate) link: watch::Sender<Option<Arc<AgentLink>>>,
+    pub(crate) heartbeat_trigger: Notify,
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -108,7 +111,7 @@ pub(crate) async fn run(config: DaemonConfig) -> Result<(), AgentError> {
         exit = exit_requested => exit,
         result = agent.main_loop() => return result,
     };
-    let link = lock(&agent.link).take();
+    let link = agent.link.send_replace(None);
     if let Some(link) = link {
         link.close().await;
     }
@@ -128,29 +131,11 @@ pub(crate) async fn run(config: DaemonConfig) -> Result<(), AgentError> {
 }
 
 /// Returns the managers' addresses in an order that is specific to this agent, which spreads agents across the nodes.
-fn ordered_hosts(config: &DaemonConfig, cluster: &ClusterEndpoints) -> Vec<String> {
+pub(crate) fn ordered_hosts(config: &DaemonConfig, cluster: &ClusterEndpoints) -> Vec<String> {
     let mut ordered_hosts = cluster.rest_host.clone();
     ordered_hosts
         .sort_by_cached_key(|host| conclave_net::sha256_hex(format!("{}{host}", config.settings.queue).as_bytes()));
     ordered_hosts
-}
-
-/// Returns the host's operating system, such as `debian 12`.
-fn os_name() -> String {
-    let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let field = |name| {
-        release
-            .lines()
-            .find_map(|line| line.strip_prefix(name))
-            .map(|value: &str| value.trim_matches('"'))
-    };
-    format!(
-        "{} {}",
-        field("ID=").unwrap_or("linux"),
-        field("VERSION_ID=").unwrap_or_default()
-    )
-    .trim()
-    .to_owned()
 }
 
 impl Agent {
@@ -219,9 +204,13 @@ impl Agent {
             running: Mutex::default(),
             exit: watch::Sender::default(),
             tasks,
-            cluster: tokio::sync::Mutex::new(cluster.clone()),
+            started_at: Instant::now(),
+            document: tokio::sync::Mutex::new(StoredDocument {
+                config: config.clone(),
+                version: None,
+            }),
             brokers: watch::Sender::default(),
-            link: Mutex::default(),
+            link: watch::Sender::default(),
             heartbeat_trigger: Notify::new(),
             config,
         })
@@ -234,68 +223,9 @@ impl Agent {
         tokio::join!(
             self.heartbeat_loop(),
             self.connection_loop(),
-            self.monitoring.collect_loop(self)
+            self.monitoring.collect_loop(self),
+            self.monitoring.publish_loop(self)
         );
-        Ok(())
-    }
-
-    async fn heartbeat_loop(&self) {
-        let period = Duration::from_secs(self.config.settings.heartbeat.into());
-        let mut backoff = Backoff::new(Duration::from_millis(200), period);
-        let mut is_acknowledged = true;
-        loop {
-            let result = self.send_heartbeat(&self.managers).await;
-            if let (Err(error), true) = (&result, is_acknowledged) {
-                tracing::warn!(%error, "the managers are not acknowledging heartbeats");
-            }
-            is_acknowledged = result.is_ok();
-            if is_acknowledged {
-                backoff.reset();
-            }
-            let pause = if is_acknowledged { period } else { backoff.next_delay() };
-            let _woken_or_elapsed = tokio::time::timeout(pause, self.heartbeat_trigger.notified()).await;
-        }
-    }
-
-    /// Sends a heartbeat to `managers`, and switches to the cluster that the response describes. Cancels the running
-    /// tasks that the response does not list.
-    pub(crate) async fn send_heartbeat(&self, managers: &ManagerClient) -> Result<(), AgentError> {
-        let mut cluster = self.cluster.lock().await;
-        let heartbeat = Heartbeat {
-            queue: self.config.settings.queue.clone(),
-            password: self.config.settings.broker_pass.clone(),
-            incarnation: self.incarnation.clone(),
-            version: env!("CARGO_PKG_VERSION").into(),
-            system: os_name(),
-        };
-        let running_tasks = lock(&self.running).clone();
-        let body = managers
-            .send(&ManagerRequest::post("/agent/heartbeat", &heartbeat)?, Duration::ZERO)
-            .await?;
-        let response: HeartbeatResponse = serde_json::from_slice(&body)?;
-        running_tasks
-            .iter()
-            .filter(|(id, _)| !response.wanted.contains(id))
-            .for_each(|(_, task)| task.cancel.fire());
-        let hosts = ordered_hosts(&self.config, &response.cluster);
-        if *cluster != response.cluster {
-            let authorities = CaBundle::new(&response.cluster.authorities)?;
-            DaemonConfig {
-                cluster: response.cluster.clone(),
-                ..self.config.clone()
-            }
-            .save()?;
-            self.managers.access.authorities.replace(&authorities);
-            self.managers.access.replace_hosts(hosts.clone());
-            *cluster = response.cluster;
-            tracing::info!(?hosts, "the cluster's nodes or certificates have changed");
-        }
-        let broker = |host: String| BrokerAddress {
-            name: host.clone(),
-            host,
-            port: cluster.broker_port,
-        };
-        self.brokers.send_replace(hosts.into_iter().map(broker).collect());
         Ok(())
     }
 
@@ -319,13 +249,17 @@ impl Agent {
             .map(|addresses| addresses.clone())
         {
             for broker in addresses {
+                if !brokers.borrow().contains(&broker) {
+                    continue;
+                }
                 match AgentLink::open(&broker, &access, settings.max_workers).await {
                     Ok((link, deliveries)) => {
                         tracing::info!(broker = broker.host, "connected");
                         backoff.reset();
                         failures = 0;
                         let link = Arc::new(link);
-                        *lock(&self.link) = Some(Arc::clone(&link));
+                        self.link.send_replace(Some(Arc::clone(&link)));
+                        self.heartbeat_trigger.notify_one();
                         let removed = async {
                             drop(brokers.wait_for(|addresses| !addresses.contains(&broker)).await);
                             // Wait before disconnecting, so that the manager that requested the move receives the
@@ -336,7 +270,7 @@ impl Agent {
                             .take_until(removed)
                             .for_each(async |delivery| self.spawn_handler(delivery))
                             .await;
-                        *lock(&self.link) = None;
+                        self.link.send_replace(None);
                         link.close().await;
                         self.heartbeat_trigger.notify_one();
                     }
@@ -370,7 +304,7 @@ impl Agent {
 
     /// Publishes a message on a best-effort basis.
     pub(crate) async fn publish(&self, message: &Message) {
-        let link = lock(&self.link).clone();
+        let link = self.link.borrow().clone();
         if let Some(link) = link
             && let Err(error) = link.publish(message).await
         {

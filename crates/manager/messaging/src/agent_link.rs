@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use lapin::options::BasicPublishOptions;
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 
 use crate::connection::{Session, with_call_timeout};
 use crate::{BrokerAddress, BrokerCredentials, Delivery, Message, MessagingError, topology};
@@ -22,6 +22,8 @@ impl AgentLink {
         prefetch: u16,
     ) -> Result<(Self, BoxStream<'static, Delivery>), MessagingError> {
         let session = Session::open(broker, access, "agent").await?;
+        let confirming = session.channel.confirm_select(ConfirmSelectOptions::default());
+        with_call_timeout("enable confirmations", confirming).await?;
         let mut consumers = Vec::new();
         // The operation queue comes last, because managers treat the agent as connected once that queue has a consumer.
         for key in [topology::SERVICE, topology::OPERATION] {
@@ -38,17 +40,16 @@ impl AgentLink {
         Ok((Self(session), deliveries.boxed()))
     }
 
-    /// Publishes a message without waiting for a confirmation.
+    /// Publishes a message, and waits until the broker has received it.
     ///
     /// # Errors
     /// Returns an error if the connection is lost.
     pub async fn publish(&self, message: &Message) -> Result<(), MessagingError> {
-        with_call_timeout(
-            "publish",
-            message.publish(&self.0.channel, BasicPublishOptions::default()),
-        )
-        .await
-        .map(drop)
+        let publishing = message.publish(&self.0.channel, BasicPublishOptions::default());
+        let confirmation = with_call_timeout("publish", publishing).await?;
+        with_call_timeout("wait for a confirmation", confirmation)
+            .await
+            .map(drop)
     }
 
     /// Closes the connection gracefully, after all messages that were published.

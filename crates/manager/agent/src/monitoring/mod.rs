@@ -1,6 +1,7 @@
 //! Collects host metrics. It implements the operations of the Diamond plugin without running Diamond
 //! (docs/applications/metrics.md#collecting-host-metrics).
 
+mod buffer;
 mod collectors;
 mod processes;
 
@@ -19,11 +20,13 @@ use tokio::time::Instant;
 use crate::AgentError;
 use crate::daemon_config::write_file;
 use crate::worker::Agent;
+use buffer::{Batch, PointBuffer};
 use collectors::{COLLECTORS, Rates, Reading};
 
 const DEFAULT_INTERVAL_SECONDS: f64 = 10.0;
 /// TTL of metric messages in the queue of a node that is down.
 const MESSAGE_TTL: Duration = Duration::from_secs(3600);
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The monitoring configuration that operations have set. It is stored on disk.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -47,6 +50,7 @@ struct EnabledCollector {
 pub(crate) struct Monitoring {
     file: PathBuf,
     plan: watch::Sender<MonitoringPlan>,
+    pub(crate) buffer: PointBuffer,
 }
 
 fn parse_interval(value: &Value) -> Option<f64> {
@@ -65,6 +69,7 @@ impl Monitoring {
         Ok(Self {
             file,
             plan: watch::Sender::new(plan),
+            buffer: PointBuffer::default(),
         })
     }
 
@@ -135,7 +140,20 @@ impl Monitoring {
         result
     }
 
-    /// Runs each collector at its interval and publishes the metrics. It never returns.
+    /// Publishes the buffered metrics in their order. It never returns.
+    pub(crate) async fn publish_loop(&self, agent: &Agent) {
+        loop {
+            let batch = self.buffer.pop().await;
+            while !batch.is_expired()
+                && let Err(error) = publish(agent, &batch).await
+            {
+                tracing::debug!(%error, "failed to publish metrics; retrying");
+                tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Runs each collector at its interval and buffers the metrics. It never returns.
     pub(crate) async fn collect_loop(&self, agent: &Agent) {
         let mut plans = self.plan.subscribe();
         let deployment = &agent.config.settings.deployment_id;
@@ -158,20 +176,27 @@ impl Monitoring {
                 }
             }
             if !points.is_empty() {
-                let message = Message {
-                    exchange: topology::MONITORING.into(),
-                    routing_key: deployment.clone(),
-                    sender: Some(agent.config.settings.queue.clone()),
-                    ttl: Some(MESSAGE_TTL),
-                    body: Value::from(points).to_string().into(),
-                    ..Message::default()
-                };
-                agent.publish(&message).await;
+                self.buffer.push(points);
             }
             let next = states.values().map(|(due, _)| *due).min().unwrap_or(now + MESSAGE_TTL);
             let _changed_or_elapsed = tokio::time::timeout_at(next, plans.changed()).await;
         }
     }
+}
+
+async fn publish(agent: &Agent, batch: &Batch) -> Result<(), AgentError> {
+    let link = agent.link.borrow().clone();
+    let link = link.ok_or_else(|| AgentError::invalid("the agent is not connected to a broker"))?;
+    let settings = &agent.config.settings;
+    let message = Message {
+        exchange: topology::MONITORING.into(),
+        routing_key: settings.deployment_id.clone(),
+        sender: Some(settings.queue.clone()),
+        ttl: Some(MESSAGE_TTL),
+        body: batch.body()?,
+        ..Message::default()
+    };
+    link.publish(&message).await.map_err(AgentError::invalid)
 }
 
 impl EnabledCollector {

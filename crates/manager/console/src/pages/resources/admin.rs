@@ -71,7 +71,17 @@ static AGENTS: ResourceType<Agent> = ResourceType {
                 a href={(deployment_url) "?instance=" (encode(&agent.node_instance_id))} { (agent.name) }
             }
         }),
-        ("Status", |agent, _| state(agent.state.as_str())),
+        ("Status", |agent, _| {
+            html! {
+                (state(agent.state.as_str()))
+                @if agent.api_connected != agent.broker_connected {
+                    div.dim { "Cannot reach " (if agent.api_connected { "a broker" } else { "the API" }) }
+                }
+                @if let Some(address) = &agent.duplicate_host {
+                    div { (StatusIcon::Failed.with_label(&format!("Duplicate refused at {address}"))) }
+                }
+            }
+        }),
         ("Last seen", |agent, _| render_optional_time(agent.last_seen)),
         ("Deployment", |agent, _| html! { (agent.deployment_id) }),
         ("Host", |agent, _| {
