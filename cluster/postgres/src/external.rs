@@ -158,7 +158,7 @@ impl ServerConnector {
             let mut stream = TcpStream::connect((self.host.as_str(), self.port))
                 .await
                 .map_err(failed)?;
-            stream.set_nodelay(true).map_err(failed)?;
+            conclave_net::configure_dialed(&stream).map_err(failed)?;
             let Some(tls) = &self.tls else {
                 return Ok(Box::new(stream) as Box<dyn Stream>);
             };
@@ -182,11 +182,8 @@ async fn accept(
     tasks: Tasks,
 ) {
     let shutdown = tasks.shutdown();
-    while let Some(accepted) = shutdown.run_until(listener.accept()).await {
-        let Ok((client, _)) = accepted else { continue };
-        if client.set_nodelay(true).is_err() {
-            continue;
-        }
+    let mut listener = conclave_net::Acceptor::new("database proxy", listener);
+    while let Some((client, _)) = shutdown.run_until(listener.next_connection()).await {
         let acceptor = acceptor.clone();
         let connector = connector.clone();
         let clients = clients.clone();

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use conclave_agent_manager::AgentLifecycleStep;
-use conclave_operations::{OperationCall, OperationError, Outcome};
+use conclave_agent_manager::{AgentConfig, AgentLifecycleStep};
+use conclave_blueprint::{BlueprintError, ErrorClass};
+use conclave_operations::{OperationCall, OperationError, Outcome, Subject};
 use conclave_runtime::Shutdown;
 use conclave_store::{ClaimedExecution, retry_on_unavailable};
 use conclave_types::{Credential, OperationId};
@@ -170,6 +171,25 @@ impl Attempt {
         if self.is_resumed {
             call.context.fields.insert("resume".into(), true.into());
         }
+        self.check_agent_network(&call)?;
         Ok(call)
+    }
+
+    /// Keeps a plugin from creating a machine whose agent could not be installed.
+    fn check_agent_network(&self, call: &OperationCall) -> Result<(), DataError> {
+        let Subject::NodeInstance(host) = &call.subject else {
+            return Ok(());
+        };
+        let is_host = host
+            .node
+            .type_hierarchy
+            .iter()
+            .any(|name| name == "cloudify.nodes.Compute");
+        if !is_host || self.task.operation != "cloudify.interfaces.lifecycle.create" {
+            return Ok(());
+        }
+        let agent_manager = &self.executor.inner.options.agent_manager;
+        let checked = agent_manager.check_network(&AgentConfig::merge(host, &[]));
+        checked.map_err(|error| DataError::Value(BlueprintError::new(ErrorClass::NotFound, error.to_string(), "")))
     }
 }

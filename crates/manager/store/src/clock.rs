@@ -10,6 +10,9 @@ use crate::{Store, StoreError};
 const END_WAITS: &str = "
     UPDATE execution_takeovers SET at = now() WHERE at > now();
     UPDATE agents SET last_seen = now() WHERE last_seen > now();
+    UPDATE agents SET broker_checked_at = now() WHERE broker_checked_at > now();
+    UPDATE agents SET broker_seen_at = now() WHERE broker_seen_at > now();
+    UPDATE agents SET refused_at = now() WHERE refused_at > now();
     UPDATE policy_firings SET fired_at = now() WHERE fired_at > now();
     UPDATE login_attempts SET forgotten_at = now() + interval '30 minutes'
         WHERE forgotten_at > now() + interval '30 minutes';

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_agent_manager::AgentNetworks;
 use conclave_backup::{BackupError, CheckedTarget};
 use conclave_cluster_state::{ClusterState, NodeRecord, Rejection};
-use conclave_consensus::{AdminClient, Consensus, ConsensusError, NodeCondition, is_drained};
+use conclave_consensus::{AdminClient, Consensus, ConsensusError, DataLoss, NodeCondition, is_drained};
 use conclave_messaging::BrokerAddress;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RestartStatus, RollingRestart};
 use conclave_net::CaBundle;
@@ -156,6 +157,7 @@ impl ClusterView for RaftView {
         let view = |node: &conclave_cluster_state::NodeRecord| BrokerView {
             name: node.name.clone(),
             address: node.address.clone(),
+            networks: state.node_networks(node),
             port: node.ports.broker,
         };
         state.nodes().values().map(view).collect()
@@ -231,7 +233,7 @@ impl ClusterView for RaftView {
 
     async fn remove(&self, name: &str) -> Result<(), ClusterError> {
         self.admin
-            .remove(&self.node_record(name)?)
+            .remove(&self.node_record(name)?, DataLoss::Refuse)
             .await
             .map_err(to_cluster_error)
     }
@@ -311,6 +313,16 @@ pub(crate) fn brokers(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<V
     derive("brokers of the cluster", consensus, tasks, move |state| {
         state.nodes().values().map(broker).collect()
     })
+}
+
+/// Returns the nodes' addresses in each network of agents.
+pub(crate) fn agent_networks(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<AgentNetworks> {
+    derive(
+        "networks of the cluster",
+        consensus,
+        tasks,
+        ClusterState::agent_networks,
+    )
 }
 
 /// Returns a value that follows the cluster state, and wakes its receivers only when it changes.

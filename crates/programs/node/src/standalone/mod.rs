@@ -92,7 +92,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
     let internal = public.clone().merge(conclave_rest::worker_router(state));
     let tls = ServerTls::for_users(&node.identity)?;
     serve(tasks, "rest", listeners.rest, tls.clone(), public);
-    serve(tasks, "internal rest", listeners.internal, tls, internal);
+    crate::listeners::serve_internal(tasks, listeners.internal, &tls, &internal);
     Ok(())
 }
 
@@ -128,9 +128,11 @@ impl StandaloneNode<'_> {
             secrets: secrets.clone(),
             broker: messaging.broker.clone(),
             brokers: constant(Vec::new(), tasks),
+            networks: constant(Default::default(), tasks),
             access: BrokerCredentials::for_managers(identity),
             rest_port: config.ports.internal,
             program: self.program.to_owned(),
+            data_dir: config.data_dir.clone(),
             require_host_keys: config.agents.require_host_keys,
         };
         let agent_manager = AgentManager::start(agent_options, tasks);
@@ -196,6 +198,7 @@ impl StandaloneNode<'_> {
             resources: self.workdirs.tree().clone(),
             brokers: constant(Vec::new(), tasks),
             status_port: config.ports.status,
+            internal_port: config.ports.internal,
             live: self.live.clone(),
         });
         let authenticator = Authenticator::new(self.store.clone(), tasks, config.trusted_proxies.clone());

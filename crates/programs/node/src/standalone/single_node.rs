@@ -54,6 +54,7 @@ impl ClusterView for SingleNode {
         vec![BrokerView {
             name: self.identity.name.clone(),
             address: self.address.clone(),
+            networks: [(conclave_cluster_state::DEFAULT_NETWORK.into(), self.address.clone())].into(),
             port: self.broker_port,
         }]
     }

@@ -54,7 +54,7 @@ impl Application {
         } else {
             view::brokers(consensus, services)
         };
-        let agent_manager = start_agent_manager(startup, storage, brokers.clone());
+        let agent_manager = start_agent_manager(startup, control_plane, storage, brokers.clone());
 
         let sandboxes = operations::sandboxes(config, startup.program)?;
         for (protection, reason) in sandboxes.missing() {
@@ -110,6 +110,7 @@ impl Application {
 
 fn start_agent_manager(
     startup: &Startup<'_>,
+    control_plane: &ControlPlane,
     storage: &Storage,
     brokers: watch::Receiver<Vec<BrokerAddress>>,
 ) -> Arc<AgentManager> {
@@ -126,9 +127,11 @@ fn start_agent_manager(
         secrets: storage.secrets.clone(),
         broker: storage.messaging.broker.clone(),
         brokers,
+        networks: view::agent_networks(&control_plane.consensus, &startup.tasks.services),
         access: BrokerCredentials::for_managers(startup.identity),
         rest_port: startup.config.ports.internal,
         program,
+        data_dir: startup.config.data_dir.clone(),
         require_host_keys: startup.config.agents.require_host_keys,
     };
     AgentManager::start(options, &startup.tasks.services)
@@ -154,6 +157,7 @@ fn start_metrics(
         resources: workdirs.tree().clone(),
         brokers,
         status_port: config.ports.status,
+        internal_port: config.ports.internal,
         live: live_managers,
     };
     if config.testing.database_only {

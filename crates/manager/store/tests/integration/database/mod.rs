@@ -1,5 +1,6 @@
 //! Tests the store against a real PostgreSQL server.
 
+mod agents;
 mod ancestry;
 mod catalog;
 mod clock;
