@@ -42,7 +42,7 @@ impl MinVersion for Command {
             Self::Consul(command) => command.min_version(),
             // Earlier releases ignore a hold when they apply a finalization.
             Self::PutSetting { key, value } if key == UPGRADE_HELD.key() && *value == true => 4,
-            Self::SwapSetting { .. } => 5,
+            Self::SwapSetting { .. } | Self::RemoveNodeAmong { .. } => 5,
             Self::Bootstrap { .. }
             | Self::CreateToken(_)
             | Self::RevokeToken(_)

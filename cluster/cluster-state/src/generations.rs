@@ -240,4 +240,22 @@ mod tests {
         assert!(cluster.0.is_generation_complete().unwrap());
         cluster.begin("c");
     }
+
+    #[test]
+    fn only_one_of_two_concurrent_removals_succeeds() {
+        let mut state = Cluster::with_three_nodes().0;
+        let members: Vec<NodeId> = state.nodes().keys().copied().collect();
+        for id in [2, 3] {
+            let command = Command::RemoveNodeAmong {
+                node: NodeId(id),
+                members: members.clone(),
+            };
+            let request = crate::RequestId(uuid::Uuid::from_u128(u128::from(100 + id)));
+            state.apply(
+                100 + id,
+                crate::Proposal::new(request, jiff::Timestamp::UNIX_EPOCH, command),
+            );
+        }
+        assert!(state.nodes().keys().eq(&[NodeId(1), NodeId(3)]));
+    }
 }

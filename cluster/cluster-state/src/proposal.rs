@@ -91,6 +91,8 @@ pub enum Command {
         expected: serde_json::Value,
         value: serde_json::Value,
     },
+    /// Removes a node if these nodes are all still members, so that two removals cannot count on each other's data.
+    RemoveNodeAmong { node: NodeId, members: Vec<NodeId> },
 }
 
 impl Proposal {
@@ -114,7 +116,7 @@ impl std::fmt::Display for Proposal {
             Command::CreateToken(_) => "create token",
             Command::RevokeToken(_) => "revoke token",
             Command::RegisterNode { .. } => "register node",
-            Command::RemoveNode(_) => "remove node",
+            Command::RemoveNode(_) | Command::RemoveNodeAmong { .. } => "remove node",
             Command::RotateCertificates => "rotate certificates",
             Command::DeclareNode { .. } => "declare node",
             Command::Database(_) => "database",
@@ -194,6 +196,9 @@ pub enum Rejection {
     /// A [`Command::SwapSetting`] expected another value.
     #[error("the cluster setting {0:?} was changed concurrently; read it again and retry")]
     SettingChanged(String),
+    /// A [`Command::RemoveNodeAmong`] expected this member.
+    #[error("node {0} was removed at the same time, so nothing was changed; repeat the command")]
+    RemovedConcurrently(NodeId),
     /// The proposing node kept the command out of the Raft log, because the previous release could not apply it.
     #[error(
         "this change needs cluster version {needed}, but the cluster has version {current}; upgrade all nodes and run \

@@ -187,6 +187,12 @@ impl ClusterState {
                 ))
             }
             Command::RemoveNode(id) => self.remove_node(index, id),
+            Command::RemoveNodeAmong { node, members } => {
+                match members.into_iter().find(|member| !self.nodes().contains_key(member)) {
+                    Some(removed) => Err(Rejection::RemovedConcurrently(removed)),
+                    None => self.remove_node(index, node),
+                }
+            }
             Command::RotateCertificates => {
                 self.certificate_generation += 1;
                 Ok(Response::Done)

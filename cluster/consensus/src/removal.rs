@@ -75,12 +75,12 @@ impl Connection<'_> {
     }
 
     /// Polls the nodes until `decide` returns its evidence.
-    async fn wait_for_evidence(
+    async fn wait_for_evidence<T>(
         self,
         node: &NodeRecord,
         timeout: Duration,
-        decide: impl Fn(&RemovalFacts) -> Result<String, ConsensusError>,
-    ) -> Result<String, ConsensusError> {
+        decide: impl Fn(&RemovalFacts) -> Result<T, ConsensusError>,
+    ) -> Result<T, ConsensusError> {
         let deadline = Instant::now() + timeout;
         let mut first_files_version = None;
         loop {
@@ -109,14 +109,26 @@ impl Connection<'_> {
             {
                 return Err(Rejection::HoldsPrimary(node.id).into());
             }
-            facts.decide(data_loss).map_err(|objection| refusal(node, &objection))
+            let evidence = facts.decide(data_loss).map_err(|objection| refusal(node, &objection))?;
+            let members: Vec<NodeId> = facts.nodes.iter().map(|member| member.id).collect();
+            Ok((evidence, members))
         };
-        let evidence = self.wait_for_evidence(node, timeout, decide).await?;
+        let (evidence, members) = self.wait_for_evidence(node, timeout, decide).await?;
+        // A manager of version 0.4 reports no version of its files, and cannot decode the conditional command.
+        let is_upgraded = self.inspect().await?.files_version.is_some();
         // The record comes first, because a node that has removed itself cannot commit anything.
         let action = format!("an operator is removing {} from the cluster", node.name);
         let step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, &evidence);
         self.propose(step.command()).await?;
-        self.propose(Command::RemoveNode(node.id)).await
+        if !is_upgraded {
+            return self.propose(Command::RemoveNode(node.id)).await;
+        }
+        match self.propose(Command::RemoveNodeAmong { node: node.id, members }).await {
+            Err(ConsensusError::Rejected(Rejection::NeedsClusterVersion { .. })) => {
+                self.propose(Command::RemoveNode(node.id)).await
+            }
+            result => result,
+        }
     }
 }
 

@@ -103,7 +103,7 @@ impl Manifest {
         self.past.get(path).into_iter().flatten()
     }
 
-    /// Returns whether so many files changed after `version` that the memory limit may have evicted some of the changes.
+    /// Returns whether so many files changed after `version` that the memory limit may have evicted a change.
     pub fn may_have_evicted_since(&self, version: u64) -> bool {
         self.aging.may_have_overflowed(version, MAX_PREVIOUS_VERSIONS_BYTES)
     }

@@ -75,7 +75,7 @@ impl Survey {
         }
     }
 
-    /// Returns the admission once it is due. A leader's request starts the wait too, because a node that missed a change
+    /// Returns the admission once it is due. A leader's request starts the wait too: a node that missed a change
     /// of the members or their addresses cannot reach them until it has caught up.
     pub(super) fn decide(&mut self, now: Instant, has_heard_leader: bool) -> Option<Admission> {
         if self.is_complete() {

@@ -10,9 +10,9 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
-    // The previous release reads an unknown kind as `other`.
-    "status-api::EventKind.irreversible_step",
-    // The command needs cluster version 5, and only that command causes the rejection.
+    // The commands need cluster version 5, and only they cause the rejections.
+    "cluster-state::Command.RemoveNodeAmong",
+    "cluster-state::Rejection.RemovedConcurrently",
     "cluster-state::Command.SwapSetting",
     "cluster-state::Rejection.SettingChanged",
     // It is never stored, and only the proposer of a command that is newer than the cluster receives it.
