@@ -41,6 +41,17 @@ fn silent_since(status: &ClusterStatus, name: &str) -> Option<Timestamp> {
     report.clock.checked_sub(silence).ok()
 }
 
+/// Returns how often all links between the other nodes have failed too. Those failures say nothing about this node.
+fn network_outages(status: &ClusterStatus, name: &str) -> usize {
+    let observers = status.nodes.iter().filter(|node| node.name != name);
+    let links = observers.filter_map(|node| node.report.as_ref()?.links()).flatten();
+    let other_links = links.filter(|(peer, _)| *peer != name);
+    other_links
+        .map(|(_, link)| link.recent_disconnections)
+        .min()
+        .unwrap_or(0)
+}
+
 /// Returns a cause if a node keeps failing and returning.
 pub(crate) fn flapping(status: &ClusterStatus, name: &str) -> Option<Cause> {
     // One observer proves a crash. A disconnection may be the observer's own, so most other nodes must agree.
@@ -48,7 +59,8 @@ pub(crate) fn flapping(status: &ClusterStatus, name: &str) -> Option<Cause> {
     let mut counts: Vec<usize> = links_to(status, name).map(|link| link.recent_disconnections).collect();
     counts.sort_unstable();
     let other_nodes = status.nodes.len() - 1;
-    let disconnections = counts.into_iter().nth_back(other_nodes / 2).unwrap_or(0);
+    let observed = counts.into_iter().nth_back(other_nodes / 2).unwrap_or(0);
+    let disconnections = observed.saturating_sub(network_outages(status, name));
     let failures = crashes + disconnections;
     if failures < FLAPPING_FAILURES {
         return None;

@@ -65,6 +65,17 @@ fn a_flapping_node_does_not_make_its_peers_look_unstable() {
 }
 
 #[test]
+fn outages_of_the_whole_network_are_not_blamed_on_a_node() {
+    let unstable = json!({"recent_disconnections": 3});
+    let status = assessed(3, |status, _| {
+        set_details(status, 1, "links", json!({"node2": unstable, "node3": unstable}));
+        set_details(status, 2, "links", json!({"node1": unstable, "node3": unstable}));
+        set_details(status, 3, "links", json!({"node1": unstable, "node2": unstable}));
+    });
+    assert_eq!(status.status, Health::Healthy);
+}
+
+#[test]
 fn the_remedy_for_an_unreachable_node_depends_on_its_heartbeats() {
     for (verdict, expected) in [
         ("alive", "is sending heartbeats"),
