@@ -22,6 +22,15 @@ pub struct KnownEndpoints {
     pub authorities: BTreeSet<String>,
 }
 
+impl KnownEndpoints {
+    /// Returns whether the agent would have no address left. One that has acknowledged nothing may have any.
+    #[must_use]
+    pub fn loses_last_address(&self, retired: &BTreeSet<String>, remaining: &BTreeSet<String>) -> bool {
+        let may_be_affected = self.addresses.is_empty() || !self.addresses.is_disjoint(retired);
+        may_be_affected && self.addresses.is_disjoint(remaining)
+    }
+}
+
 /// The process that may claim an agent's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

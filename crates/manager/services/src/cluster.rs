@@ -1,6 +1,6 @@
 //! The status and the members of the cluster (docs/reference/rest-api.md#status).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_model::{
     Backup, Broker, BrokerFilters, ClusterLogLine, ClusterService, DatabaseNode, ErrorCode, Health, JsonObject, List,
@@ -265,8 +265,36 @@ impl Session {
                  `conclave cluster set-active`"
             )));
         }
+        self.check_no_agent_needs(name).await?;
         self.cluster.remove(name).await?;
         Ok(node)
+    }
+
+    async fn check_no_agent_needs(&self, name: &str) -> Result<()> {
+        let mut retired = BTreeSet::new();
+        let mut remaining = BTreeSet::new();
+        for node in self.cluster.brokers() {
+            let addresses = if node.name == name {
+                &mut retired
+            } else {
+                &mut remaining
+            };
+            addresses.extend(node.networks.into_values());
+        }
+        let mut agents = self.store.agent_endpoints().await?;
+        agents.retain(|agent| agent.known.loses_last_address(&retired, &remaining));
+        if agents.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<String> = agents
+            .iter()
+            .map(|agent| format!("{}/{}", agent.tenant, agent.name))
+            .collect();
+        Err(Error::illegal_action(format!(
+            "nothing was changed, because these agents know no other node: {}. Bring them online, or run `conclave \
+             cluster remove {name} --strand-agents`",
+            names.join(", ")
+        )))
     }
 }
 

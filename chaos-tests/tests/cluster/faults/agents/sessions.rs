@@ -234,7 +234,15 @@ fn commands_name_the_agents_whose_last_address_they_retire() {
         test.cluster.wait_serving(2, TIMEOUT).await.unwrap();
         let leave = test.conclave(1, &["cluster", "leave"]);
         let remove = test.conclave(2, &["cluster", "remove", "node1"]);
-        for error in [leave.unwrap_err(), remove.unwrap_err()] {
+        test.cluster.wait_healthy(2, TIMEOUT).await.unwrap();
+        test.conclave(1, &["cluster", "set-active", "node2"]).unwrap();
+        let request =
+            conclave_chaos_tests::call(&test.client(2), "DELETE", "/api/v3.1/managers/node1", json!({})).await;
+        for error in [
+            leave.unwrap_err(),
+            remove.unwrap_err(),
+            request.unwrap_err().to_string(),
+        ] {
             assert!(
                 error.contains("nothing was changed") && error.contains(&name),
                 "{error}"

@@ -42,10 +42,7 @@ impl Retirement {
         let known = &agent.known;
         match self {
             Self::Authority { next } => !known.authorities.contains(next),
-            Self::Addresses { retired, remaining } => {
-                let may_be_affected = known.addresses.is_empty() || !known.addresses.is_disjoint(retired);
-                may_be_affected && known.addresses.is_disjoint(remaining)
-            }
+            Self::Addresses { retired, remaining } => known.loses_last_address(retired, remaining),
         }
     }
 
