@@ -8,6 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use conclave_operations::{Area, Directories, DirectoryName, is_node_local};
+use conclave_runtime::durable::{self, Durability};
 use conclave_store::Store;
 
 use crate::state_dir::StateDir;
@@ -74,7 +75,7 @@ pub(crate) fn move_in(directories: &Directories, name: &DirectoryName) -> io::Re
         for (source, destination) in moves {
             if children(&source)?.iter().any(is_user_file) {
                 std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&entry)?;
-                std::fs::rename(source, destination)?;
+                durable::publish(&source, &destination, Durability::Synced)?;
             }
         }
     }

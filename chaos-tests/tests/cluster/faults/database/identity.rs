@@ -181,6 +181,8 @@ async fn database_that_goes_back_holds_the_cluster_and_loses_no_file() {
     })
     .await;
     changed.run(&client, "grep old state").await;
+    // A node also quarantines a copy whose deployment is deleted before its comparison with the accepted database.
+    unchanged.run(&client, "grep same state").await;
     let execution = install(&client, "app", "restored").await.unwrap();
     let result = Scripted::finish(&client, &execution).await;
     assert!(!result.succeeded && !result.log.contains("second-script"), "{result:?}");

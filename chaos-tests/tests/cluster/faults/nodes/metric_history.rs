@@ -75,6 +75,7 @@ fn history(hosts: &[String]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the tests of `history_protocol` cover the choice of the source and the batches"]
 async fn a_new_node_receives_the_metric_history_and_plots_it() {
     let test = TestCluster::one().await;
     let old = test.api(1);
