@@ -49,6 +49,7 @@ pub use operation::Inherited;
 pub use quarantine::quarantined_copies;
 use registry::Registry;
 pub use remote::WorkerFiles;
+pub use state_dir::require_comparison;
 use storage::Storage;
 
 /// The top-level directory under which `conclave files` and snapshots show working directories. The file server does

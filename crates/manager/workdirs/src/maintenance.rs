@@ -152,7 +152,7 @@ impl Workdirs {
 
     async fn compare_after_acceptance(&self, name: &DirectoryName, owner: &FileOwner) -> Result<(), FileSyncError> {
         let lineage = self.shared.store.lineage();
-        if lineage.is_nil() || StateDir::of(&self.shared.directories, Area::Work, name).has_lineage(lineage) {
+        if StateDir::of(&self.shared.directories, Area::Work, name).has_lineage(lineage) {
             return Ok(());
         }
         let key = DeploymentKey::new(&owner.tenant, &owner.id, owner.row_id);

@@ -41,6 +41,26 @@ pub(crate) fn initialize(directories: &Directories) -> io::Result<()> {
     durable::publish(&new, &root, durability)
 }
 
+/// Makes this node compare each working directory with the database before it overwrites or deletes the directory.
+///
+/// A cluster that loses its Raft entries together with its database writes keeps its lineage, so only the node that
+/// has the lost entries can know that its copies may be newer. `loss` is a file name that identifies the incident, and
+/// a second call with the same name does nothing.
+///
+/// # Errors
+/// Fails on a file system error.
+pub fn require_comparison(directories: &Directories, loss: &str) -> io::Result<()> {
+    initialize(directories)?;
+    let marker = directories.root().join(ROOT).join(format!("marked-for-{loss}"));
+    if marker.exists() {
+        return Ok(());
+    }
+    for name in directories.list(Area::Work)? {
+        StateDir::of(directories, Area::Work, &name).write(LINEAGE, "unknown")?;
+    }
+    std::fs::write(marker, "")
+}
+
 impl StateDir {
     pub(crate) fn of(directories: &Directories, area: Area, name: &DirectoryName) -> Self {
         Self(directories.root().join(ROOT).join(name.path_in(area)))

@@ -18,6 +18,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use crate::deployment::Session;
+use crate::state_dir::StateDir;
 use crate::storage::DeploymentKey;
 use crate::{NodeSettings, Quota, Workdirs, WorkdirsOptions};
 
@@ -185,6 +186,32 @@ async fn a_copy_is_evicted_or_replaced_only_if_the_database_accounts_for_it() {
         }
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_with_lost_writes_is_quarantined_before_its_next_operation() {
+    let node = Node::start().await;
+    let directories = &node.workdirs.shared.directories;
+    // Discarded directories are moved into this one, which a worker normally creates.
+    std::fs::create_dir(directories.root().join("scripts")).unwrap();
+    let session = node.begin().await;
+    node.write_file(b"resources");
+    session.commit(Purpose::Final).await.unwrap();
+    drop(session);
+    let revert = "DELETE FROM directories.heads; DELETE FROM directories.deletions;
+        INSERT INTO directories.heads VALUES (1, 'default_tenant', 'app')";
+    node.execute(revert).await;
+
+    crate::require_comparison(directories, "raft.lost-2-40").unwrap();
+    drop(node.begin().await);
+    let copies = crate::quarantined_copies(directories.root()).unwrap();
+    assert_eq!(copies.len(), 1);
+    assert_eq!(std::fs::read(copies[0].join("files/state")).unwrap(), b"resources");
+
+    crate::require_comparison(directories, "raft.lost-2-40").unwrap();
+    let state = StateDir::of(directories, Area::Work, &DirectoryName::new(TENANT, "app"));
+    assert!(state.has_lineage(uuid::Uuid::nil()), "one loss causes one comparison");
+    node.stop().await;
 }
 
 const REJECT_CHECKPOINTS: &str = "ALTER TABLE directories.versions ADD CONSTRAINT broken CHECK (NOT is_checkpoint)";

@@ -219,11 +219,16 @@ pub(crate) fn workdirs(
     sandboxes: &Sandboxes,
     store: &Store,
     files: &FileSync,
+    lost_entry_dirs: &[String],
     tasks: &Tasks,
 ) -> Result<Workdirs> {
     let root = std::path::absolute(config.data_dir.join(OPERATIONS))?;
     let directories = Directories::prepare(root, Arc::clone(sandboxes.accounts()))
         .context("prepare the directories of operations")?;
+    for loss in lost_entry_dirs {
+        conclave_workdirs::require_comparison(&directories, loss)
+            .context("mark the working directories that may have lost writes")?;
+    }
     let options = WorkdirsOptions {
         node: directory_settings(config),
         files: files.clone(),

@@ -67,7 +67,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
     let worker_options = operations::worker_options(config, &identity, program, &state_log, environments.clone())?;
     let node = StandaloneNode {
         secrets: Secrets::new(store.clone(), settings, identity.cluster_key.clone()),
-        workdirs: operations::workdirs(config, &sandboxes, &store, &files, tasks)?,
+        workdirs: operations::workdirs(config, &sandboxes, &store, &files, &[], tasks)?,
         worker: ManagementWorker::unstarted(worker_options, tasks),
         live: constant(vec![config.node.name.clone()], tasks),
         config,

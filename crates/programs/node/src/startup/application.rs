@@ -70,7 +70,8 @@ impl Application {
         )?;
         let started_worker = ManagementWorker::start(worker_options, &startup.tasks.stores).await;
         let (worker, inherited) = started_worker.context("start the management worker")?;
-        let workdirs = operations::workdirs(config, &sandboxes, store, &storage.files, services)?;
+        let lost_entry_dirs = consensus.lost_entry_dirs();
+        let workdirs = operations::workdirs(config, &sandboxes, store, &storage.files, &lost_entry_dirs, services)?;
 
         let executor_options = ExecutorOptions {
             manager_name: config.node.name.clone(),
