@@ -53,6 +53,8 @@ pub(super) async fn run(command: LostWritesCommand) -> Result<()> {
 }
 
 fn open(config: &NodeConfig) -> Result<LostWrites> {
+    // Only the manager's account can read the identity.
+    identity(config)?;
     ensure!(
         config.external_database.is_none(),
         "this cluster uses an external database, so its nodes keep no copies"

@@ -1,5 +1,6 @@
 //! `conclave files quarantine`.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -18,7 +19,7 @@ use crate::state_copy::fetch_state;
 
 #[derive(Subcommand)]
 pub(crate) enum QuarantineCommand {
-    /// List the cluster's quarantined files, and this node's quarantined working directories.
+    /// List the cluster's quarantined files, and this node's quarantined files and working directories.
     List(NodeArgs),
     /// Copy an entry into a new directory. The entry stays in quarantine.
     Recover {
@@ -45,15 +46,40 @@ struct Quarantine {
     replicated: Vec<String>,
     /// Absolute paths on this node.
     local: Vec<String>,
+    /// The files that this node has moved out of its resource directory, by their printed path.
+    local_files: BTreeMap<String, PathBuf>,
+}
+
+fn list_local_files(data_dir: &Path) -> std::io::Result<BTreeMap<String, PathBuf>> {
+    let directory = std::path::absolute(data_dir.join("files/quarantine"))?;
+    let mut files = BTreeMap::new();
+    if directory.try_exists()? {
+        for entry in directory.read_dir()? {
+            let path = entry?.path();
+            files.insert(path.display().to_string(), path);
+        }
+    }
+    Ok(files)
+}
+
+/// Copies a tenant's symbolic links without following them.
+fn copy_local(source: &Path, destination: &Path) -> Result<()> {
+    let mut copy = std::process::Command::new("cp");
+    copy.args(["-a", "-T", "--"]).arg(source).arg(destination);
+    let status = copy.status().context("run cp")?;
+    ensure!(status.success(), "failed to copy {}", source.display());
+    Ok(())
 }
 
 impl Quarantine {
     async fn read(node: &NodeArgs) -> Result<Self> {
         let manifest = fetch_state(node).await?.files().clone();
-        let copies = conclave_node::quarantined_directories(&node.load()?)?;
+        let config = node.load()?;
+        let copies = conclave_node::quarantined_directories(&config)?;
         Ok(Self {
             replicated: quarantined_paths(&manifest),
             local: copies.iter().map(|path| path.display().to_string()).collect(),
+            local_files: list_local_files(&config.data_dir).context("list the quarantined resource files")?,
             manifest,
         })
     }
@@ -61,7 +87,7 @@ impl Quarantine {
     fn require(&self, entry: &str) -> Result<()> {
         let is_listed = self.replicated.iter().chain(&self.local).any(|listed| listed == entry);
         ensure!(
-            is_listed,
+            is_listed || self.local_files.contains_key(entry),
             "{entry:?} is not in quarantine: `conclave files quarantine list` shows the entries"
         );
         Ok(())
@@ -77,16 +103,24 @@ pub(super) async fn run(command: QuarantineCommand) -> Result<()> {
 }
 
 async fn list(node: &NodeArgs) -> Result<()> {
-    let Quarantine { replicated, local, .. } = Quarantine::read(node).await?;
+    let Quarantine {
+        replicated,
+        local,
+        local_files,
+        ..
+    } = Quarantine::read(node).await?;
+    let local_files: Vec<String> = local_files.into_keys().collect();
     let mut lines = Vec::new();
     for (heading, entries) in [
         ("files of the cluster", &replicated),
         ("working directories on this node", &local),
+        ("resource files on this node", &local_files),
     ] {
         lines.push(format!("{heading}: {}", entries.len()));
         lines.extend(entries.iter().map(|entry| format!("  {entry}")));
     }
-    node.print_result(&json!({"files": replicated, "directories": local}), &lines.join("\n"));
+    let result = json!({"files": replicated, "directories": local, "local_files": local_files});
+    node.print_result(&result, &lines.join("\n"));
     Ok(())
 }
 
@@ -96,10 +130,10 @@ async fn recover(node: &NodeArgs, entry: String, directory: &Path) -> Result<()>
     let created = std::fs::DirBuilder::new().mode(0o700).create(directory);
     created.with_context(|| format!("create {}", directory.display()))?;
     if quarantine.local.contains(&entry) {
-        // This copies a tenant's symbolic links without following them.
-        let mut copy = std::process::Command::new("cp");
-        copy.args(["-a", "-T", "--", &entry]).arg(directory);
-        ensure!(copy.status().context("run cp")?.success(), "failed to copy {entry}");
+        copy_local(Path::new(&entry), directory)?;
+    } else if let Some(file) = quarantine.local_files.get(&entry) {
+        let name = file.file_name().context("the entry has no file name")?;
+        copy_local(file, &directory.join(name))?;
     } else {
         download(node, &quarantine.manifest, &entry, directory).await?;
     }
@@ -140,6 +174,8 @@ async fn release(node: &NodeArgs, entries: &[String]) -> Result<()> {
     for entry in entries {
         if quarantine.local.contains(entry) {
             conclave_runtime::remove_tree(Path::new(entry)).with_context(|| format!("delete {entry}"))?;
+        } else if let Some(file) = quarantine.local_files.get(entry) {
+            conclave_runtime::remove_tree(file).with_context(|| format!("delete {entry}"))?;
         } else {
             client.remove(&parse(entry)?, Expected::Anything).await?;
         }
@@ -149,4 +185,24 @@ async fn release(node: &NodeArgs, entries: &[String]) -> Result<()> {
         &format!("deleted {} entries", entries.len()),
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quarantined_resource_files_are_listed_and_copied() {
+        let data_dir = tempfile::tempdir().unwrap();
+        assert!(list_local_files(data_dir.path()).unwrap().is_empty());
+        let directory = data_dir.path().join("files/quarantine");
+        std::fs::create_dir_all(&directory).unwrap();
+        let file = directory.join(OsStr::from_bytes(b"1f-global-resources%\xff"));
+        std::fs::write(&file, "kept").unwrap();
+
+        let listed = list_local_files(data_dir.path()).unwrap();
+        let copy = data_dir.path().join("copy");
+        copy_local(&listed[&file.display().to_string()], &copy).unwrap();
+        assert_eq!(std::fs::read(copy).unwrap(), b"kept");
+    }
 }
