@@ -177,6 +177,7 @@ impl HealthReporter {
         };
         let condition = RaftCondition {
             has_quorum: leadership.has_quorum,
+            is_admitted: self.consensus.is_admitted(),
             is_leader_unreachable: self.consensus.is_leader_unreachable(),
             is_membership_changing: voters.is_none(),
         };
@@ -261,13 +262,20 @@ impl HealthReporter {
 /// The facts that decide the health of the `raft` component.
 struct RaftCondition {
     has_quorum: bool,
+    is_admitted: bool,
     is_leader_unreachable: bool,
     is_membership_changing: bool,
 }
 
 impl RaftCondition {
     fn problem(&self) -> Option<Problem> {
-        let problem = if !self.has_quorum {
+        let problem = if !self.has_quorum && !self.is_admitted {
+            Some((
+                CauseCode::NodeWithoutQuorum,
+                "no quorum: it has started, and is waiting to compare its Raft log with the other nodes; once a \
+                 majority responds, it waits up to 15 s times `timeout_scale` for the rest",
+            ))
+        } else if !self.has_quorum {
             Some((
                 CauseCode::NodeWithoutQuorum,
                 "no quorum: a majority of the nodes is unreachable",
@@ -408,6 +416,7 @@ mod tests {
     fn raft_reports_its_most_serious_problem() {
         let mut condition = RaftCondition {
             has_quorum: true,
+            is_admitted: true,
             is_leader_unreachable: false,
             is_membership_changing: false,
         };
@@ -418,6 +427,9 @@ mod tests {
         assert_eq!(code_of(condition.problem()), Some(CauseCode::LeaderUnreachable));
         condition.has_quorum = false;
         assert_eq!(code_of(condition.problem()), Some(CauseCode::NodeWithoutQuorum));
+        condition.is_admitted = false;
+        let (_, cause) = condition.problem().unwrap();
+        assert!(cause.contains("waiting to compare"), "{cause}");
     }
 
     #[test]
