@@ -174,6 +174,17 @@ impl Store {
         Ok(true)
     }
 
+    /// Returns whether a host is dead, and its heal waits for the executions of this deployment.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn heal_is_blocked(&self, deployment: i64, host: &str) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM health.heal_records
+            WHERE deployment_row_id = $1 AND host = $2 AND record ->> 'is_blocked' = 'true' LIMIT 1";
+        let row = self.client().await?.read_opt(sql, &[&deployment, &host]).await?;
+        Ok(row.is_some())
+    }
+
     /// Returns the decision behind an execution, or `None` if no `host_failure` policy has started it.
     ///
     /// # Errors

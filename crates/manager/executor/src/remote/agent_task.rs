@@ -6,7 +6,7 @@ use conclave_agent_manager::{AgentRoute, unreachable_reason};
 use conclave_agent_protocol::STOP_OPERATION;
 use conclave_attempts::{AgentObservation, AgentStep, AgentTask, TaskState, agent_step};
 use conclave_auth::{new_secret, secret_hash};
-use conclave_operations::{OperationError, Outcome};
+use conclave_operations::{ErrorKind, OperationError, Outcome};
 use conclave_runtime::Backoff;
 use conclave_store::{AgentRow, RemoteTask, StoreError};
 use serde_json::{Value, json};
@@ -75,6 +75,18 @@ fn recoverable(reason: String) -> Outcome {
     Outcome::Failed(OperationError::recoverable(reason))
 }
 
+/// Makes a failure final if its retries would keep a policy from healing the dead host.
+fn limit_retries(outcome: Outcome, blocks_heal: bool) -> Outcome {
+    match outcome {
+        Outcome::Failed(error) if blocks_heal && error.kind == ErrorKind::Recoverable => {
+            let explanation = "The operation is not retried, because a policy is waiting to heal its host";
+            let reason = format!("{explanation}. Last error: {}", error.message);
+            Outcome::Failed(OperationError::non_recoverable(reason))
+        }
+        other => other,
+    }
+}
+
 impl Attempt {
     pub(super) async fn follow_agent_task(&self, initial_agent: &AgentRow) -> Result<Outcome, DataError> {
         let inner = &self.executor.inner;
@@ -122,7 +134,13 @@ impl Attempt {
                 None => inner.options.agent_manager.route(&agent.queue).await,
             };
             let awaited = claimed.or(blocker.as_ref());
-            let observed = watch.observe(agent, route.as_ref(), awaited, inner.started.elapsed());
+            let mut observed = watch.observe(agent, route.as_ref(), awaited, inner.started.elapsed());
+            let deployment = self.claim.deployment_row_id;
+            let blocks_heal = !agent.has_contact && store.heal_is_blocked(deployment, &agent.host).await?;
+            if blocks_heal {
+                // The policy has already watched the host for a whole timeout.
+                observed.observed_for = observed.observed_for.max(agent.timeout);
+            }
             let view = task.as_ref().map(|task| task_view(task, reply.as_ref()));
             match (agent_step(view, blocker.is_some(), observed), route) {
                 (AgentStep::Offer(ttl), Some(route)) => {
@@ -138,13 +156,13 @@ impl Attempt {
                 (AgentStep::RecordResult, _) => {
                     let stopped = || recoverable(format!("Agent {name} was stopped while the operation ran"));
                     let result = reply.filter(|reply| *reply != Outcome::Cancelled);
-                    return Ok(result.unwrap_or_else(stopped));
+                    return Ok(limit_retries(result.unwrap_or_else(stopped), blocks_heal));
                 }
                 (step, _) => {
                     let is_about_awaited = step == AgentStep::CloseCancelled;
                     let subject = if is_about_awaited { awaited } else { task.as_ref() };
                     if let Some(outcome) = self.end_task(step, subject, agent).await? {
-                        return Ok(outcome);
+                        return Ok(limit_retries(outcome, blocks_heal));
                     }
                     watch.stopping_since = None;
                     continue;

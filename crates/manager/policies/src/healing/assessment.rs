@@ -28,6 +28,7 @@ impl Assessment<'_> {
     /// Returns the new record, and whether a heal is due.
     pub(super) fn next_record(&self) -> (Record, bool) {
         let mut record = self.watch.record.clone();
+        record.is_blocked = false;
         self.record_contact(&mut record);
         self.record_heal_progress(&mut record);
         if self.watch.is_healing() {
@@ -48,6 +49,7 @@ impl Assessment<'_> {
         let contact = self.clock.now - self.silence.age;
         if !self.silence.is_overdue() {
             record.last_contact = None;
+            record.outage_size = 0;
             record.is_released = false;
         } else if record.last_contact.is_none_or(|stored| contact > stored + SLACK) {
             record.last_contact = Some(contact);
@@ -107,13 +109,20 @@ impl Assessment<'_> {
             return Finding::Dead;
         }
         let outage = |unknown| self.census.outage(self.host, self.silence, timeout, unknown);
+        let silent_hosts = self.census.silent_in_tenant(self.host, self.silence, timeout);
         if let Some(description) = outage(UnknownHosts::Ignore) {
+            record.outage_size = silent_hosts;
             record.timeout_from = None;
             return if has_timed_out {
                 Finding::Outage(description)
             } else {
                 Finding::Suspect
             };
+        }
+        if silent_hosts < record.outage_size {
+            // The hold has ended, but its hosts are still returning.
+            record.outage_size = silent_hosts;
+            record.timeout_from = Some(self.clock.now);
         }
         let can_wait = self.silence.age < self.watch.timeout + MAX_EXTRA_WAIT;
         let awaits_other_hosts = can_wait && outage(UnknownHosts::AssumeSilent).is_some();
@@ -231,6 +240,8 @@ impl Assessment<'_> {
         }
         let is_healing = self.host.watches.iter().any(Watch::is_healing);
         if is_healing || (self.host.is_busy && !self.watch.is_forced) {
+            // After a failed heal, the other execution may be a user's repair of the replacement.
+            record.is_blocked = !is_healing && !record.needs_install;
             record.show(HostState::Waiting, "another execution of the deployment is active");
             return false;
         }

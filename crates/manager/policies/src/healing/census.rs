@@ -161,6 +161,12 @@ impl Census {
         census
     }
 
+    /// Counts the hosts of a silent host's tenant that fell silent with it or later.
+    pub(super) fn silent_in_tenant(&self, host: &Host, silence: Silence, window: f64) -> usize {
+        let members = self.zones.get(&Zone::Tenant(host.tenant.clone()));
+        members.map_or(0, |members| members.count(silence, window, UnknownHosts::Ignore).silent)
+    }
+
     /// Describes the outage that a silent host is part of, if any. The text has no figures about other tenants.
     pub(super) fn outage(&self, host: &Host, silence: Silence, window: f64, unknown: UnknownHosts) -> Option<String> {
         let mut is_tenant_reachable = false;

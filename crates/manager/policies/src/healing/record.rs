@@ -76,6 +76,10 @@ pub struct Record {
     pub healing_since: Option<f64>,
     /// Whether a heal has uninstalled the host and has not installed it completely.
     pub needs_install: bool,
+    /// Whether the host is dead, and its heal waits for another execution of the deployment.
+    pub is_blocked: bool,
+    /// The lowest number of the tenant's silent hosts since the present silence was last part of an outage, or 0.
+    pub outage_size: usize,
     /// The error of the last attempt, if its workflow could not start.
     pub start_error: Option<String>,
 }

@@ -275,6 +275,44 @@ fn dead_hosts_are_healed_and_live_hosts_are_kept() {
 }
 
 #[test]
+fn an_operation_outlasts_a_hold_but_does_not_block_a_heal() -> Outcome {
+    let mut simulation = Simulation {
+        random: StdRng::seed_from_u64(0),
+        world: World::default(),
+    };
+    simulation.world.timeout = 60;
+    simulation.add_machine(0).has_operation = true;
+    simulation.settle()?;
+    simulation.outage_is_seen_by_hosts_without_policy()?;
+    simulation.settle()?;
+    assert!(simulation.victim().has_operation);
+    simulation.single_death()?;
+    assert!(!simulation.victim().record.is_blocked);
+    Ok(())
+}
+
+#[test]
+fn hosts_that_return_one_by_one_are_kept() -> Outcome {
+    let mut simulation = Simulation {
+        random: StdRng::seed_from_u64(0),
+        world: World::default(),
+    };
+    simulation.world.timeout = 60;
+    for _ in 0..10 {
+        simulation.add_machine(0);
+    }
+    simulation.settle()?;
+    let mut returns_at = simulation.world.now + 100;
+    for machine in &mut simulation.world.machines {
+        returns_at += 40;
+        machine.cut_until(returns_at);
+    }
+    simulation.victim().is_dead = true;
+    simulation.world.run(500)?;
+    simulation.settle()
+}
+
+#[test]
 fn every_mutant_is_detected() {
     for mutant in [
         Mutant::IgnoresHeartbeats,

@@ -46,6 +46,8 @@ pub(super) struct Machine {
     pub(super) is_stopped: bool,
     pub(super) is_paused: bool,
     pub(super) is_release_requested: bool,
+    /// Whether a user's execution retries an operation on the host.
+    pub(super) has_operation: bool,
     pub(super) lacks_policy: bool,
     pub(super) lacks_collector: bool,
     pub(super) fails_to_create: bool,
@@ -188,6 +190,7 @@ impl World {
         for (machine, mut host) in self.machines.iter_mut().zip(hosts) {
             machine.record = host.watches.pop().map(|watch| watch.record).unwrap_or_default();
             machine.is_release_requested = false;
+            machine.has_operation &= !machine.record.is_blocked;
         }
         for heal in heals {
             let machine = &mut self.machines[heal.host];
@@ -228,7 +231,7 @@ impl World {
             deployment: index as i64,
             should_run,
             is_installed: !machine.is_uninstalled,
-            is_busy: machine.step.is_some(),
+            is_busy: machine.step.is_some() || machine.has_operation,
             heartbeat: Some(machine.heartbeat.into()),
             agent_age: Some(age(machine.last_heartbeat)),
             metric_age: machine.last_point.filter(|_| !machine.lacks_policy).map(age),

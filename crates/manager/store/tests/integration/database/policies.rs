@@ -162,6 +162,15 @@ async fn heal_rounds_are_fenced_and_see_the_intended_state() {
     assert!(is_stopped().await);
     assert_eq!(status().await, HealStatus::Abandoned);
 
+    assert!(!store.heal_is_blocked(deployment, HOST).await.unwrap());
+    let blocked = change(Some(Record {
+        is_blocked: true,
+        ..Record::default()
+    }));
+    assert!(store.heal_round_commit(&mut round, "node1", &blocked).await.unwrap());
+    assert!(store.heal_is_blocked(deployment, HOST).await.unwrap());
+    assert!(!store.heal_is_blocked(deployment, "other").await.unwrap());
+
     assert!(
         store
             .heal_round_commit(&mut round, "node1", &change(None))
