@@ -41,8 +41,8 @@ async fn an_unusable_bastion_setting_fails_the_install_before_connecting() {
         ("command", json!({"gateway": "echo %h %p"}), "do not run a ProxyCommand"),
         (
             "other",
-            json!({"forward_agent": true}),
-            "fabric_env.forward_agent: this key is not supported",
+            json!({"forward_agent": true, "gateway": {"host": "127.0.0.1", "timeout": 1}}),
+            "fabric_env.gateway.timeout: this key is not supported",
         ),
     ] {
         let agent = json!({
@@ -57,5 +57,10 @@ async fn an_unusable_bastion_setting_fails_the_install_before_connecting() {
             .await;
         api.run_failing(deployment, "install", json!({}), expected).await;
     }
+    let events = json!(api.list("/events?deployment_id=other").await).to_string();
+    assert!(
+        events.contains("Ignoring agent_config.extra.fabric_env.forward_agent"),
+        "{events}"
+    );
     assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 }

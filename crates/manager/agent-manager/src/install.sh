@@ -49,6 +49,8 @@ download_from_any "/agent/program/$(uname -m)" "$agent.$$" || {
     rm -f "$agent.$$"
     fail "no manager gives the agent's program for $(uname -m): this host has to reach port $port of $hosts"
 }
+# Without a token, the script only checks the download.
+[ -n "$token" ] || { rm -f "$agent.$$"; exit 0; }
 chmod 755 "$agent.$$"
 mv -f "$agent.$$" "$agent"
 CONCLAVE_AGENT_TOKEN=$token "$agent" setup --name "$name" --rest-hosts "$hosts" --rest-port "$port" --rest-ca-path "$ca" --agent-dir "$folder"

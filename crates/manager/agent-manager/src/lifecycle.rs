@@ -227,6 +227,16 @@ impl HostOperation<'_> {
         Ok(())
     }
 
+    /// Replaces an agent over SSH. Its credentials stay valid until the host has reached the API, because a revoked
+    /// agent cannot return after an outage, and a policy would then heal its healthy host.
+    async fn reinstall(&self, agent: &AgentRow) -> Result<(), AgentManagerError> {
+        self.manager.check_network(&self.config)?;
+        let settings = self.config.settings("", String::new(), Credential::default())?;
+        let check = self.manager.download_check_script(&settings);
+        self.run_over_ssh(agent, &check).await?;
+        self.install().await
+    }
+
     /// Stores the runtime properties that Cloudify's library and its Python agent expect.
     async fn store_agent_properties(
         &self,
@@ -436,7 +446,8 @@ impl HostOperation<'_> {
                 self.wait_until_started(&agent, agent.incarnation.as_deref(), timeout)
                     .await
             }
-            (_, None) if self.config.install_method()? == "remote" => self.install().await,
+            (Some(agent), None) if self.config.install_method()? == "remote" => self.reinstall(&agent).await,
+            (None, None) if self.config.install_method()? == "remote" => self.install().await,
             _ => Err(AgentManagerError::NonRecoverable(format!(
                 "no Conclave agent is responding on {0}: get an install script with `POST \
                  /agents/{0}/install-script`, and run it on the host",

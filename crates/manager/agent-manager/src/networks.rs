@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use conclave_agent_protocol::ClusterEndpoints;
+use conclave_attempts::KnownEndpoints;
+use conclave_store::AgentRow;
 
-use crate::{AgentConfig, AgentManager, AgentManagerError};
+use crate::{AgentConfig, AgentManager, AgentManagerError, authority_fingerprints};
 
 /// The nodes' addresses, by network.
 pub type AgentNetworks = BTreeMap<String, Vec<String>>;
@@ -37,6 +39,17 @@ impl AgentManager {
         networks.values().flatten().any(|own| own == address)
     }
 
+    /// Returns whether the cluster has retired all addresses or all CAs that an agent has acknowledged.
+    pub fn is_stranded(&self, agent: &AgentRow) -> bool {
+        let pem = self.options.access.authorities.signing_pem();
+        let networks = self.options.networks.borrow();
+        let current = KnownEndpoints {
+            addresses: networks.values().flatten().cloned().collect(),
+            authorities: authority_fingerprints(&pem).collect(),
+        };
+        are_retired(&agent.session.known, &current)
+    }
+
     /// Checks that a node has the network of a host's agent.
     ///
     /// # Errors
@@ -55,5 +68,29 @@ impl AgentManager {
              agents.networks in the managers' configuration, and finalize any upgrade",
             known.join(", ")
         )))
+    }
+}
+
+fn are_retired(known: &KnownEndpoints, current: &KnownEndpoints) -> bool {
+    let lacks_address = !known.addresses.is_empty() && known.addresses.is_disjoint(&current.addresses);
+    let lacks_ca = !known.authorities.is_empty() && known.authorities.is_disjoint(&current.authorities);
+    lacks_address || lacks_ca
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_is_stranded_without_a_current_address_or_ca() {
+        let endpoints = |addresses: &str, authorities: &str| KnownEndpoints {
+            addresses: addresses.split_whitespace().map(str::to_owned).collect(),
+            authorities: authorities.split_whitespace().map(str::to_owned).collect(),
+        };
+        let current = endpoints("node2 node3", "new");
+        assert!(are_retired(&endpoints("node1", "new"), &current));
+        assert!(are_retired(&endpoints("node2", "old"), &current));
+        assert!(!are_retired(&endpoints("node1 node2", "old new"), &current));
+        assert!(!are_retired(&endpoints("", ""), &current));
     }
 }

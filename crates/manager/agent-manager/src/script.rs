@@ -48,6 +48,15 @@ impl AgentManager {
     /// Returns the script that installs and starts an agent. It works in any POSIX shell, and as user data for
     /// `cloud-init`.
     pub fn install_script(&self, settings: &AgentSettings) -> String {
+        self.script_with_token(settings, &setup_token(settings))
+    }
+
+    /// Returns a script that fails unless the host can download the agent. An installed agent keeps running.
+    pub(crate) fn download_check_script(&self, settings: &AgentSettings) -> String {
+        self.script_with_token(settings, "")
+    }
+
+    fn script_with_token(&self, settings: &AgentSettings, token: &str) -> String {
         let cluster = self.cluster(settings.network.as_deref());
         let managers: Vec<String> = cluster
             .rest_host
@@ -58,7 +67,7 @@ impl AgentManager {
             ("managers", &managers.join(" ")),
             ("hosts", &cluster.rest_host.join(",")),
             ("port", &cluster.rest_port.to_string()),
-            ("token", &setup_token(settings)),
+            ("token", token),
             ("authorities", &cluster.authorities),
         ]);
         preamble(settings) + &assignments + include_str!("install.sh")

@@ -26,9 +26,9 @@ pub(crate) struct SshConnector<'a> {
 impl SshConnector<'_> {
     pub(crate) async fn connect(&self) -> Result<SshSession, AgentManagerError> {
         let agent = self.agent;
-        // Version 0.4 ignored these settings, and the agents that it has installed must remain removable.
-        if agent.host_key.is_none() {
-            fabric_env::reject_unsupported(self.config.fabric_env())?;
+        // Version 0.4 ignored these settings. An error would fail a heal after it has deleted the host.
+        if let Err(reason) = fabric_env::reject_unsupported(self.config.fabric_env()) {
+            self.services.log("warning", &format!("Ignoring {reason}")).await;
         }
         let login = self.host_login().await?;
         let bastion = match Bastion::parse(self.config.fabric_env())? {

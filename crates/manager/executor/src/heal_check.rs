@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use conclave_policies::healing::Verdict;
+use conclave_store::HealCheck;
 use conclave_types::ExecutionStatus;
 use conclave_workflow::Engine;
 
@@ -25,7 +26,7 @@ impl Run {
             // The next round turns either of these into a cancellation.
             let is_outdated = check.is_paused || (check.has_agent_returned && !check.record.needs_install);
             match check.record.verdict {
-                Verdict::Proceed if is_new && !is_outdated => return Ok(()),
+                Verdict::Proceed if is_new && !is_outdated => return self.cancel_if_stranded(&check).await,
                 Verdict::Cancel if is_new => return self.cancel_heal(&check.record.reason).await,
                 _ => {}
             }
@@ -40,6 +41,22 @@ impl Run {
             Some(_) => self.cancel_heal("the policy was removed").await,
             None => Ok(()),
         }
+    }
+
+    /// The silence of an agent that the cluster itself has cut off is no evidence that its host is dead.
+    async fn cancel_if_stranded(&self, check: &HealCheck) -> Result<(), StopReason> {
+        if check.record.is_released || check.record.needs_install {
+            return Ok(());
+        }
+        let tenant = &self.claim.tenant;
+        let agent = self.retry(|| self.store().agent_get(tenant, &check.host)).await?;
+        let agent_manager = &self.executor.inner.options.agent_manager;
+        if agent.is_some_and(|agent| agent_manager.is_stranded(&agent)) {
+            let reason = "the host's agent has only retired addresses or CAs of the managers. Run `cfy agents \
+                install`, or run heal yourself if the host is dead";
+            return self.cancel_heal(reason).await;
+        }
+        Ok(())
     }
 
     async fn cancel_heal(&self, reason: &str) -> Result<(), StopReason> {

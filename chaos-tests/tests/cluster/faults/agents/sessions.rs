@@ -172,6 +172,26 @@ fn an_agent_outlasts_a_clone_an_outage_and_a_new_ca() {
 }
 
 #[test]
+#[ignore = "extended suite `full`; each reinstall first waits for the agent"]
+fn a_failed_reinstall_keeps_the_agents_credentials() {
+    with_testbed(1, 1, async |testbed| {
+        install(testbed, HOST).await;
+        machine(testbed, HOST).kill();
+        let reinstall = testbed.start("app", "install_new_agents", json!({})).await;
+        wait_for_log(testbed, &reinstall, "SSH to").await;
+        let path = format!("executions/{reinstall}");
+        testbed.request("POST", &path, json!({"action": "cancel"})).await;
+        testbed.assert_ends_with(&reinstall, "cancelled").await;
+        machine(testbed, HOST).boot().await;
+        run_chore(testbed, "true").await;
+
+        machine(testbed, HOST).run("/etc/init.d/cloudify-worker-* stop");
+        testbed.run("app", "install_new_agents").await;
+        run_chore(testbed, "true").await;
+    });
+}
+
+#[test]
 #[ignore = "extended suite `full`; the tests of `attempts` and the store cover the decisions"]
 fn an_agent_needs_both_channels_and_keeps_its_metrics() {
     with_testbed(1, 1, async |testbed| {

@@ -18,7 +18,8 @@ const NEXT_CA_TIMEOUT: Duration = Duration::from_secs(15);
 const AWAITED_HEARTBEATS: u32 = 3;
 const MIN_WAIT: Duration = Duration::from_secs(15);
 const MAX_WAIT: Duration = Duration::from_secs(300);
-const REPAIR: &str = "`cfy agents install` reinstalls a stranded agent over SSH; others need a new install script";
+const REPAIR: &str = "`cfy agents install` reinstalls a stranded agent over SSH; others need a new install script. \
+    Pause the host_failure policies of these deployments, or they may replace the stranded hosts";
 
 /// The option of the commands that retire a CA or an address.
 #[derive(clap::Args)]
