@@ -158,7 +158,10 @@ fn tree_on_full_disk_keeps_old_version_until_new_one_fits() {
         }
         wait("the report of the write error", || {
             let status = node.status();
-            status.missing > 0 && status.error.is_some_and(|error| error.contains("No space left"))
+            status.missing > 0
+                && status
+                    .error
+                    .is_some_and(|error| error.contains("space or inodes") || error.contains("No space left"))
         });
         assert!(!node.at(root_path).join("1").exists() && !node.at(root_path).join("299").exists());
         other.put("plugins/meanwhile", root_path);
