@@ -660,6 +660,8 @@ fn reconcile_once(
                 0 => Ok(()),
                 bytes => applier.store.check_file_space(root.path(), to_fetch, bytes),
             };
+            let file_count = unit.jobs.iter().flat_map(Job::needed_files).count();
+            let space = space.and_then(|()| crate::store::disk_space::check_inodes(root.path(), file_count));
             if !missing_chunks.is_empty() || unit.jobs.iter().any(|job| touches(job, publishing)) {
                 match space {
                     Ok(()) => needed_chunks.extend(missing_chunks),

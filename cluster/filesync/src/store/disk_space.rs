@@ -20,6 +20,18 @@ pub(crate) fn check(dir: &Path, bytes: u64, reserve: u64) -> Result<(), FileSync
     Ok(())
 }
 
+/// Rejects the creation of more files than the disk has inodes for, apart from the reserved ones.
+pub(crate) fn check_inodes(dir: &Path, files: usize) -> Result<(), FileSyncError> {
+    if files == 0 {
+        return Ok(());
+    }
+    let inodes = conclave_runtime::Inodes::of(dir).map_err(FileSyncError::system("inspect", dir))?;
+    if inodes.is_some_and(|inodes| inodes.available() < files as u64) {
+        return Err(FileSyncError::system("allocate inodes in", dir)(Errno::NOSPC.into()));
+    }
+    Ok(())
+}
+
 /// Returns whether two directories are on the same file system. A directory that does not exist yet is assumed to be.
 pub(crate) fn is_same_disk(one: &Path, other: &Path) -> Result<bool, FileSyncError> {
     let disk = |dir: &Path| match rustix::fs::stat(dir) {

@@ -6,7 +6,7 @@
 //! batch.
 
 mod contents;
-mod disk_space;
+pub(crate) mod disk_space;
 mod sweep;
 
 use std::collections::HashMap;

@@ -117,9 +117,7 @@ impl Applier {
     /// Writes the files of a unit to the staging directory, so that making them visible takes only one rename each.
     pub(crate) fn stage(&mut self, jobs: &[Job]) -> Result<(), FileSyncError> {
         let disk = Arc::clone(&self.disk);
-        for name in std::mem::take(&mut self.staged).into_values() {
-            remove_staged(disk.staging(), &name).map_err(FileSyncError::system("clear", "the staging directory"))?;
-        }
+        self.clear_staged()?;
         let files: Vec<(&FilePath, &FileEntry)> = jobs
             .iter()
             .filter_map(|job| match job {
@@ -146,11 +144,23 @@ impl Applier {
                 }
                 // The job itself reports the missing chunks later.
                 Err(ApplyError::MissingChunks(_)) => {}
-                Err(ApplyError::Io(error)) => return Err(disk.system("write", path)(error)),
+                Err(ApplyError::Io(error)) => {
+                    // The staged files would take the space that smaller changes need.
+                    self.clear_staged()?;
+                    return Err(disk.system("write", path)(error));
+                }
             }
         }
         if !sync_each {
             disk.sync_all()?;
+        }
+        Ok(())
+    }
+
+    fn clear_staged(&mut self) -> Result<(), FileSyncError> {
+        for name in std::mem::take(&mut self.staged).into_values() {
+            let removed = remove_staged(self.disk.staging(), &name);
+            removed.map_err(FileSyncError::system("clear", "the staging directory"))?;
         }
         Ok(())
     }

@@ -138,7 +138,7 @@ fn tree_on_full_disk_keeps_old_version_until_new_one_fits() {
     cluster.wait_until_converged();
     assert!(fs::read(node.at("plugins/file")).unwrap() == new);
 
-    // The disk has free space but runs out of inodes, which the node notices only after writing half of the files.
+    // The disk has free space but too few inodes.
     let dir = cluster.dir.path().join("folder");
     fs::create_dir(&dir).unwrap();
     for number in 0..300 {
@@ -158,10 +158,7 @@ fn tree_on_full_disk_keeps_old_version_until_new_one_fits() {
         }
         wait("the report of the write error", || {
             let status = node.status();
-            status.missing > 0
-                && status
-                    .error
-                    .is_some_and(|error| error.contains("space or inodes") || error.contains("No space left"))
+            status.missing > 0 && status.error.is_some_and(|error| error.contains("No space left"))
         });
         assert!(!node.at(root_path).join("1").exists() && !node.at(root_path).join("299").exists());
         other.put("plugins/meanwhile", root_path);
