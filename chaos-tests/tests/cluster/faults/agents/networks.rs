@@ -1,5 +1,6 @@
 //! Agents that cannot reach a manager's own address.
 
+use conclave_runtime::Tasks;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -14,10 +15,11 @@ const BALANCER: &str = "10.77.2.1";
 
 async fn balance(port: u16) {
     let listener = TcpListener::bind((BALANCER, port)).await.unwrap();
-    tokio::spawn(async move {
+    let tasks = Tasks::new("load balancer");
+    tasks.clone().spawn("listener", async move {
         loop {
             let (mut client, _) = listener.accept().await.unwrap();
-            tokio::spawn(async move {
+            tasks.spawn("connection", async move {
                 let mut server = TcpStream::connect((MANAGER, port)).await?;
                 tokio::io::copy_bidirectional(&mut client, &mut server).await
             });

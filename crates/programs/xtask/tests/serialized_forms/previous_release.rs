@@ -10,6 +10,11 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
+    // The previous release reads an unknown kind as `other`.
+    "status-api::EventKind.irreversible_step",
+    // These only decode the results of a node's own queries, to InfluxDB and to PostgreSQL.
+    "metrics::SeriesRows",
+    "policies::Instance.has_agent",
     // The commands need cluster version 5, and only they cause the rejections.
     "cluster-state::Command.RemoveNodeAmong",
     "cluster-state::Rejection.RemovedConcurrently",

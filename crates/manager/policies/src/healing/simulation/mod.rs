@@ -284,6 +284,7 @@ fn an_operation_outlasts_a_hold_but_does_not_block_a_heal() -> Outcome {
     simulation.add_machine(0).has_operation = true;
     simulation.settle()?;
     simulation.outage_is_seen_by_hosts_without_policy()?;
+    simulation.world.machines.truncate(1);
     simulation.settle()?;
     assert!(simulation.victim().has_operation);
     simulation.single_death()?;
