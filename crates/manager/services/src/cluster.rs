@@ -259,13 +259,13 @@ impl Session {
 
     pub(crate) async fn remove_node(&self, name: &str) -> Result<NodeView> {
         let node = self.find_node(name).await?;
+        self.check_no_agent_needs(name).await?;
         if node.is_leader {
             return Err(Error::illegal_action(format!(
                 "{name} is the active node: make another one active first, with `cfy cluster set-active` or \
                  `conclave cluster set-active`"
             )));
         }
-        self.check_no_agent_needs(name).await?;
         self.cluster.remove(name).await?;
         Ok(node)
     }
@@ -283,7 +283,8 @@ impl Session {
         }
         let mut agents = self.store.agent_endpoints().await?;
         agents.retain(|agent| agent.known.loses_last_address(&retired, &remaining));
-        if agents.is_empty() {
+        // The removal itself rejects the last node.
+        if agents.is_empty() || remaining.is_empty() {
             return Ok(());
         }
         let names: Vec<String> = agents

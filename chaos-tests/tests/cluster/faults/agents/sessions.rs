@@ -254,8 +254,6 @@ fn commands_name_the_agents_whose_last_address_they_retire() {
         test.cluster.wait_serving(2, TIMEOUT).await.unwrap();
         let leave = test.conclave(1, &["cluster", "leave"]);
         let remove = test.conclave(2, &["cluster", "remove", "node1"]);
-        let switch = async || test.conclave(1, &["cluster", "set-active", "node2"]).ok();
-        testbed.wait_for("the switchover", switch).await;
         let request =
             conclave_chaos_tests::call(&test.client(2), "DELETE", "/api/v3.1/managers/node1", json!({})).await;
         for error in [
