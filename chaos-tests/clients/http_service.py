@@ -1,4 +1,4 @@
-"""A webhook receiver that also responds to GET requests as Vault does. Its argument is the port."""
+"""A webhook receiver that also responds to GET requests as Vault does. Its arguments are `PORT [ADDRESS]`."""
 
 import json
 import sys
@@ -18,4 +18,5 @@ class Handler(BaseHTTPRequestHandler):
         self.do_GET()
 
 
-ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
+address = sys.argv[2] if len(sys.argv) > 2 else "127.0.0.1"
+ThreadingHTTPServer((address, int(sys.argv[1])), Handler).serve_forever()

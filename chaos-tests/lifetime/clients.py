@@ -1,0 +1,170 @@
+"""Clients that keep reading and writing through each node, and the comparison of stored data with their history."""
+
+import base64
+import itertools
+import math
+import random
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from .api import Response, blueprint_archive
+from .cluster import Cluster
+from .lab.node import Node
+from .model.health import HealthHistory, Outcome
+from .model.registers import Access, Register, differences
+from .report import Report, Violation
+from .waiting import poll
+
+FILE_DIRECTORY = "tenant-resources/default_tenant/lifetime"
+EMPTY_BLUEPRINT = b"tosca_definitions_version: cloudify_dsl_1_5\nnode_types: {A: {}}\nnode_templates: {a: {type: A}}"
+
+
+def file_content(value: str) -> str:
+    """Returns up to 1 MB that depend only on the value, which is also the first line."""
+    generator = random.Random(value)
+    return f"{value}\n{generator.randbytes(generator.choice([10, 50_000, 500_000])).hex()}"
+
+
+class Clients:
+    def __init__(self, cluster: Cluster, report: Report, health: HealthHistory) -> None:
+        # Each key starts with its kind: `secret`, `consul` or `file`.
+        self.registers: dict[str, Register] = {}
+        self.file_versions: list[tuple[str, int, str]] = []
+        self._cluster = cluster
+        self._api = cluster.api
+        self._report = report
+        self._health = health
+        self._numbers = itertools.count()
+        self._round = 0
+        self._tokens: dict[Node, str] = {}
+        self._last_upload: dict[Node, float] = {}
+        self._locks = {node: threading.RLock() for node in cluster.machines}
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for lock in self._locks.values():
+                stack.enter_context(lock)
+            yield
+
+    def new_value(self) -> str:
+        return f"{time.strftime('%H%M%S', time.gmtime())}-{next(self._numbers)}"
+
+    def begin_write(self, key: str, value: str | None) -> Access:
+        write = Access(value, time.time())
+        self.registers.setdefault(key, Register()).writes.append(write)
+        return write
+
+    def send_requests(self, node: Node) -> None:
+        with self._locks[node]:
+            if node not in self._cluster.members:
+                return
+            for kind in ("secret", "consul"):
+                shared_key = f"{kind}-shared-{self._round}"
+                # A key that is written only once reveals a lost write at any later time.
+                self.write(node, f"{kind}-{self.new_value()}" if random.random() < 0.2 else shared_key)
+                time.sleep(random.random() / 2)
+                self._read(node, shared_key)
+            if time.time() > self._last_upload.get(node, 0) + 15:
+                self.upload(node)
+
+    def consul(self, node: Node, request: str, value: str = "") -> Response:
+        response = self._api.consul(node.ip, self._tokens.get(node, "unknown"), request, value)
+        if response.code == 403:
+            self._tokens[node] = self._cluster.query(node, "consul token").output.strip() or "unknown"
+            response = self._api.consul(node.ip, self._tokens[node], request, value)
+        return response
+
+    def write(self, node: Node, key: str) -> Response:
+        kind = key.split("-")[0]
+        value = self.new_value()
+        write = self.begin_write(key, value)
+        if kind == "secret":
+            response = self._api.rest(node.ip, f"PUT /secrets/{key}", {"value": value, "update_if_exists": True})
+        else:
+            response = self.consul(node, f"PUT /{key}", value)
+        if response.ok:
+            write.end = time.time()
+        self._record(node, kind, response)
+        return response
+
+    def upload(self, node: Node) -> Response:
+        self._last_upload[node] = time.time()
+        path = f"/blueprints/probe-{self.new_value()}"
+        response = self._api.rest(node.ip, f"PUT {path}", blueprint_archive({"blueprint.yaml": EMPTY_BLUEPRINT}))
+        self._record(node, "upload", response)
+        if response.ok:
+            # If this fails, the end of the run deletes the blueprint.
+            self._api.rest(node.ip, f"DELETE {path}")
+        return response
+
+    def _record(self, node: Node, kind: str, response: Response) -> None:
+        self._report.count(f"client {kind} write", response.ok)
+        status = self._cluster.last_status
+        # A removal can take effect although its command has failed.
+        if status and node.name in status.members:
+            self._health.writes.append(Outcome(time.time(), node.name, kind, None if response.ok else str(response)))
+
+    def _read(self, node: Node, key: str) -> None:
+        start = time.time()
+        if key.startswith("secret"):
+            response = self._api.rest(node.ip, f"GET /secrets/{key}")
+            value = response.json()["value"] if response.ok else None
+        else:
+            response = self.consul(node, f"GET /{key}?consistent&raw")
+            value = response.text if response.ok else None
+        has_result = response.ok or response.code == 404
+        self._report.count("client read", has_result)
+        if has_result:
+            self.registers.setdefault(key, Register()).reads.append(Access(value, start, time.time()))
+
+    def check_linearizability(self) -> None:
+        """Checks the keys of this round, and moves the clients to new ones."""
+        with self.paused():
+            for key in (f"secret-shared-{self._round}", f"consul-shared-{self._round}"):
+                violations = self.registers.get(key, Register()).linearizability_violations()
+                self._report.add("linearizability", [f"{key}: {violation}" for violation in violations])
+            self._round += 1
+
+    def compare(self, node: Node, point: float | None = None) -> dict[str, str]:
+        """Returns the differences between a node's data and the model, now or at a recovery point."""
+        start = time.time()
+        stored = self._read_all(node)
+        if point is None:
+            return differences(self.registers, stored, start, time.time())
+        # The manual lets files and Consul keys be half a second newer, and a busy machine adds to that.
+        return differences(self.registers, stored, point, point + 3)
+
+    def check_durability(self, node: Node, check: str = "durability") -> None:
+        lost = self.compare(node)
+        # Files reach the last node after their acknowledgement.
+        if any(key.startswith("file") for key in lost):
+            poll(lambda: not self.compare(node), timeout=30, interval=5)
+            lost = self.compare(node)
+        self._report.add(check, [f"{node.name}: {difference}" for difference in lost.values()])
+        # Each loss is reported once.
+        for key in lost:
+            for write in self.registers[key].writes[1:]:
+                write.end = math.inf
+
+    def _read_all(self, node: Node) -> dict[str, str]:
+        deadline = time.time() + 60
+        while True:
+            secrets = self._api.rest(node.ip, "GET /secrets/share/export?_search=secret-")
+            keys = self.consul(node, "GET /consul-?recurse&consistent")
+            if secrets.ok and (keys.ok or keys.code == 404):
+                break
+            if time.time() > deadline:
+                raise Violation("durability", f"failed to read from {node.name}: secrets: {secrets}; Consul: {keys}")
+            time.sleep(2)
+        stored = {secret["key"]: secret["value"] for secret in secrets.json()}
+        for entry in keys.json() if keys.ok else []:
+            stored[entry["Key"]] = base64.b64decode(entry["Value"]).decode()
+        for key in [key for key in list(self.registers) if key.startswith("file")]:
+            result = self._cluster.query(node, f"files cat {FILE_DIRECTORY}/{key}")
+            if result.ok:
+                value = result.output.partition("\n")[0]
+                stored[key] = value if result.output == file_content(value) else "damaged"
+        return stored

@@ -1,0 +1,1 @@
+"""The machines, the network and the services around the cluster under test."""

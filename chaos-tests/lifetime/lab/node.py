@@ -1,0 +1,92 @@
+"""A manager's machine, with a disk at /srv and a service that restarts like the packaged one."""
+
+import json
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+from ..report import Violation, log
+from ..waiting import poll
+from .machine import Machine
+from .system import MOUNT_DISK, Freezer, create_disk, shell
+
+DATA_DIR = "/srv/data"
+MANAGER = r"^\S+/conclave manager$"
+WORKER = r"^\S+ worker$"
+
+
+class Node(Machine):
+    def __init__(self, lab: Path, name: str, ip: str) -> None:
+        super().__init__(lab, name, ip)
+        self.program = lab / "program/conclave"
+        self.address = ip
+        self.image = self.directory / "disk.img"
+        self.environment["CONCLAVE_CONFIG"] = str(self.directory / "node.yaml")
+        self.is_enabled = False
+        self.restart_after = 0.0
+        # This number changes when earlier images of the disk become unusable.
+        self.generation = 0
+        self.reverted_generation: int | None = None
+        self.freezer = Freezer()
+
+    def configure(self, settings: dict[str, Any]) -> None:
+        own = {"node": {"name": self.name, "address": self.address}, "data_dir": DATA_DIR}
+        new_file = self.directory / "node.new"
+        new_file.write_text(json.dumps(own | settings))
+        new_file.replace(self.directory / "node.yaml")
+
+    def power_on(self) -> None:
+        with self.lock:
+            if not self.init_pid:
+                # Until the kernel has released the image, a new mount would share the state of the previous one.
+                poll(lambda: not shell(f"losetup --associated {self.image}"), interval=0.2)
+                self.boot(f"{MOUNT_DISK} {self.image} /srv; mount --bind {self.directory}/../node-hosts /etc/hosts")
+
+    def power_off(self) -> None:
+        with self.lock:
+            self.thaw_disk()
+            super().power_off()
+
+    def save_logs(self) -> None:
+        self.shell(f"cat {DATA_DIR}/postgres/postgres.log >> {self.log_file.with_suffix('.postgres.log')}")
+
+    def wipe(self) -> None:
+        with self.lock:
+            self.is_enabled = False
+            self.generation += 1
+            self.save_logs()
+            self.power_off()
+            create_disk(self.image)
+            self.power_on()
+
+    def freeze_disk(self) -> None:
+        with self.lock:
+            self.freezer.freeze(Path(f"/proc/{self.init_pid}/root/srv"))
+
+    def thaw_disk(self) -> None:
+        with self.lock:
+            self.freezer.thaw()
+
+    def start(self) -> None:
+        self.is_enabled = True
+        self.supervise()
+
+    def supervise(self) -> None:
+        with self.lock:
+            should_run = self.is_enabled and self.init_pid and time.time() >= self.restart_after
+            if should_run and not self.processes(MANAGER):
+                log(f"  starting the manager of {self.name}")
+                self.shell(f"setsid --fork {self.program} manager >> {self.log_file} 2>&1")
+                self.restart_after = time.time() + 5
+
+    def stop(self) -> None:
+        """Stops the manager as systemd does. Its operations continue."""
+        with self.lock:
+            self.is_enabled = False
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            for manager in self.processes(MANAGER):
+                manager.signal(number)
+            if poll(lambda: not self.processes(MANAGER), timeout=150, interval=0.5):
+                return
+        raise Violation("recovery", f"the manager of {self.name} does not exit")

@@ -1,0 +1,72 @@
+"""System commands, processes and disk images."""
+
+import os
+import subprocess
+import threading
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
+# A simulated power cut keeps the page cache, so write barriers would only slow the test down.
+MOUNT_DISK = "mount -o loop,noatime,nobarrier,noinit_itable"
+
+
+def shell(script: str) -> str:
+    result = subprocess.run(["sh", "-ec", script], capture_output=True, text=True, env=ENVIRONMENT)
+    if result.returncode != 0:
+        raise RuntimeError(f"`{script}` failed: {result.stderr}")
+    return result.stdout
+
+
+def create_disk(image: Path) -> None:
+    image.unlink(missing_ok=True)
+    shell(f"truncate -s 8G {image}; mkfs.ext4 -q -m0 -N 24000 -E lazy_journal_init=1 {image}")
+
+
+class Freezer:
+    """Blocks all writes to one of the lab's file systems."""
+
+    def __init__(self) -> None:
+        self._frozen: list[Path] = []
+        self._lock = threading.RLock()
+
+    def freeze(self, mount_point: Path) -> None:
+        # Freezing any other directory would freeze the file system that contains it.
+        if mount_point.stat().st_dev == mount_point.parent.stat().st_dev:
+            raise RuntimeError(f"{mount_point} is not a disk of the lab")
+        with self._lock:
+            shell(f"fsfreeze --freeze {mount_point}")
+            self._frozen.append(mount_point)
+
+    def thaw(self) -> None:
+        with self._lock:
+            while self._frozen:
+                shell(f"fsfreeze --unfreeze {self._frozen.pop()}")
+
+    def close(self) -> None:
+        """Thaws the file system, and keeps other threads from freezing it again."""
+        self._lock.acquire()
+        self.thaw()
+
+
+@dataclass(frozen=True)
+class Process:
+    pid: int
+    command: str
+
+    def signal(self, number: int) -> None:
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, number)
+
+
+def namespace_processes(pid: int) -> list[Process]:
+    """Returns the other processes in the PID namespace whose first process is `pid`."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        # A process can exit at any time.
+        with suppress(OSError):
+            if int(entry.name) != pid and os.readlink(entry / "ns/pid") == os.readlink(f"/proc/{pid}/ns/pid"):
+                command = (entry / "cmdline").read_text(errors="replace")
+                found.append(Process(int(entry.name), command.replace("\0", " ").strip()))
+    return found

@@ -1,0 +1,1 @@
+"""The checkers. They judge recorded histories, and perform no I/O."""

@@ -1,0 +1,59 @@
+"""Compares the reported status with the results of the clients' requests."""
+
+import itertools
+import math
+from dataclasses import dataclass, field
+
+TIMEOUT_SCALE = 3
+# The status may need this long to notice a fault.
+DETECTION_SECONDS = 10 * TIMEOUT_SCALE
+# A worker suspends its operations after six seconds without a database. Its last renewal may be older than the outage.
+LEASE_SECONDS = 4 * TIMEOUT_SCALE
+
+
+@dataclass(frozen=True)
+class Outcome:
+    at: float
+    node: str
+    kind: str
+    error: str | None
+
+
+@dataclass
+class Period:
+    start: float
+    end: float = math.inf
+
+
+@dataclass
+class HealthHistory:
+    writes: list[Outcome] = field(default_factory=list)
+    # The times of the status polls that failed, or did not say `healthy`.
+    unhealthy_at: list[float] = field(default_factory=list)
+    # The periods in which a step may have killed a worker, or cut it off.
+    worker_losses: list[Period] = field(default_factory=list)
+
+    def longest_outage(self, start: float, end: float) -> float:
+        commits = [write.at for write in self.writes if write.kind == "secret" and write.error is None]
+        times = sorted([start, end, *(at for at in commits if start < at < end)])
+        return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+    def may_interrupt_operations(self, start: float, end: float) -> bool:
+        lost_worker = any(loss.start <= end and start <= loss.end + DETECTION_SECONDS for loss in self.worker_losses)
+        return lost_worker or self.longest_outage(start - LEASE_SECONDS, end) > LEASE_SECONDS
+
+    def unreported_failures(self, since: float) -> list[str]:
+        """Finds the kinds of writes that kept failing through a node while the status was `healthy`."""
+        streaks: dict[tuple[str, str], list[float]] = {}
+        found = {}
+        for write in (write for write in self.writes if write.at >= since):
+            key = (write.node, write.kind)
+            streak = streaks.setdefault(key, [])
+            if write.error is None or (streak and any(streak[-1] <= at <= write.at for at in self.unhealthy_at)):
+                streak.clear()
+            if write.error is not None:
+                streak.append(write.at)
+                seconds = write.at - streak[0]
+                if len(streak) >= 3 and seconds > DETECTION_SECONDS:
+                    found[key] = f"each {write.kind} through {write.node} failed for {seconds:.0f} s: {write.error}"
+        return list(found.values())

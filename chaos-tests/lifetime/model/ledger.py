@@ -1,0 +1,111 @@
+"""The mock cloud's resources, and the rules for destroying them. A resource's owner is its top-level deployment."""
+
+import math
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+
+@dataclass
+class Resource:
+    id: str
+    owner: str
+    instance: str
+    token: str
+    created_at: float
+    destroyed_at: float = math.inf
+    is_dead: bool = False
+    # The operation that created it lost its worker and did not run again, so no state file needs to list it.
+    may_leak: bool = False
+
+
+@dataclass
+class Request:
+    """A user's request, which may destroy the resources of instances whose IDs have one of these prefixes."""
+
+    destroys: tuple[str, ...]
+    # A rollback or a resume may also destroy the resources that were created after this time.
+    undoes_since: float = math.inf
+    starts: dict[tuple[str, str], float] = field(default_factory=dict)
+
+    def allows(self, resource: Resource) -> bool:
+        return resource.instance.startswith(self.destroys) or resource.created_at >= self.undoes_since
+
+
+EVERYTHING = ("",)
+
+
+class Ledger:
+    def __init__(self, may_repeat: Callable[[float, float], bool], report: Callable[[str], None]) -> None:
+        self.lock = threading.RLock()
+        self.resources: dict[str, Resource] = {}
+        self.ticks: list[str] = []
+        self._requests: dict[str, Request] = {}
+        self._last_action: dict[tuple[str, str], str] = {}
+        self._may_repeat = may_repeat
+        self._report = report
+
+    @contextmanager
+    def requested(self, owner: str, request: Request) -> Iterator[None]:
+        self._requests[owner] = request
+        yield
+        # After an exception, the request may still be running.
+        del self._requests[owner]
+
+    def live(self, owner: str, prefix: str = "") -> list[Resource]:
+        owned = [item for item in list(self.resources.values()) if item.owner == owner]
+        return [item for item in owned if item.destroyed_at == math.inf and item.instance.startswith(prefix)]
+
+    def tracked(self, owner: str, prefix: str = "") -> list[str]:
+        """Returns the IDs that the owner's state files must list. After an uninstall, these have leaked."""
+        return [resource.id for resource in self.live(owner, prefix) if not resource.may_leak]
+
+    def apply(self, now: float, owner: str, instance: str, verb: str, argument: str) -> str:
+        if verb in ("create", "saved") and self._is_deleting(owner, instance):
+            self._report(f"the uninstall of {owner} overlapped the install of {instance}")
+        match verb:
+            case "begin":
+                self._begin(now, owner, instance, argument)
+            case "create":
+                return self._create(now, owner, instance, argument)
+            case "destroy":
+                self._destroy(now, self.resources[argument])
+            case "tick":
+                self.ticks.append(argument)
+            case "list":
+                return " ".join(self.tracked(owner, instance))
+        return "ok"
+
+    def _is_deleting(self, owner: str, instance: str) -> bool:
+        request = self._requests.get(owner)
+        if request and request.destroys == EVERYTHING and not instance.startswith("host_"):
+            return any(action == "delete" for _, action in request.starts)
+        return self._last_action.get((owner, instance)) == "delete"
+
+    def _begin(self, now: float, owner: str, instance: str, action: str) -> None:
+        self._last_action[owner, instance] = action
+        if request := self._requests.get(owner):
+            previous = request.starts.get((instance, action))
+            if previous is not None and not self._may_repeat(previous, now):
+                self._report(f"{action} of {owner}/{instance} was repeated, although its worker was not lost")
+            request.starts[instance, action] = now
+
+    def _create(self, now: float, owner: str, instance: str, token: str) -> str:
+        for resource in self.live(owner, instance):
+            if resource.token == token:
+                return resource.id
+        resource = Resource(f"{instance}-{len(self.resources)}", owner, instance, token, now)
+        self.resources[resource.id] = resource
+        return resource.id
+
+    def _destroy(self, now: float, resource: Resource) -> None:
+        name = f"{resource.owner}/{resource.id}"
+        if resource.destroyed_at < math.inf:
+            if not self._may_repeat(resource.destroyed_at, now):
+                self._report(f"{name} was destroyed twice")
+            return
+        resource.destroyed_at = now
+        request = self._requests.get(resource.owner)
+        if not resource.is_dead and not (request and request.allows(resource)):
+            self._report(f"{name} was destroyed, although it was alive and no user had asked for that")

@@ -1,0 +1,43 @@
+"""The command line."""
+
+import argparse
+import random
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Options:
+    program: Path
+    python_environment: Path
+    newer_postgres: Path | None
+    seed: int
+    minutes: float
+    replay: Path | None
+    shrink: str | None
+    keep_going: bool
+    external_database: bool
+
+
+def _existing_path(text: str) -> Path:
+    if not Path(text).exists():
+        raise argparse.ArgumentTypeError(f"{text} does not exist")
+    return Path(text).resolve()
+
+
+def parse_options(arguments: list[str]) -> Options:
+    parser = argparse.ArgumentParser(prog="lifetime", description="See docs/development/lifetime.md.")
+    add = parser.add_argument
+    add("--program", type=_existing_path, required=True, help="`conclave`, with `conclave-agent` beside it")
+    add("--python-environment", type=_existing_path, required=True, help="a virtual environment with cloudify-common")
+    add("--newer-postgres", type=_existing_path, help="the `bin` directory of a PostgreSQL to upgrade to")
+    add("--seed", type=int, default=random.randrange(10**9), help="default: a new one")
+    add("--minutes", type=float, default=30, help="the time after which no new step begins (default: 30)")
+    add("--replay", type=_existing_path, metavar="FILE", help="run this step list instead of a seed")
+    add("--shrink", metavar="TEXT", help="reduce the replayed list while a finding contains this text")
+    add("--external-database", action="store_true", help="use a PostgreSQL that the cluster does not manage")
+    add("--keep-going", action="store_true", help="continue after a finding, unless the cluster does not recover")
+    options = Options(**vars(parser.parse_args(arguments)))
+    if options.shrink and not options.replay:
+        parser.error("--shrink needs --replay")
+    return options

@@ -1,0 +1,78 @@
+"""Step lists: their text form, their generation from a seed, and their reduction."""
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from random import Random
+
+from .steps.registry import DEFINITIONS, Kind
+
+# The longest duration exceeds every timeout of docs/operations/health.md#probes.
+DURATION_WEIGHTS = {1: 4, 3: 4, 7: 4, 15: 4, 30: 3, 50: 4, 100: 2, 200: 0.5}
+ROUND = [Kind.WORK] * 8 + [Kind.ACTION] * 14 + [Kind.FAULT] * 5
+
+
+@dataclass(frozen=True)
+class Step:
+    name: str
+    # This number determines the node, the deployment and all other choices of the step.
+    number: int = 0
+    seconds: int = 0
+
+    def __str__(self) -> str:
+        if self == CHECK:
+            return self.name
+        return f"{self.name} {self.number}" + (f" {self.seconds}s" if self.seconds else "")
+
+
+CHECK = Step("check")
+
+
+def parse(text: str) -> list[Step]:
+    steps = []
+    for line_number, line in enumerate(text.splitlines(), start=1):
+        content = line.partition("#")[0].strip()
+        if not content:
+            continue
+        match = re.fullmatch(r"(\S+)(?: (\d+))?(?: (\d+)s)?", content)
+        if not match or (match[1] not in DEFINITIONS and content != CHECK.name):
+            raise ValueError(f"line {line_number}: expected `STEP NUMBER [SECONDSs]` with a known step: {content}")
+        steps.append(Step(match[1], int(match[2] or 0), int(match[3] or 0)))
+    return steps
+
+
+def format_steps(steps: list[Step]) -> str:
+    return "".join(f"{step}\n" for step in steps)
+
+
+def _shuffled_names(kind: Kind, random: Random) -> Iterator[str]:
+    """Draws without replacement, so that a long run takes every step."""
+    names = sorted(name for name, step in DEFINITIONS.items() if step.kind == kind for _ in range(step.weight))
+    while True:
+        yield from random.sample(names, len(names))
+
+
+def generate(seed: int) -> Iterator[Step]:
+    random = Random(seed)
+    names = {kind: _shuffled_names(kind, random) for kind in Kind}
+    while True:
+        yield Step("use-agents")
+        for kind in random.sample(ROUND, len(ROUND)):
+            [seconds] = random.choices(list(DURATION_WEIGHTS), list(DURATION_WEIGHTS.values()))
+            yield Step(next(names[kind]), random.randrange(1000), seconds if kind == Kind.FAULT else 0)
+        yield CHECK
+
+
+def shrink(steps: list[Step], still_fails: Callable[[list[Step]], bool]) -> list[Step]:
+    """Removes ever smaller parts of the list, for as long as the rest fails."""
+    size = len(steps)
+    while size > 1:
+        size = (size + 1) // 2
+        start = 0
+        while start < len(steps):
+            candidate = steps[:start] + steps[start + size :]
+            if candidate and still_fails(candidate):
+                steps = candidate
+            else:
+                start += size
+    return steps

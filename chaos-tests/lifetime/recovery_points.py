@@ -1,0 +1,108 @@
+"""Checks that a reported recovery point restores to the model's state at that time."""
+
+import math
+import shutil
+import time
+from datetime import datetime
+from functools import partial
+
+from .lab.node import Node
+from .lab.system import shell
+from .report import NoEffect, Violation
+from .user import ENDED, Deployment
+from .waiting import poll
+from .world import SavedPoint, World
+
+
+def _reported_point(world: World, after: float) -> datetime | None:
+    if world.external_database:
+        raise NoEffect("the backups do not contain an external database")
+    status = world.cluster.status()
+    point = status.recovery_point if status else None
+    return point if point and point.timestamp() > after else None
+
+
+def wait_for_recovery_point(world: World, after: float) -> datetime:
+    point = poll(lambda: _reported_point(world, after), interval=2)
+    if not point:
+        raise Violation("restore", f"the recovery point does not advance: {world.cluster.last_status}")
+    return point
+
+
+def save_recovery_point(world: World) -> None:
+    """Copies the target as it is now, so that later archiving cannot make up for a premature report."""
+    target = world.cluster.target
+    if target.valid_since == math.inf and (status := world.cluster.status()) and status.is_healthy:
+        target.valid_since = time.time()
+    point = _reported_point(world, target.valid_since)
+    if not point or any(saved.point == point for saved in world.saved_points):
+        raise NoEffect("the status has no new recovery point")
+    directory = target.disk / f"copy-{world.clients.new_value()}"
+    directory.mkdir()
+    shutil.copy(target.passphrase_file, directory / "passphrase")
+    with target.lock:
+        source = target.unmounted_path if target.unmounted_path.exists() else target.path
+        try:
+            # Objects are never changed in place, so hard links are a copy.
+            shell(f"cp -al {source} {directory}/target")
+        except RuntimeError as error:
+            raise NoEffect(f"the archive removed a file during the copy: {error}") from error
+    world.saved_points.append(SavedPoint(point, directory))
+
+
+def restore(world: World, node: Node, point: datetime | None, options: str = "") -> None:
+    arguments = f"backup restore {f'--to-time {point.isoformat()}' if point else ''} {options}"
+    result = world.cluster.run(node, arguments)
+    if not result.ok:
+        raise Violation("restore", f"`{arguments}` failed: {result}")
+
+
+def compare_with_point(world: World, node: Node, point: datetime) -> None:
+    differences = world.clients.compare(node, point.timestamp())
+    world.report.add("restore", [f"at {point}, {difference}" for difference in differences.values()])
+
+
+def rehearse(world: World, saved: SavedPoint) -> None:
+    """Restores a point on a separate machine, and uninstalls there what was installed at that time."""
+    node = world.rehearsal
+    backup = {"target": str(saved.directory / "target"), "passphrase_file": str(saved.directory / "passphrase")}
+    node.configure(world.cluster.settings | {"backup": backup, "testing": {"database_only": True}})
+    node.wipe()
+    world.cloud.rehearsal_requests.clear()
+    try:
+        restore(world, node, saved.point)
+        node.start()
+        world.cluster.wait_until_serving(node)
+        compare_with_point(world, node, saved.point)
+        if requests := world.cloud.rehearsal_requests:
+            raise Violation("destruction", f"a restored copy used the cloud without a request: {requests}")
+        world.cluster.run(node, "backup hold cancel --all")
+        point = saved.point.timestamp()
+        for deployment in world.user.deployments:
+            was_stable = any(period.start < point < period.end for period in deployment.stable)
+            # The copy cannot reach the hosts.
+            if was_stable and deployment.blueprint != "fleet":
+                _uninstall_copy(world, deployment, point)
+    finally:
+        node.wipe()
+        shutil.rmtree(saved.directory)
+
+
+def _uninstall_copy(world: World, deployment: Deployment, point: float) -> None:
+    send = partial(world.cluster.api.rest, world.rehearsal.ip)
+    started = send("POST /executions", {"deployment_id": deployment.id, "workflow_id": "uninstall"})
+    if not started.ok:
+        raise Violation("restore", f"failed to uninstall the restored {deployment.id}: {started}")
+    request = f"GET /executions/{started.json()['id']}?_include=status,error"
+    poll(lambda: (response := send(request)).ok and response.json()["status"] in ENDED)
+    destroyed = {argument for _, _, verb, argument in world.cloud.rehearsal_requests if verb == "destroy"}
+    owned = [item for item in list(world.ledger.resources.values()) if item.owner == deployment.id]
+    wrong = [
+        resource.id
+        for resource in owned
+        if not resource.may_leak and (resource.created_at < point < resource.destroyed_at) != (resource.id in destroyed)
+    ]
+    outcome = send(request)
+    if wrong or "terminated" not in outcome.text:
+        raise Violation("restore", f"the uninstall of the restored {deployment.id} is wrong about {wrong}: {outcome}")
+    world.report.count("check restored deployment")

@@ -1,0 +1,80 @@
+"""Follows the runbook until the cluster is healthy."""
+
+import math
+import time
+from contextlib import suppress
+
+from .api import Cause, Status
+from .cluster import Cluster
+from .report import NoEffect, Violation, log
+from .waiting import TIMEOUT
+
+# These causes never end without the operator.
+IMMEDIATE_REMEDIES = {
+    "failover_paused": ["cluster failover resume"],
+    "node_drained": ["cluster undrain {node}"],
+    "restore_held": ["backup hold release --all"],
+    "no_base_backup": ["backup create"],
+}
+# These remedies apply to a cause that has lasted for `RETRY_SECONDS`. Any other cause must end automatically.
+DELAYED_REMEDIES = {
+    "archive_failing": ["backup create"],
+    "recovery_point_late": ["backup create"],
+    "key_without_backup": ["backup create"],
+    "verification_failed": ["backup create", "backup verify"],
+    "backup_target_unusable": ["cluster settings unset backup", "backup change-passphrase", "backup change-target"],
+    "settings_differ": ["cluster restart --rolling"],
+    "settings_not_applied": ["cluster restart --rolling"],
+}
+RETRY_SECONDS = 40
+
+
+def make_healthy(cluster: Cluster) -> None:
+    deadline = time.time() + 1.5 * TIMEOUT
+    due: dict[tuple[str, str], float] = {}
+    healthy_polls = 0
+    while healthy_polls < 3:
+        time.sleep(1)
+        status = cluster.status()
+        if time.time() > deadline:
+            raise Violation("recovery", f"the cluster did not become healthy: {status or cluster.last_status}")
+        is_complete = status and len(status.members) == len(cluster.members) >= 3
+        healthy_polls = healthy_polls + 1 if status and status.is_healthy and is_complete else 0
+        if not status or not status.has_quorum:
+            continue
+        with suppress(NoEffect):
+            _repair_membership(cluster, status)
+        for cause in (cause for cause in status.causes if not cause.expires):
+            key = (cause.code, cause.what)
+            delay = 0 if cause.code in IMMEDIATE_REMEDIES else RETRY_SECONDS
+            if due.setdefault(key, time.time() + delay) <= time.time():
+                _apply_remedy(cluster, cause)
+                due[key] = time.time() + RETRY_SECONDS
+                break
+    if cluster.target.valid_since == math.inf:
+        cluster.target.valid_since = time.time()
+
+
+def _repair_membership(cluster: Cluster, status: Status) -> None:
+    """Completes interrupted joins and removals, and adds nodes until there are three."""
+    for node in cluster.machines:
+        if node.name in status.members and node not in cluster.members:
+            cluster.require(cluster.primary(), f"cluster remove {node.name}")
+        elif node.name not in status.members and node in cluster.members:
+            # That status may be from a node that is still catching up.
+            confirmation = cluster.api.status(cluster.primary().ip)
+            if confirmation and confirmation.has_quorum and node.name not in confirmation.members:
+                cluster.retire(node)
+    if len(cluster.members) < 3:
+        cluster.join(cluster.primary())
+
+
+def _apply_remedy(cluster: Cluster, cause: Cause) -> None:
+    log(f"  the status reports {cause}")
+    named = [node for node in cluster.members if node.name in cause.what]
+    named += [node for node in cluster.members if node.name in cause.why]
+    for command in (IMMEDIATE_REMEDIES | DELAYED_REMEDIES).get(cause.code, []):
+        cluster.run(cluster.primary(), command.format(node=named[0].name if named else ""))
+    has_old_keys = cause.code == "node_unreachable" and "UnknownIssuer" in cause.why and named
+    if has_old_keys and named[0].reverted_generation == named[0].generation:
+        cluster.retire(named[0])

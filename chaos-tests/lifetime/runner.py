@@ -1,0 +1,140 @@
+"""Runs a list of steps on a new cluster."""
+
+import math
+import time
+from collections.abc import Iterable
+from contextlib import nullcontext
+from functools import partial
+
+from . import leaks
+from .checks import check_round, work_deadline
+from .lab.network import HUB
+from .lab.services import VAULT_PORT
+from .model.health import DETECTION_SECONDS
+from .plan import CHECK, Step, format_steps
+from .recovery_points import rehearse, save_recovery_point, wait_for_recovery_point
+from .remedies import make_healthy
+from .report import Violation, log
+from .steps.registry import DEFINITIONS, FUNCTIONS, Context, Kind
+from .waiting import poll
+from .world import Slot, World
+
+# The warning `node_flapping` lasts for ten minutes.
+WARNING_SECONDS = 660
+
+
+class Runner:
+    def __init__(self, world: World, keep_going: bool) -> None:
+        self.world = world
+        self._report = world.report
+        self._keep_going = keep_going
+        self._round: list[Step] = []
+        self._round_start = time.time()
+        self._reported_violations = 0
+
+    def run(self, steps: Iterable[Step], seconds: float) -> None:
+        deadline = time.time() + seconds
+        self._set_up()
+        usage_at_start = [leaks.measure(node) for node in self.world.cluster.members]
+        for step in steps:
+            if time.time() > deadline or (self._report.violations and not self._keep_going):
+                break
+            self._dispatch(step)
+        if self._round:
+            self._dispatch(CHECK)
+        # A violation can leave deployments behind, which the last checks would report again.
+        if self._report.violations:
+            return
+        with self._report.recording("check recovery point"):
+            wait_for_recovery_point(self.world, self._round_start)
+            save_recovery_point(self.world)
+            rehearse(self.world, self.world.saved_points.pop())
+        with self.world.clients.paused(), self._report.recording("check resource usage"):
+            leaks.delete_everything(self.world)
+            leaks.check_usage(self.world, usage_at_start)
+        cluster = self.world.cluster
+        if not poll(lambda: (status := cluster.status()) and status.verdict == "healthy", WARNING_SECONDS, 5):
+            raise Violation("recovery", f"a warning does not expire: {cluster.last_status}")
+
+    def _set_up(self) -> None:
+        world = self.world
+        for node in (*world.cluster.machines, world.rehearsal):
+            self._report.repeat(2, node.supervise)
+        world.cluster.create()
+        vault = {"url": f"http://{HUB}:{VAULT_PORT}", "token": "token", "path": "apps"}
+        requests = {
+            "PUT /secrets/ssh-key": {"value": world.cloud.ssh_key.read_text()},
+            "PUT /secrets-providers": {"name": "vault", "type": "vault", "connection_parameters": vault},
+            "PUT /secrets/password": {"provider_name": "vault"},
+            "POST /ldap": {"ldap_server": f"ldap://{HUB}:389", "ldap_domain": "example.org"},
+        }
+        with work_deadline(world):
+            world.user.send("PUT /users", {"username": "alice", "password": "a long password", "role": "default"})
+            for request, body in requests.items():
+                world.user.send(request, body)
+            world.user.upload("child", "app")
+        make_healthy(world.cluster)
+        self._report.repeat(3, world.cluster.status)
+        for node in world.cluster.machines:
+            self._report.repeat(2, partial(world.clients.send_requests, node))
+
+    def _dispatch(self, step: Step) -> None:
+        """Runs an action to its end. Work and faults continue in the background."""
+        world = self.world
+        self._round.append(step)
+        with (world.lab / "logs/all.steps").open("a") as file:
+            file.write(f"{step}\n")
+        if step == CHECK:
+            log("check")
+            check_round(world, self._round_start)
+            self.end_round()
+            return
+        definition = DEFINITIONS[step.name]
+        slot = world.fleet if definition.uses_fleet else world.applications[step.number % len(world.applications)]
+        if definition.kind == Kind.FAULT or definition.excludes_faults:
+            world.faults.wait()
+        if definition.kind == Kind.WORK:
+            slot.submit(partial(self._take, step, slot))
+            time.sleep(1)
+        elif definition.kind == Kind.FAULT:
+            world.faults.submit(partial(self._inject, step, slot))
+        else:
+            with world.operator:
+                if definition.disrupts:
+                    world.disrupted_until = math.inf
+                self._take(step, slot)
+                if definition.disrupts:
+                    world.disrupted_until = time.time()
+
+    def _take(self, step: Step, slot: Slot) -> None:
+        definition = DEFINITIONS[step.name]
+        context = Context(self.world, step.number, step.seconds, slot)
+        log(f"{definition.kind} {step}" + ("" if definition.kind == Kind.WORK else f" ({context.node.name})"))
+        with self._report.recording(f"{definition.kind} {step.name}"):
+            with self.world.losing_workers() if definition.loses_workers else nullcontext():
+                FUNCTIONS[step.name](context)
+
+    def _inject(self, step: Step, slot: Slot) -> None:
+        """Injects a fault. If it is the only problem of a redundant cluster, writes must resume while it lasts."""
+        # The delay lets the fault begin in the middle of the next action.
+        time.sleep(step.number % 25 / 10)
+        status = self.world.cluster.status()
+        start = time.time()
+        self._take(step, slot)
+        log(f"  {step.name} has ended")
+        was_redundant = status and status.is_healthy and status.failure_tolerance > 0
+        if was_redundant and not DEFINITIONS[step.name].disrupts and self.world.disrupted_until < start:
+            outage = self.world.health.longest_outage(start, time.time())
+            if outage > 2 * DETECTION_SECONDS:
+                self._report.add("availability", [f"`{step}` stopped all writes for {outage:.0f} s"])
+
+    def end_round(self) -> None:
+        """Prints and saves the steps since the previous check, if they have caused a violation."""
+        count = len(self._report.violations)
+        if count > self._reported_violations and self._round:
+            file = self.world.lab / f"logs/failure-{count}.steps"
+            file.write_text(format_steps(self._round))
+            log(f"the steps of the failed round are in {file}:\n{format_steps(self._round)}")
+        self._reported_violations = count
+        self._round = []
+        self._round_start = time.time()

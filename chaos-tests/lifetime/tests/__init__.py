@@ -1,0 +1,1 @@
+"""Tests of the checkers and the step lists. They need no cluster."""
