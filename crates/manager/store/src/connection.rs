@@ -4,6 +4,7 @@
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use serde::de::DeserializeOwned;
@@ -12,12 +13,14 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 
 use crate::connection_manager::Object;
-use crate::request_transaction::RequestTransaction;
+use crate::request_transaction::{RequestTransaction, RollbackPoint};
 use crate::{Authority, JsonText, StoreError};
 
 /// Maximum number of large rows per `INSERT`. The server holds all rows of a statement in memory and spills them to
 /// disk if there are too many.
 pub(crate) const INSERT_BATCH_SIZE: usize = 500;
+/// A statement that its caller abandons after this time may be blocked, and would then block its connection.
+const SLOW_STATEMENT: Duration = Duration::from_millis(250);
 
 type Parameters<'a> = &'a [&'a (dyn ToSql + Sync)];
 
@@ -34,11 +37,11 @@ pub(crate) struct ReadWrite;
 /// A connection that can also write.
 pub(crate) type Writer = Connection<ReadWrite>;
 
-/// A transaction that is rolled back unless it is committed. Inside a request's transaction, it is a savepoint.
+/// A transaction that is rolled back unless it is committed. Inside a request's transaction, it is nested in that.
 pub(crate) struct Transaction<'c> {
     client: &'c Object,
-    /// Only a savepoint has this guard.
-    savepoint_guard: Option<MutexGuard<'c, ()>>,
+    /// Only a nested transaction has this guard.
+    nested: Option<MutexGuard<'c, RollbackPoint>>,
     is_open: bool,
 }
 
@@ -67,10 +70,66 @@ pub(crate) fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, StoreError> {
     row.get::<_, JsonText>(0).decode()
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum StatementKind {
-    Read,
-    Write,
+/// A statement whose response is outstanding.
+struct RunningStatement<'c> {
+    client: &'c Object,
+    started: Instant,
+    is_finished: bool,
+}
+
+impl Drop for RunningStatement<'_> {
+    fn drop(&mut self) {
+        if !self.is_finished
+            && self.started.elapsed() > SLOW_STATEMENT
+            && let Some(pool) = Object::pool(self.client)
+        {
+            pool.manager().checks.record_abandoned_statement();
+        }
+    }
+}
+
+impl<'c> RunningStatement<'c> {
+    fn on(client: &'c Object) -> Self {
+        Self {
+            client,
+            started: Instant::now(),
+            is_finished: false,
+        }
+    }
+
+    fn finish<T>(mut self, response: T) -> T {
+        self.is_finished = true;
+        response
+    }
+}
+
+/// Runs a cached statement with a method of the client.
+macro_rules! run_cached {
+    ($client:expr, $method:ident, $sql:ident, $parameters:ident) => {{
+        let running = RunningStatement::on($client);
+        let response = match crate::warm_sessions::prepare_and_record($client, $sql).await {
+            Ok(statement) => $client.$method(&statement, $parameters).await,
+            Err(error) => Err(error),
+        };
+        running.finish(response)
+    }};
+}
+
+/// Lets a session plan new statements for their parameter values, until it is dropped.
+struct CustomPlans<'c>(&'c Object);
+
+impl<'c> CustomPlans<'c> {
+    fn enable(client: &'c Object) -> Self {
+        send_without_waiting(client, "SET plan_cache_mode = auto");
+        Self(client)
+    }
+}
+
+impl Drop for CustomPlans<'_> {
+    fn drop(&mut self) {
+        // This fails in an aborted transaction, whose rollback restores the setting too.
+        send_without_waiting(self.0, "SET plan_cache_mode = force_generic_plan");
+    }
 }
 
 /// Defines the methods that run one cached statement, on a connection and in a transaction. A lost connection makes a
@@ -79,15 +138,8 @@ macro_rules! statement_methods {
     ($result:ty, $method:ident, $read:ident, $write:ident) => {
         impl<Access> Connection<Access> {
             pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, Error> {
-                let Some(savepoint) = self.statement_savepoint(StatementKind::Read).await? else {
-                    return self
-                        .client
-                        .$method(&self.client.prepare_cached(sql).await?, parameters)
-                        .await;
-                };
-                let result = savepoint.$method(sql, parameters).await?;
-                savepoint.release();
-                Ok(result)
+                let (client, _guard) = self.session().await;
+                run_cached!(client, $method, sql, parameters)
             }
 
             pub(crate) async fn $read(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
@@ -97,9 +149,7 @@ macro_rules! statement_methods {
 
         impl Writer {
             pub(crate) async fn $write(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
-                self.begin_request_if_writing(StatementKind::Write)
-                    .await
-                    .map_err(StoreError::from_read)?;
+                self.begin_request().await.map_err(StoreError::from_read)?;
                 self.$method(sql, parameters)
                     .await
                     .map_err(StoreError::from_write)
@@ -108,9 +158,7 @@ macro_rules! statement_methods {
 
         impl Transaction<'_> {
             pub(crate) async fn $method(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, Error> {
-                self.client
-                    .$method(&self.client.prepare_cached(sql).await?, parameters)
-                    .await
+                run_cached!(self.client, $method, sql, parameters)
             }
 
             pub(crate) async fn $read(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
@@ -132,21 +180,13 @@ statement_methods!(Option<Row>, query_opt, read_opt, write_opt);
 
 impl Writer {
     pub(crate) async fn execute(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {
-        let Some(savepoint) = self.statement_savepoint(StatementKind::Write).await? else {
-            return self
-                .client
-                .execute(&self.client.prepare_cached(sql).await?, parameters)
-                .await;
-        };
-        let changed = savepoint.execute(sql, parameters).await?;
-        savepoint.release();
-        Ok(changed)
+        self.begin_request().await?;
+        let (client, _guard) = self.session().await;
+        run_cached!(client, execute, sql, parameters)
     }
 
     pub(crate) async fn write(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
-        self.begin_request_if_writing(StatementKind::Write)
-            .await
-            .map_err(StoreError::from_read)?;
+        self.begin_request().await.map_err(StoreError::from_read)?;
         self.execute(sql, parameters).await.map_err(StoreError::from_write)
     }
 
@@ -179,26 +219,28 @@ impl Connection {
 }
 
 impl<Access> Connection<Access> {
-    /// Runs a query without the statement cache, so that it is planned for these parameter values. A cached statement
-    /// may switch to a generic plan from its sixth execution on.
+    /// Runs a query that is planned for these parameter values. All other statements use a cached generic plan.
     pub(crate) async fn query_uncached(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
-        let Some(savepoint) = self.statement_savepoint(StatementKind::Read).await? else {
-            return self.client.query(sql, parameters).await;
-        };
-        let rows = savepoint.client.query(sql, parameters).await?;
-        savepoint.release();
-        Ok(rows)
+        let (client, _guard) = self.session().await;
+        let _custom_plans = CustomPlans::enable(client);
+        let running = RunningStatement::on(client);
+        running.finish(client.query(sql, parameters).await)
     }
 
     async fn begin(&mut self) -> Result<Transaction<'_>, StoreError> {
-        let savepoint = self.statement_savepoint(StatementKind::Write).await;
-        if let Some(savepoint) = savepoint.map_err(StoreError::from_read)? {
-            return Ok(savepoint);
+        if let Some(request) = &self.request {
+            let nested = request.begin_nested(&self.client).await;
+            let (client, guard) = nested.map_err(StoreError::from_read)?;
+            return Ok(Transaction {
+                client,
+                nested: Some(guard),
+                is_open: true,
+            });
         }
         // The value exists before `BEGIN` is sent, so that a cancelled call rolls back.
         let transaction = Transaction {
             client: &self.client,
-            savepoint_guard: None,
+            nested: None,
             is_open: true,
         };
         transaction
@@ -208,37 +250,27 @@ impl<Access> Connection<Access> {
         Ok(transaction)
     }
 
-    async fn begin_request_if_writing(&self, kind: StatementKind) -> Result<(), Error> {
+    async fn begin_request(&self) -> Result<(), Error> {
         match &self.request {
-            Some(request) if kind == StatementKind::Write => request.begin(&self.client).await,
-            _ => Ok(()),
+            Some(request) => request.begin(&self.client).await,
+            None => Ok(()),
         }
     }
 
-    /// Creates a savepoint if the next statement is part of a request's transaction.
-    async fn statement_savepoint(&self, kind: StatementKind) -> Result<Option<Transaction<'_>>, Error> {
-        self.begin_request_if_writing(kind).await?;
-        let Some(request) = &self.request else {
-            return Ok(None);
-        };
-        let Some(client) = request.connection() else {
-            return Ok(None);
-        };
-        let guard = request.savepoint_lock.lock().await;
-        send_without_waiting(client, "SAVEPOINT step");
-        Ok(Some(Transaction {
-            client,
-            savepoint_guard: Some(guard),
-            is_open: true,
-        }))
+    /// Returns the session for the next statement. The guard keeps that out of another call's nested transaction.
+    async fn session(&self) -> (&Object, Option<MutexGuard<'_, RollbackPoint>>) {
+        if let Some(request) = &self.request
+            && let Some(client) = request.connection()
+        {
+            return (client.as_ref(), Some(request.rollback_point.lock().await));
+        }
+        (self.client.as_ref(), None)
     }
 }
 
 impl Transaction<'_> {
     pub(crate) async fn execute(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {
-        self.client
-            .execute(&self.client.prepare_cached(sql).await?, parameters)
-            .await
+        run_cached!(self.client, execute, sql, parameters)
     }
 
     pub(crate) async fn write(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, StoreError> {
@@ -255,18 +287,12 @@ impl Transaction<'_> {
     }
 
     async fn end(mut self) -> Result<(), Error> {
-        if self.savepoint_guard.is_some() {
-            self.release();
+        self.is_open = false;
+        if self.nested.is_some() {
             return Ok(());
         }
-        self.is_open = false;
-        self.client.batch_execute("COMMIT").await
-    }
-
-    /// Releases a savepoint. If that fails, the commit of the request fails too.
-    fn release(mut self) {
-        self.is_open = false;
-        send_without_waiting(self.client, "RELEASE step");
+        let running = RunningStatement::on(self.client);
+        running.finish(self.client.batch_execute("COMMIT").await)
     }
 }
 
@@ -275,11 +301,10 @@ impl Drop for Transaction<'_> {
         if !self.is_open {
             return;
         }
-        let rollback = match self.savepoint_guard {
-            Some(_) => "ROLLBACK TO step; RELEASE step",
-            None => "ROLLBACK",
-        };
-        send_without_waiting(self.client, rollback);
+        match &self.nested {
+            Some(point) => send_without_waiting(self.client, &point.rollback_sql()),
+            None => send_without_waiting(self.client, "ROLLBACK"),
+        }
     }
 }
 

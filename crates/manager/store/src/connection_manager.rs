@@ -11,40 +11,36 @@ use conclave_runtime::FailureTimeout;
 use deadpool::managed::{self, Metrics, PoolError, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
 use parking_lot::Mutex;
-use tokio_postgres::{Config, NoTls};
+use tokio_postgres::NoTls;
 
-use crate::StoreError;
+use crate::connection_checks::ConnectionChecks;
+use crate::connector::{Connector, describe_error};
 use crate::identity::{IdentityGuard, check_connection};
+use crate::warm_sessions::{WarmSessions, activate};
+use crate::{StoreError, request_transaction};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
 /// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans expire; see
-/// [`HAS_DATA_GROWN`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
+/// [`ConnectionChecks`]. `enable_seqscan = off` is not used, because one unavoidable scan then costs so much that all
 /// plans look alike.
-const PLANNER_SETTINGS: &str = "SET plan_cache_mode = auto; SET seq_page_cost = 10; SET jit = off";
+const PLANNER_SETTINGS: &str = "SET plan_cache_mode = force_generic_plan; SET seq_page_cost = 10; SET jit = off";
 /// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction
 /// that its manager has abandoned is rolled back.
 const TIMEOUT_SETTINGS: &str = "SET lock_timeout = '30s'; SET idle_in_transaction_session_timeout = '10min'";
 /// Makes the session's changes of executions queue their hooks. Version 0.4 runs its hooks without the queue.
 const HOOK_SETTINGS: &str = "SET conclave.queues_hooks = on";
-/// Returns whether the WAL has passed a multiple of 4 MiB since the session last asked. Otherwise no table has grown by
-/// much, and the cached plans still fit.
-const HAS_DATA_GROWN: &str = "WITH previous AS MATERIALIZED (SELECT current_setting('conclave.wal_step', true) AS step)
-    SELECT step IS DISTINCT FROM
-        set_config('conclave.wal_step', div(pg_current_wal_lsn() - '0/0', 4 << 20)::text, false)
-    FROM previous";
-const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any
 /// number of distinct statements.
 const MAX_CACHED_STATEMENTS: usize = 256;
-/// A connection that was last checked out within this interval is reused without a health check. A closed
-/// connection is noticed without one.
-const HEALTH_CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(250);
 /// Timeout for the statements that configure and check a connection.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a caller that may not open a connection waits before it looks for a free one again.
 const THROTTLE_DELAY: Duration = Duration::from_millis(4);
 /// An attempt that takes longer may hang, so it no longer holds back others.
 const SLOW_ATTEMPT: FailureTimeout = FailureTimeout::from_millis(500);
+/// For this long after a promotion, only write requests open connections. Other callers share the warm session.
+const WARM_SESSION_PERIOD: Duration = Duration::from_millis(200);
 
 pub(crate) type Pool = managed::Pool<ConnectionManager>;
 pub(crate) type Object = managed::Object<ConnectionManager>;
@@ -57,7 +53,7 @@ pub(crate) enum ConnectError {
     Timeout,
     #[error("{0}")]
     Refused(String),
-    #[error(transparent)]
+    #[error("{}", describe_error(.0))]
     Postgres(#[from] tokio_postgres::Error),
 }
 
@@ -66,6 +62,8 @@ struct Counts {
     open: usize,
     /// The start of each attempt that is in progress.
     opening: Vec<Instant>,
+    /// The time at which the pool last began to use a warm session.
+    activated_at: Option<Instant>,
 }
 
 /// Counts a connection as being opened until it is dropped.
@@ -78,6 +76,10 @@ impl<'a> Opening<'a> {
     /// Returns `None` if too many connections are being opened.
     fn begin(shared: &'a Mutex<Counts>, now: Instant) -> Option<Self> {
         let mut counts = shared.lock();
+        let has_warm_session = counts.open > 0 && counts.activated_at.is_some_and(|at| now < at + WARM_SESSION_PERIOD);
+        if has_warm_session && !request_transaction::is_active() {
+            return None;
+        }
         let is_recent = |started: &&Instant| now.saturating_duration_since(**started) < SLOW_ATTEMPT.get();
         if counts.opening.iter().filter(is_recent).count() >= counts.open.max(1) {
             return None;
@@ -97,18 +99,54 @@ impl Drop for Opening<'_> {
 }
 
 pub(crate) struct ConnectionManager {
-    postgres: deadpool_postgres::Manager,
+    connector: Connector,
     counts: Mutex<Counts>,
+    pub(crate) checks: ConnectionChecks,
+    pub(crate) warm: WarmSessions,
     guard: Option<Arc<dyn IdentityGuard>>,
 }
 
 impl ConnectionManager {
-    pub(crate) fn new(config: Config, guard: Option<Arc<dyn IdentityGuard>>) -> Self {
+    pub(crate) fn new(connector: impl Into<Connector>, guard: Option<Arc<dyn IdentityGuard>>) -> Self {
         Self {
-            postgres: deadpool_postgres::Manager::new(config, NoTls),
+            connector: connector.into(),
             counts: Mutex::default(),
+            checks: ConnectionChecks::new(),
+            warm: WarmSessions::default(),
             guard,
         }
+    }
+
+    fn session_settings(&self) -> String {
+        let common = self.connector.session_settings();
+        format!("{common}; {PLANNER_SETTINGS}; {TIMEOUT_SETTINGS}; {HOOK_SETTINGS}")
+    }
+
+    async fn connect(&self) -> Result<ClientWrapper, ConnectError> {
+        let config = self.connector.current_config().await.map_err(ConnectError::Refused)?;
+        let client = managed::Manager::create(&deadpool_postgres::Manager::new(config, NoTls)).await?;
+        let settings = self.session_settings();
+        // The statements are pipelined, so the check adds no round trip to a failover.
+        futures::future::try_join(run_statement(&client, &settings), self.check_identity(&client)).await?;
+        Ok(client)
+    }
+
+    pub(crate) async fn connect_to_standby(&self, options: &str) -> Result<ClientWrapper, ConnectError> {
+        let mut config = self.connector.current_config().await.map_err(ConnectError::Refused)?;
+        config.options(options);
+        let client = managed::Manager::create(&deadpool_postgres::Manager::new(config, NoTls)).await?;
+        run_statement(&client, &self.session_settings()).await?;
+        Ok(client)
+    }
+
+    /// Returns a warm session as a connection to the primary, or a new connection if that session has ended.
+    async fn adopt(&self, session: ClientWrapper) -> Result<ClientWrapper, ConnectError> {
+        if !activate(&session).await {
+            return Box::pin(self.connect()).await;
+        }
+        self.check_identity(&session).await?;
+        self.counts.lock().activated_at = Some(Instant::now());
+        Ok(session)
     }
 
     async fn check_identity(&self, client: &ClientWrapper) -> Result<(), ConnectError> {
@@ -133,12 +171,12 @@ impl managed::Manager for ConnectionManager {
             tokio::time::sleep(THROTTLE_DELAY).await;
             return Err(ConnectError::Throttled);
         };
-        let mut client = self.postgres.create().await?;
-        // This manager does not use the registry of statement caches, which would keep an entry for each connection.
-        self.postgres.detach(&mut client);
-        let settings = format!("{PLANNER_SETTINGS}; {TIMEOUT_SETTINGS}; {HOOK_SETTINGS}");
-        // The statements are pipelined, so the check adds no round trip to a failover.
-        futures::future::try_join(run_statement(&client, &settings), self.check_identity(&client)).await?;
+        // During a failover, a new connection waits at the proxy until there is a primary.
+        let client = tokio::select! {
+            biased;
+            session = self.warm.take_promoted() => self.adopt(session).await?,
+            connected = self.connect() => connected?,
+        };
         self.counts.lock().open += 1;
         Ok(client)
     }
@@ -154,16 +192,24 @@ impl managed::Manager for ConnectionManager {
         }
         let age = metrics.age();
         let idle = metrics.last_used();
-        let period = |age: Duration| age.as_millis() / GROWTH_CHECK_INTERVAL.as_millis();
+        let period = |age: Duration| age.as_millis() / IDENTITY_CHECK_INTERVAL.as_millis();
         let has_new_verdict = self
             .guard
             .as_ref()
             .is_some_and(|guard| guard.changed_at().elapsed() <= idle);
         if has_new_verdict || period(age) != period(age.saturating_sub(idle)) {
             // A dump can be restored into the database without closing its connections.
-            futures::future::try_join(expire_plans(client), self.check_identity(client)).await?;
-        } else if idle > HEALTH_CHECK_IDLE_THRESHOLD {
+            self.check_identity(client).await?;
+        }
+        if self.checks.may_be_blocked(metrics) {
             run_statement(client, "").await?;
+        }
+        let measured = tokio::time::timeout(STATEMENT_TIMEOUT, self.checks.measure_tables_if_due(client)).await;
+        measured
+            .map_err(|_| ConnectError::Timeout)?
+            .map_err(ConnectError::from)?;
+        if self.checks.has_outdated_plans(metrics) {
+            run_statement(client, "DISCARD PLANS").await?;
         }
         Ok(())
     }
@@ -183,15 +229,6 @@ pub(crate) async fn check_out(pool: &Pool) -> Result<Object, PoolError<ConnectEr
     }
 }
 
-async fn expire_plans(client: &ClientWrapper) -> Result<(), ConnectError> {
-    let response = tokio::time::timeout(STATEMENT_TIMEOUT, client.query_typed(HAS_DATA_GROWN, &[])).await;
-    match response.map_err(|_| ConnectError::Timeout)? {
-        Ok(rows) if rows.iter().all(|row| !row.get::<_, bool>(0)) => Ok(()),
-        // An external server may not report its WAL position. A lost connection fails the next statement too.
-        Ok(_) | Err(_) => run_statement(client, "DISCARD PLANS").await,
-    }
-}
-
 async fn run_statement(client: &ClientWrapper, sql: &str) -> Result<(), ConnectError> {
     let result = tokio::time::timeout(STATEMENT_TIMEOUT, client.batch_execute(sql)).await;
     Ok(result.map_err(|_| ConnectError::Timeout)??)
@@ -199,37 +236,8 @@ async fn run_statement(client: &ClientWrapper, sql: &str) -> Result<(), ConnectE
 
 #[cfg(test)]
 mod tests {
-    use conclave_testkit::TestPostgres;
 
     use super::*;
-
-    #[tokio::test]
-    async fn cached_plans_expire_only_after_the_wal_has_grown() {
-        let server = TestPostgres::start().await;
-        let mut config = Config::new();
-        config
-            .host("127.0.0.1")
-            .port(server.port)
-            .dbname(TestPostgres::DATABASE);
-        config.user(TestPostgres::USER).password(TestPostgres::PASSWORD);
-        let client = managed::Manager::create(&ConnectionManager::new(config, None))
-            .await
-            .unwrap();
-        // The planner evaluates an immutable function, so its result shows when the plan was made.
-        let setup = "CREATE FUNCTION planned_at() RETURNS text IMMUTABLE LANGUAGE plpgsql
-            AS 'BEGIN RETURN clock_timestamp(); END'; SELECT pg_switch_wal()";
-        client.batch_execute(setup).await.unwrap();
-        let statement = client.prepare("SELECT planned_at()").await.unwrap();
-        let planned_at = async || -> String {
-            expire_plans(&client).await.unwrap();
-            client.query_one(&statement, &[]).await.unwrap().get(0)
-        };
-        let first = planned_at().await;
-        assert_eq!(planned_at().await, first);
-        let grow = "CREATE TABLE numbers AS SELECT generate_series(1, 200000)";
-        client.batch_execute(grow).await.unwrap();
-        assert_ne!(planned_at().await, first);
-    }
 
     #[test]
     fn a_pool_opens_at_most_as_many_connections_as_it_has() {

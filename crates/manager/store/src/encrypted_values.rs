@@ -51,7 +51,8 @@ impl EncryptedValueKind {
         let (table, column, name) = self.columns();
         format!(
             "SELECT tenant_name, {name}, {column} FROM {table}
-             WHERE substring({column} FROM 1 FOR 16) <> $1 AND ($2::text IS NULL OR (tenant_name, {name}) > ($2, $3))
+             WHERE substring({column} FROM 1 FOR 16) <> $1
+                AND (tenant_name, {name}) > (coalesce($2::text, ''), coalesce($3::text, ''))
              ORDER BY tenant_name, {name} LIMIT $4"
         )
     }

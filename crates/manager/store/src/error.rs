@@ -2,6 +2,8 @@
 
 use tokio_postgres::error::SqlState;
 
+use crate::request_transaction::RequestTransaction;
+
 /// The reason why a database read or write failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
@@ -29,6 +31,10 @@ pub enum StoreError {
     /// The database is unreachable: a failover is in progress, or this node is partitioned from the majority.
     #[error("the database is unavailable: {0}; try again")]
     Unavailable(String),
+    /// The provider that stores a secret is temporarily unavailable. Unlike an outage of the database, this affects
+    /// only some tenants, so callers limit their retries and continue with other work.
+    #[error("{0}; try again")]
+    ProviderUnavailable(String),
     /// The connection was lost before the response arrived, so the change may or may not have been committed.
     #[error(
         "the database connection was lost during a write, so the outcome is unknown; check the result before you \
@@ -70,6 +76,18 @@ impl StoreError {
     }
 
     fn classify(error: tokio_postgres::Error, writes: bool) -> Self {
+        let Some(request) = RequestTransaction::current() else {
+            return Self::from_code(error, writes);
+        };
+        if let Some(cause) = request.cause_of_abort(&error) {
+            return cause;
+        }
+        let classified = Self::from_code(error, writes);
+        *request.last_error.lock() = Some(classified.clone());
+        classified
+    }
+
+    fn from_code(error: tokio_postgres::Error, writes: bool) -> Self {
         let Some(db) = error.as_db_error() else {
             let lost = error.is_closed()
                 || std::error::Error::source(&error).is_some_and(|cause| cause.is::<std::io::Error>());

@@ -172,9 +172,10 @@ impl Store {
         package: Option<&str>,
     ) -> Result<Vec<PluginRow>, StoreError> {
         let client = self.client().await?;
+        let by_package = package.map_or("$2::text IS NULL", |_| "package_name = $2");
         let sql = format!(
             "SELECT {COLUMNS} FROM plugins
-             WHERE (tenant_name = $1 OR visibility = 'global') AND ($2::text IS NULL OR package_name = $2)
+             WHERE (tenant_name = $1 OR visibility = 'global') AND {by_package}
              ORDER BY tenant_name <> $1, uploaded_at DESC"
         );
         let found = client.read(&sql, &[&tenant, &package]).await?;

@@ -1,8 +1,9 @@
 //! One database transaction for a whole request (docs/decisions/0070-run-each-write-request-in-one-transaction.md).
 //!
 //! Inside [`run`], all calls to the [`Store`](crate::Store) share one transaction, which begins with the first write.
-//! Each call has its own savepoint, so a caller can handle its error and continue. The transaction is task-local: work
-//! in another task takes part only through [`inherit`].
+//! A call that has its own transaction is rolled back alone if it fails, so its caller can handle the error and
+//! continue. If PostgreSQL rejects any other statement, the rest of the request fails with the same error. The
+//! transaction is task-local: work in another task takes part only through [`inherit`].
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -11,6 +12,8 @@ use std::time::Duration;
 use conclave_runtime::FailureTimeout;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::MutexGuard;
+use tokio_postgres::error::SqlState;
 
 use crate::commit_markers::CommitMarker;
 use crate::connection::send_without_waiting;
@@ -39,14 +42,55 @@ pub enum Outcome {
 
 type Callback = Box<dyn FnOnce(Outcome) -> BoxFuture<'static, ()> + Send>;
 
+/// The start of a request's latest nested transaction.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum RollbackPoint {
+    /// The request had written nothing before, so no savepoint is needed.
+    #[default]
+    Start,
+    /// Names are not reused. If creating a savepoint fails, a rollback must not find an earlier one.
+    Savepoint(u64),
+}
+
+impl RollbackPoint {
+    /// Advances to a new savepoint, and returns the SQL that creates it.
+    fn advance(&mut self) -> String {
+        let Self::Savepoint(previous) = *self else {
+            *self = Self::Savepoint(1);
+            return "SAVEPOINT step_1".to_owned();
+        };
+        let next = previous + 1;
+        *self = Self::Savepoint(next);
+        format!("RELEASE step_{previous}; SAVEPOINT step_{next}")
+    }
+
+    pub(crate) fn rollback_sql(self) -> String {
+        match self {
+            Self::Start => with_timeouts("ROLLBACK AND CHAIN"),
+            Self::Savepoint(number) => format!("ROLLBACK TO step_{number}"),
+        }
+    }
+}
+
+/// Appends the timeouts of a request to a statement that begins a transaction.
+fn with_timeouts(begin: &str) -> String {
+    format!(
+        "{begin}; SET LOCAL idle_in_transaction_session_timeout = {}; SET LOCAL lock_timeout = {}",
+        IDLE_TIMEOUT.get().as_millis(),
+        LOCK_TIMEOUT.as_millis()
+    )
+}
+
 /// The transaction of one request. Dropping it rolls it back.
 #[derive(Default)]
 pub(crate) struct RequestTransaction {
     connection: OnceLock<Arc<Object>>,
     /// The store that the connection belongs to.
     pub(crate) store: OnceLock<Store>,
-    /// Serializes the request's concurrent calls, whose savepoints must not overlap.
-    pub(crate) savepoint_lock: tokio::sync::Mutex<()>,
+    /// The lock serializes the request's concurrent calls, whose nested transactions must not overlap.
+    pub(crate) rollback_point: tokio::sync::Mutex<RollbackPoint>,
+    /// The error of the last statement that failed for its own reason.
+    pub(crate) last_error: Mutex<Option<StoreError>>,
     last_writes: Mutex<Vec<BoxFuture<'static, Result<(), StoreError>>>>,
     callbacks: Mutex<Vec<Callback>>,
 }
@@ -63,16 +107,35 @@ impl RequestTransaction {
 
     /// Begins the transaction on `connection`, unless it has already begun.
     pub(crate) async fn begin(&self, connection: &Arc<Object>) -> Result<(), tokio_postgres::Error> {
-        let _guard = self.savepoint_lock.lock().await;
+        let _guard = self.rollback_point.lock().await;
         if self.connection.set(Arc::clone(connection)).is_err() {
             return Ok(());
         }
-        let begin = format!(
-            "BEGIN; SET LOCAL idle_in_transaction_session_timeout = {}; SET LOCAL lock_timeout = {}",
-            IDLE_TIMEOUT.get().as_millis(),
-            LOCK_TIMEOUT.as_millis()
-        );
-        connection.batch_execute(&begin).await
+        connection.batch_execute(&with_timeouts("BEGIN")).await
+    }
+
+    /// Like [`Self::begin`], for work that may be rolled back alone. Returns the connection of the transaction.
+    pub(crate) async fn begin_nested(
+        &self,
+        connection: &Arc<Object>,
+    ) -> Result<(&Object, MutexGuard<'_, RollbackPoint>), tokio_postgres::Error> {
+        let mut point = self.rollback_point.lock().await;
+        let has_begun = self.connection().is_some();
+        let client: &Object = self.connection.get_or_init(|| Arc::clone(connection));
+        if has_begun {
+            send_without_waiting(client, &point.advance());
+        } else {
+            client.batch_execute(&with_timeouts("BEGIN")).await?;
+        }
+        Ok((client, point))
+    }
+
+    /// Returns the earlier error that has aborted the transaction, if `error` is only its consequence.
+    pub(crate) fn cause_of_abort(&self, error: &tokio_postgres::Error) -> Option<StoreError> {
+        if error.code() != Some(&SqlState::IN_FAILED_SQL_TRANSACTION) {
+            return None;
+        }
+        self.last_error.lock().clone()
     }
 
     async fn send_heartbeats(&self) -> Infallible {
@@ -95,6 +158,9 @@ impl RequestTransaction {
         };
         // A switchover waits until this manager has released its connections.
         self.roll_back().await;
+        if let Some(cause) = self.cause_of_abort(&error) {
+            return Err(cause);
+        }
         match (StoreError::from_write(error), self.store.get()) {
             (StoreError::UnknownOutcome, Some(store)) => Box::pin(marker.resolve(store)).await,
             (error, _) => Err(error),

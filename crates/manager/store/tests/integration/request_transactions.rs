@@ -27,6 +27,45 @@ async fn failed_request_rolls_back_nested_requests() {
 }
 
 #[tokio::test]
+async fn failed_call_is_rolled_back_alone_at_any_position() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    // The creation of this tenant fails after its row has been inserted.
+    let files = conclave_store::ResourceWithFiles::Tenant { id: "busy".to_owned() };
+    store.file_cleanup_create(files, Duration::ZERO).await.unwrap();
+    let request = async {
+        for name in ["busy", "first", "default_tenant", "busy", "second", "busy"] {
+            let created = store.tenant_create(&proofs::cluster(), &name.into()).await;
+            assert_eq!(created.is_ok(), ["first", "second"].contains(&name), "{created:?}");
+        }
+        Ok::<_, StoreError>(())
+    };
+    request_transaction::run(Box::pin(request)).await.unwrap();
+    for (name, exists) in [("busy", false), ("first", true), ("second", true)] {
+        assert_eq!(store.tenant_exists(&name.into()).await.unwrap(), exists, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn ignored_statement_error_fails_the_request_with_that_error() {
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let request = async {
+        store.tenant_create(&proofs::cluster(), &"first".into()).await?;
+        store.tenant_create(&proofs::cluster(), &"second".into()).await?;
+        store.tenant_exists(&"\0".into()).await.unwrap_err();
+        store
+            .tenant_create(&proofs::cluster(), &"third".into())
+            .await
+            .unwrap_err();
+        Ok::<_, StoreError>(())
+    };
+    let result = request_transaction::run(Box::pin(request)).await;
+    assert!(matches!(result, Err(StoreError::BadQuery(_))), "{result:?}");
+    assert!(!store.tenant_exists(&"first".into()).await.unwrap());
+}
+
+#[tokio::test]
 async fn dropped_request_rolls_back_and_releases_its_connection() {
     let database = TestDatabase::create().await;
     let store = database.store().await;
@@ -53,7 +92,7 @@ async fn uncommitted_global_resource_reserves_its_id_in_other_tenants() {
     store.tenant_create(&proofs::cluster(), &"other".into()).await.unwrap();
     let secret = |visibility| NewSecret {
         key: "key".into(),
-        value: Some(vec![1]),
+        source: conclave_store::SecretSource::value(vec![1]),
         visibility,
         ..NewSecret::default()
     };
