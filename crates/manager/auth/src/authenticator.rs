@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use conclave_model::{TenantName, TokenId, Username};
 use conclave_runtime::{Live, Tasks};
-use conclave_store::{AccountSource, Coalescer, Store, StoreError, TokenRow, UserRow};
-use conclave_types::{Credential, ExecutionId};
+use conclave_store::{
+    AccountSource, Coalescer, ExecutionTokenRow, RequestPreconditions, Store, StoreError, TokenRow, UserRow,
+};
+use conclave_types::Credential;
 use http::HeaderMap;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
@@ -16,6 +18,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::client_address::client_address;
 use crate::credentials::Credentials;
 use crate::keyed_lock::KeyedLock;
+use crate::ldap::LdapLogin;
 use crate::password::{hash_password, new_secret, secret_hash, verify_password};
 use crate::{AuthError, Ldap, LdapError, Principal};
 
@@ -43,11 +46,13 @@ pub struct Authenticator {
     check_permits: Arc<Semaphore>,
     /// Cache of successful password checks, which are too slow to repeat for every request.
     password_cache: Cache<String, ()>,
+    /// The accounts of recent LDAP logins whose name is not the account's name, by [`alias_key`].
+    ldap_aliases: Cache<String, Username>,
     /// Tokens whose last use was stored recently. This limits the rate of those updates.
     recently_used_tokens: Cache<String, ()>,
-    user_lookups: Arc<Coalescer<Option<UserRow>>>,
+    user_lookups: Arc<Coalescer<Option<(UserRow, RequestPreconditions)>>>,
     token_lookups: Arc<Coalescer<Option<TokenRow>>>,
-    execution_lookups: Arc<Coalescer<Option<(UserRow, ExecutionId, TenantName)>>>,
+    execution_lookups: Arc<Coalescer<Option<ExecutionTokenRow>>>,
     login_attempts: Arc<Coalescer<LoginResult>>,
     /// Serializes logins, keyed by lower-case user name and client address.
     login_locks: Arc<KeyedLock<(String, IpAddr)>>,
@@ -65,8 +70,9 @@ impl Authenticator {
             is_bootstrapped: None,
             store,
             check_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
-            password_cache: expiring_set(PASSWORD_CACHE_TTL),
-            recently_used_tokens: expiring_set(TOKEN_USE_UPDATE_INTERVAL),
+            password_cache: expiring_cache(PASSWORD_CACHE_TTL),
+            ldap_aliases: expiring_cache(PASSWORD_CACHE_TTL),
+            recently_used_tokens: expiring_cache(TOKEN_USE_UPDATE_INTERVAL),
             user_lookups: Arc::new(Coalescer::new(timeout)),
             token_lookups: Arc::new(Coalescer::new(timeout)),
             execution_lookups: Arc::new(Coalescer::new(timeout)),
@@ -108,26 +114,41 @@ impl Authenticator {
     /// [`AuthError::Unauthorized`] if the credentials are missing or invalid, and [`AuthError::Store`] if the database
     /// query fails.
     pub async fn authenticate(&self, headers: &HeaderMap, from: IpAddr) -> Result<Principal, AuthError> {
+        let (principal, _) = self.authenticate_in(None, headers, from).await?;
+        Ok(principal)
+    }
+
+    /// Like [`Self::authenticate`], and also returns the preconditions for a request in `tenant`. Every call reads both
+    /// from the database, so a revocation applies to the next request.
+    ///
+    /// # Errors
+    /// Fails like [`Self::authenticate`].
+    pub async fn authenticate_in(
+        &self,
+        tenant: Option<&TenantName>,
+        headers: &HeaderMap,
+        from: IpAddr,
+    ) -> Result<(Principal, RequestPreconditions), AuthError> {
+        let store = self.store.clone();
+        let owned_tenant = tenant.cloned();
+        let lookup_key = |credential: &str| format!("{tenant:?} {credential}");
         match &Credentials::from_headers(headers) {
             Credentials::None => Err(AuthError::Unauthorized("no authentication info provided")),
             Credentials::Malformed => Err(AuthError::Unauthorized("Invalid token structure")),
             Credentials::Execution(token) => {
-                let store = self.store.clone();
                 let hash = secret_hash(token.expose());
-                let lookup_key = hash.clone();
-                let find = move || async move { store.execution_token_find(&lookup_key).await };
-                let found = self.execution_lookups.run(&hash, find).await?;
-                let (user, id, tenant) = found.ok_or(AuthError::Unauthorized("execution token is not valid"))?;
-                Ok(Principal {
-                    user: require_active(user)?,
-                    execution: Some((id, tenant)),
-                })
+                let key = lookup_key(&hash);
+                let find = move || async move { store.execution_token_find(&hash, owned_tenant.as_ref()).await };
+                let found = self.execution_lookups.run(&key, find).await?;
+                let token = found.ok_or(AuthError::Unauthorized("execution token is not valid"))?;
+                let user = require_active(token.user)?;
+                let execution = Some((token.execution, token.tenant));
+                Ok((Principal { user, execution }, token.preconditions))
             }
             Credentials::Token { id, secret } => {
-                let store = self.store.clone();
-                let lookup_key = TokenId(id.clone());
-                let find = move || async move { store.token_find(&lookup_key).await };
-                let found = self.token_lookups.run(id, find).await?;
+                let token_id = TokenId(id.clone());
+                let find = move || async move { store.token_find(&token_id, owned_tenant.as_ref()).await };
+                let found = self.token_lookups.run(&lookup_key(id), find).await?;
                 let token = found.ok_or(AuthError::Unauthorized("token is not valid"))?;
                 if token.secret_hash != secret_hash(secret.expose()) {
                     return Err(AuthError::Unauthorized("token is not valid"));
@@ -138,13 +159,31 @@ impl Authenticator {
                 let user = require_active(token.user)?;
                 self.record_token_use(id);
                 let execution = token.execution;
-                Ok(Principal { user, execution })
+                Ok((Principal { user, execution }, token.preconditions))
             }
-            Credentials::Basic { username, password } => {
+            Credentials::Basic {
+                username: login,
+                password,
+            } => {
                 let from = self.client_address(from, headers);
-                let short_name = self.ldap_short_name(username).await?;
-                self.check_password(short_name.as_ref().unwrap_or(username), password.expose(), from)
-                    .await
+                let account = match self.ldap_aliases.get(&alias_key(login, password.expose())) {
+                    Some(account) => Some(account.to_string()),
+                    None => self.ldap_short_name(login).await?,
+                };
+                let username = account.as_ref().unwrap_or(login);
+                // This is read first, because the bootstrap may finish after the lookup has found no user.
+                let is_starting = self.is_bootstrapped.as_ref().is_some_and(|is_done| !*is_done.borrow());
+                let name = Username::from(username.as_str());
+                let find = move || async move { store.user_find_for_request(&name, owned_tenant.as_ref()).await };
+                let (user, preconditions) = self.user_lookups.run(&lookup_key(username), find).await?.unzip();
+                let principal = self
+                    .check_password(user, login, username, password.expose(), from, is_starting)
+                    .await?;
+                match preconditions {
+                    Some(preconditions) => Ok((principal, preconditions)),
+                    // This login has created the user.
+                    None => Ok((principal, self.store.request_preconditions(tenant).await?)),
+                }
             }
         }
     }
@@ -168,31 +207,34 @@ impl Authenticator {
         })
     }
 
-    async fn check_password(&self, username: &str, password: &str, from: IpAddr) -> Result<Principal, AuthError> {
+    /// Checks the password for `login`. `username` is the account that it probably names, but LDAP may find another.
+    async fn check_password(
+        &self,
+        mut user: Option<UserRow>,
+        login: &str,
+        username: &str,
+        password: &str,
+        from: IpAddr,
+        is_starting: bool,
+    ) -> Result<Principal, AuthError> {
         const INVALID_CREDENTIALS: AuthError =
             AuthError::Unauthorized("Authentication failed for this user: wrong credentials or locked account");
-        // This is read first, because the bootstrap may finish after the lookup has found no user.
-        let is_starting = self.is_bootstrapped.as_ref().is_some_and(|is_done| !*is_done.borrow());
-        let store = self.store.clone();
-        let lookup_key = Username::from(username);
-        let find = move || async move { store.user_find(&lookup_key).await };
-        let mut user = self.user_lookups.run(username, find).await?;
-        let attempt = LoginAttempt::new(user.as_ref(), username, password, from);
+        let attempt = LoginAttempt::new(user.as_ref(), login, username, password, from);
         if !attempt.is_cached(&self.password_cache) {
             let this = self.clone();
             // Concurrent logins with the same credentials are coalesced into one attempt.
-            let key = format!("{from} {username} {}", attempt.cache_key);
+            let key = format!("{from} {login} {}", attempt.cache_key);
             let verify = move || async move { this.verify_and_record(attempt).await };
             match self.login_attempts.run(&key, verify).await? {
                 LoginResult::Valid => {}
-                LoginResult::VerifiedByLdap(id) => {
-                    let found = self.store.user_find(&username.into()).await?;
+                LoginResult::VerifiedByLdap(id, account) => {
+                    let found = self.store.user_find(&account).await?;
                     user = found.filter(|user| user.id == id);
                 }
-                LoginResult::Invalid if is_starting => {
+                LoginResult::Invalid { .. } if is_starting => {
                     return Err(StoreError::Unavailable("the manager is still preparing the database".into()).into());
                 }
-                LoginResult::Invalid => return Err(INVALID_CREDENTIALS),
+                LoginResult::Invalid { .. } => return Err(INVALID_CREDENTIALS),
                 LoginResult::LdapUnavailable => return Err(AuthError::LdapUnavailable),
             }
         }
@@ -213,14 +255,16 @@ impl Authenticator {
         if attempt.is_cached(&self.password_cache) {
             return Ok(LoginResult::Valid);
         }
-        let Some(id) = attempt.user.as_ref().map(|(id, _)| *id) else {
-            let result = self.verify(&attempt).await?;
-            self.record_login(&attempt, None, result).await?;
-            return Ok(result);
-        };
-        if self.store.login_is_locked(id, attempt.from).await? {
+        if let Some(id) = attempt.user_id()
+            && self.store.login_is_locked(id, attempt.from).await?
+        {
             self.matches_hash(attempt.password.expose(), None).await;
-            return Ok(LoginResult::Invalid);
+            return Ok(LoginResult::Invalid { counts_for: None });
+        }
+        // An unknown name has no lockout, unless it is another name of an LDAP account.
+        if attempt.user.is_none() && !self.has_directory().await? {
+            self.matches_hash(attempt.password.expose(), None).await;
+            return Ok(LoginResult::Invalid { counts_for: None });
         }
         // The task outlives the request, so that a client cannot disconnect to prevent a failed attempt from being
         // counted.
@@ -228,7 +272,7 @@ impl Authenticator {
         let login = async move {
             let _login_guard = login_guard;
             let result = this.verify(&attempt).await?;
-            this.record_login(&attempt, Some(id), result).await?;
+            this.record_login(&attempt, &result).await?;
             Ok(result)
         };
         let shutdown = self.tasks.shutdown();
@@ -242,12 +286,27 @@ impl Authenticator {
         }
     }
 
+    async fn has_directory(&self) -> Result<bool, StoreError> {
+        match &self.ldap {
+            Some(ldap) => ldap.is_enabled().await,
+            None => Ok(false),
+        }
+    }
+
     async fn verify(&self, attempt: &LoginAttempt) -> Result<LoginResult, StoreError> {
+        let mut counts_for = attempt.user_id();
         let may_be_of_ldap = attempt.source.is_none_or(|source| source == AccountSource::Ldap);
         if let Some(ldap) = self.ldap.as_ref().filter(|_| may_be_of_ldap) {
-            match ldap.log_in(&attempt.username, attempt.password.expose()).await {
-                Ok(Some(id)) => return Ok(LoginResult::VerifiedByLdap(id)),
-                Ok(None) => {}
+            match Box::pin(ldap.log_in(&attempt.login, attempt.password.expose(), attempt.from)).await {
+                Ok(LdapLogin::Accepted(id, account)) => return Ok(LoginResult::VerifiedByLdap(id, account)),
+                Ok(LdapLogin::WrongPassword(account)) => counts_for = account.or(counts_for),
+                Ok(LdapLogin::NoAccess) => {
+                    counts_for = None;
+                    if let Some(id) = attempt.user_id().filter(|_| attempt.is_active) {
+                        ldap.suspect_leaver(id);
+                    }
+                }
+                Ok(LdapLogin::NotVerified) => {}
                 Err(LdapError::Store(error)) => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, username = attempt.username, "LDAP request failed; cannot verify login");
@@ -265,7 +324,7 @@ impl Authenticator {
         Ok(if matches_hash {
             LoginResult::Valid
         } else {
-            LoginResult::Invalid
+            LoginResult::Invalid { counts_for }
         })
     }
 
@@ -280,25 +339,32 @@ impl Authenticator {
         tokio::task::spawn_blocking(verify).await.unwrap_or(false)
     }
 
-    async fn record_login(
-        &self,
-        attempt: &LoginAttempt,
-        user: Option<i32>,
-        result: LoginResult,
-    ) -> Result<(), StoreError> {
-        match (result, user) {
-            (LoginResult::Valid, Some(id)) | (LoginResult::VerifiedByLdap(id), _) => {
+    async fn record_login(&self, attempt: &LoginAttempt, result: &LoginResult) -> Result<(), StoreError> {
+        match (result, attempt.user_id()) {
+            (LoginResult::Valid, Some(id)) => {
                 self.store.login_succeeded(id, attempt.from).await?;
                 self.password_cache.insert(attempt.cache_key.clone(), ());
-                Ok(())
             }
-            (LoginResult::Invalid, Some(id)) => {
+            (LoginResult::VerifiedByLdap(id, account), _) => {
+                self.store.login_succeeded(*id, attempt.from).await?;
+                let password = attempt.password.expose();
+                if !account.eq_ignore_ascii_case(&attempt.login) {
+                    self.ldap_aliases
+                        .insert(alias_key(&attempt.login, password), account.clone());
+                }
+                // The key belongs to the account that was expected, which may be a leaver's.
+                if attempt.user_id() == Some(*id) {
+                    self.password_cache.insert(attempt.cache_key.clone(), ());
+                }
+            }
+            (LoginResult::Invalid { counts_for: Some(id) }, _) => {
                 self.store
-                    .login_failed(id, attempt.from, MAX_FAILED_LOGINS, LOCKOUT_MINUTES)
-                    .await
+                    .login_failed(*id, attempt.from, MAX_FAILED_LOGINS, LOCKOUT_MINUTES)
+                    .await?;
             }
-            (LoginResult::LdapUnavailable, _) | (_, None) => Ok(()),
+            _ => {}
         }
+        Ok(())
     }
 
     /// Records a token's use in the background. The request does not wait for the update and is not affected if it
@@ -318,12 +384,15 @@ impl Authenticator {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone)]
 enum LoginResult {
     Valid,
-    /// LDAP verified the user with this row ID. The user may have just been created, or may have different groups now.
-    VerifiedByLdap(i32),
-    Invalid,
+    /// LDAP verified the user with this row ID and name. The user may be new, or may have different groups now.
+    VerifiedByLdap(i32, Username),
+    Invalid {
+        /// The user towards whose lockout the attempt counts.
+        counts_for: Option<i32>,
+    },
     LdapUnavailable,
 }
 
@@ -333,6 +402,9 @@ struct LoginAttempt {
     user: Option<(i32, String)>,
     /// The source of the account, if it exists. No other source may confirm a password for it.
     source: Option<AccountSource>,
+    is_active: bool,
+    /// The name as the user has typed it.
+    login: String,
     username: String,
     password: Credential,
     from: IpAddr,
@@ -344,12 +416,14 @@ struct LoginAttempt {
 }
 
 impl LoginAttempt {
-    fn new(user: Option<&UserRow>, username: &str, password: &str, from: IpAddr) -> Self {
+    fn new(user: Option<&UserRow>, login: &str, username: &str, password: &str, from: IpAddr) -> Self {
         let stored = user.map_or("", |user| &user.password_hash);
         let id = user.map(|user| user.id);
         Self {
             user: user.map(|user| (user.id, user.password_hash.clone())),
             source: user.map(UserRow::source),
+            is_active: user.is_some_and(|user| user.active),
+            login: login.to_owned(),
             username: username.to_owned(),
             password: password.into(),
             from,
@@ -358,13 +432,26 @@ impl LoginAttempt {
         }
     }
 
+    fn user_id(&self) -> Option<i32> {
+        self.user.as_ref().map(|(id, _)| *id)
+    }
+
     /// Returns whether the password was verified recently and the cached result may be used.
     fn is_cached(&self, password_cache: &Cache<String, ()>) -> bool {
-        self.user.is_some() && !self.has_recent_failures && password_cache.contains_key(&self.cache_key)
+        // Only the directory can end the suspension of an account.
+        let may_be_suspended = self.source == Some(AccountSource::Ldap) && !self.is_active;
+        self.user.is_some()
+            && !may_be_suspended
+            && !self.has_recent_failures
+            && password_cache.contains_key(&self.cache_key)
     }
 }
 
-fn expiring_set(ttl: Duration) -> Cache<String, ()> {
+fn alias_key(login: &str, password: &str) -> String {
+    secret_hash(&format!("{login:?}\0{password}"))
+}
+
+fn expiring_cache<V: Clone + Send + Sync + 'static>(ttl: Duration) -> Cache<String, V> {
     let cache = Cache::builder().eviction_policy(EvictionPolicy::lru());
     cache.max_capacity(MAX_CACHE_ENTRIES).time_to_live(ttl).build()
 }

@@ -29,14 +29,16 @@ pub(crate) async fn authenticate(parts: &Parts, state: &RestState, access: Acces
 async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Result<Session> {
     let client = parts.extensions.get::<SocketAddr>();
     let client = client.ok_or_else(|| Error::internal("the request has no client address"))?;
-    let principal = state.authenticator.authenticate(&parts.headers, client.ip()).await?;
     let tenant = parts.headers.get("tenant").and_then(|value| value.to_str().ok());
-    let tenant = tenant
-        .or(principal.execution.as_ref().map(|(_, tenant)| tenant.as_str()))
-        .map(str::to_owned);
+    let tenant = tenant.map(TenantName::from);
+    let authenticated = state
+        .authenticator
+        .authenticate_in(tenant.as_ref(), &parts.headers, client.ip());
+    let (principal, preconditions) = authenticated.await?;
+    let tenant = tenant.or_else(|| principal.execution.as_ref().map(|(_, tenant)| tenant.clone()));
     let span = tracing::Span::current();
     span.record("user", principal.user.username.as_str())
-        .record("tenant", tenant.as_deref());
+        .record("tenant", tenant.as_ref().map(TenantName::as_str));
     if let Some((execution, _)) = &principal.execution {
         span.record("execution", tracing::field::display(execution));
         let method = &parts.method;
@@ -53,8 +55,6 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
             )));
         }
     }
-    let tenant = tenant.map(TenantName);
-    let preconditions = state.store.request_preconditions(tenant.as_ref()).await?;
     if let Some(tenant) = tenant.as_ref().filter(|_| !preconditions.tenant_exists) {
         return Err(Error::forbidden(format!(
             "Authorization failed: unknown tenant `{tenant}`"

@@ -24,36 +24,33 @@ pub struct RequestPreconditions {
     pub page_size: Option<i64>,
 }
 
-impl Store {
-    /// Returns the preconditions for a request in `tenant`. Concurrent calls are coalesced.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
-    pub async fn request_preconditions(&self, tenant: Option<&TenantName>) -> Result<RequestPreconditions, StoreError> {
-        let store = self.clone();
-        let tenant = tenant.cloned();
-        let key = format!("{tenant:?}");
-        let query = async move || store.query_request_preconditions(tenant.as_ref()).await;
-        self.preconditions.run(&key, query).await
-    }
-
-    async fn query_request_preconditions(
-        &self,
-        tenant: Option<&TenantName>,
-    ) -> Result<RequestPreconditions, StoreError> {
-        let client = self.client().await?;
-        let sql = format!(
-            "SELECT $1::text IS NULL OR EXISTS (SELECT FROM tenants WHERE name = $1) AS tenant_exists,
+impl RequestPreconditions {
+    /// Returns the SQL columns for a request in the tenant `tenant_sql`. They are read together with the credentials.
+    pub(crate) fn columns(tenant_sql: &str) -> String {
+        format!(
+            "{tenant_sql} IS NULL OR EXISTS (SELECT FROM tenants WHERE name = {tenant_sql}) AS tenant_exists,
             (SELECT activated_at IS NOT NULL FROM maintenance) AS maintenance,
             EXISTS (SELECT FROM restoration) AS is_restoring,
             (SELECT (value #>> '{{}}')::bigint FROM settings
                 WHERE scope = 'rest' AND name = 'default_page_size') AS page_size,
             {REVISION} AS revision"
-        );
-        let row = client.read_one(&sql, &[&tenant]).await?;
-        Ok(from_row! { row => RequestPreconditions,
-            tenant_exists, maintenance, is_restoring, revision, page_size
-        })
+        )
+    }
+
+    pub(crate) fn from_row(row: &tokio_postgres::Row) -> Self {
+        from_row! { row => RequestPreconditions, tenant_exists, maintenance, is_restoring, revision, page_size }
+    }
+}
+
+impl Store {
+    /// Returns the preconditions for a request in `tenant`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn request_preconditions(&self, tenant: Option<&TenantName>) -> Result<RequestPreconditions, StoreError> {
+        let sql = format!("SELECT {}", RequestPreconditions::columns("$1::text"));
+        let row = self.client().await?.read_one(&sql, &[&tenant]).await?;
+        Ok(RequestPreconditions::from_row(&row))
     }
 
     /// Returns the maintenance status in API format. If the mode was requested and the last execution has ended, this

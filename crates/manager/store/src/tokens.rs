@@ -8,7 +8,7 @@ use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::execution_states::ENDED;
 use crate::users::{USER_COLUMNS, user_from_row};
-use crate::{Authority, Store, StoreError, UserRow, WritableAccount, WritableCluster};
+use crate::{Authority, RequestPreconditions, Store, StoreError, UserRow, WritableAccount, WritableCluster};
 
 /// The description of the tokens that are console sessions. Changing a password deletes them.
 pub const CONSOLE_SESSION: &str = "console";
@@ -22,6 +22,17 @@ pub struct TokenRow {
     pub expired: bool,
     /// The execution and its tenant, if the token is confined to them.
     pub execution: Option<(ExecutionId, TenantName)>,
+    pub preconditions: RequestPreconditions,
+}
+
+/// The execution that an execution token belongs to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExecutionTokenRow {
+    /// The creator of the execution.
+    pub user: UserRow,
+    pub execution: ExecutionId,
+    pub tenant: TenantName,
+    pub preconditions: RequestPreconditions,
 }
 
 /// A token to store.
@@ -78,23 +89,25 @@ pub(crate) async fn insert_token(
 }
 
 impl Store {
-    /// Returns the token with this ID.
+    /// Returns the token with this ID, for a request in `tenant`.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn token_find(&self, id: &TokenId) -> Result<Option<TokenRow>, StoreError> {
+    pub async fn token_find(&self, id: &TokenId, tenant: Option<&TenantName>) -> Result<Option<TokenRow>, StoreError> {
+        let preconditions = RequestPreconditions::columns("coalesce($2::text, t.tenant_name)");
         let client = self.client().await?;
         let sql = format!(
-            "SELECT {USER_COLUMNS}, t.secret_hash, t.execution_id, t.tenant_name,
+            "SELECT {USER_COLUMNS}, {preconditions}, t.secret_hash, t.execution_id, t.tenant_name,
                 coalesce(t.expires_at < now(), false) AS expired
              FROM tokens t JOIN users u ON u.id = t.user_id WHERE t.id = $1"
         );
-        let row = client.read_opt(&sql, &[&id]).await?;
+        let row = client.read_opt(&sql, &[&id, &tenant]).await?;
         Ok(row.map(|row| {
             let execution: Option<uuid::Uuid> = row.get("execution_id");
             let execution = execution.map(|id| (ExecutionId(id), row.get("tenant_name")));
             from_row! { row => TokenRow,
-                secret_hash, expired, user: user_from_row(&row), execution: execution
+                secret_hash, expired, user: user_from_row(&row), execution: execution,
+                preconditions: RequestPreconditions::from_row(&row)
             }
         }))
     }
@@ -183,7 +196,7 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the creator, ID and tenant of the active execution whose token has this hash. The token of a killed
+    /// Returns the active execution whose token has this hash, for a request in `tenant`. The token of a killed
     /// operation stays valid while its process ends, so that it can store its runtime properties.
     ///
     /// # Errors
@@ -191,10 +204,12 @@ impl Store {
     pub async fn execution_token_find(
         &self,
         hash: &str,
-    ) -> Result<Option<(UserRow, ExecutionId, TenantName)>, StoreError> {
+        tenant: Option<&TenantName>,
+    ) -> Result<Option<ExecutionTokenRow>, StoreError> {
+        let preconditions = RequestPreconditions::columns("$2::text");
         let client = self.client().await?;
         let sql = format!(
-            "SELECT {USER_COLUMNS}, e.id AS execution, e.tenant_name
+            "SELECT {USER_COLUMNS}, {preconditions}, e.id AS execution, e.tenant_name
             FROM executions e JOIN users u ON u.id = e.created_by
             WHERE (e.token_hash = $1
                     OR e.id = (SELECT execution_id FROM remote_tasks WHERE token_hash = $1 AND reply IS NULL))
@@ -202,13 +217,12 @@ impl Store {
                 OR e.id = (SELECT execution_id FROM directories.leases WHERE token_hash = $1)
                 AND e.status = 'cancelled' AND e.ended_at > now() - interval '1 minute'"
         );
-        let row = client.read_opt(&sql, &[&hash]).await?;
-        Ok(row.map(|row| {
-            (
-                user_from_row(&row),
-                ExecutionId(row.get("execution")),
-                row.get("tenant_name"),
-            )
+        let row = client.read_opt(&sql, &[&hash, &tenant]).await?;
+        Ok(row.map(|row| ExecutionTokenRow {
+            user: user_from_row(&row),
+            execution: ExecutionId(row.get("execution")),
+            tenant: row.get("tenant_name"),
+            preconditions: RequestPreconditions::from_row(&row),
         }))
     }
 }

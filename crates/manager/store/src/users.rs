@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
-use crate::{Store, StoreError, WritableAccount, WritableCluster};
+use crate::{RequestPreconditions, Store, StoreError, WritableAccount, WritableCluster};
 use conclave_model::{TenantName, Username};
 
 /// The fields of a user that authentication needs.
@@ -98,6 +98,21 @@ impl Store {
         let sql = format!("SELECT {USER_COLUMNS} FROM users u WHERE lower(u.username) = lower($1)");
         let row = client.read_opt(&sql, &[&username]).await?;
         Ok(row.as_ref().map(user_from_row))
+    }
+
+    /// Like [`Self::user_find`], and also returns the preconditions for a request in `tenant`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn user_find_for_request(
+        &self,
+        username: &Username,
+        tenant: Option<&TenantName>,
+    ) -> Result<Option<(UserRow, RequestPreconditions)>, StoreError> {
+        let preconditions = RequestPreconditions::columns("$2::text");
+        let sql = format!("SELECT {USER_COLUMNS}, {preconditions} FROM users u WHERE lower(u.username) = lower($1)");
+        let row = self.client().await?.read_opt(&sql, &[&username, &tenant]).await?;
+        Ok(row.map(|row| (user_from_row(&row), RequestPreconditions::from_row(&row))))
     }
 
     /// Creates the initial administrator, user 0, unless it exists.
@@ -196,7 +211,11 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn user_activate(&self, cluster: &WritableCluster, id: i32, active: bool) -> Result<bool, StoreError> {
         let client = self.writer(cluster).await?;
-        let sql = "UPDATE users SET active = $2 WHERE id = $1 AND active <> $2";
+        // An administrator's decision replaces a suspension, which would end when the person returns to the directory.
+        let sql = "WITH replaced AS (
+                UPDATE external_identities SET is_suspended = false WHERE user_id = $1 AND is_suspended
+                RETURNING user_id)
+            UPDATE users SET active = $2 WHERE id = $1 AND (EXISTS (SELECT FROM replaced) OR active <> $2)";
         let changed = client.write(sql, &[&id, &active]).await?;
         Ok(changed > 0)
     }

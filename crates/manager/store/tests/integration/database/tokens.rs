@@ -31,7 +31,7 @@ async fn tokens_belong_to_users_and_expire() {
         "expiration_date": "2121-02-03T04:05:06.000Z", "last_used": null, "description": "for long",
     });
     assert_eq!(json!(created), expected);
-    let found = async |id: &str| store.token_find(&id.into()).await.unwrap();
+    let found = async |id: &str| store.token_find(&id.into(), None).await.unwrap();
     let long = found("long").await.unwrap();
     assert_eq!(
         (long.user.id, long.secret_hash.as_str(), long.expired),
