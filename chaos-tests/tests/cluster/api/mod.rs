@@ -26,6 +26,7 @@ mod memory_limits;
 mod operations;
 mod parsers;
 mod permissions;
+mod plan_cache;
 mod plugin_sources;
 mod plugins;
 mod plugins_across_tenants;

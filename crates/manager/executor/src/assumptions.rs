@@ -1,7 +1,7 @@
 //! Deployment planning cannot query the database. It assumes that the resources named by inputs exist, and collects
 //! these references so that the caller can verify them.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
 
 use conclave_blueprint::deployment::{EntitySearch, ManagerLookup};
@@ -17,6 +17,7 @@ pub struct Assumptions<'p> {
     names: OnceCell<DefinedNames>,
     references: RefCell<Vec<InputReference>>,
     accepts_calls: bool,
+    has_checked_secret: Cell<bool>,
 }
 
 impl<'p> Assumptions<'p> {
@@ -45,7 +46,13 @@ impl<'p> Assumptions<'p> {
             names: OnceCell::new(),
             references: RefCell::default(),
             accepts_calls: true,
+            has_checked_secret: Cell::new(false),
         }
+    }
+
+    /// Returns whether the result of planning depends on the visible secrets.
+    pub fn has_checked_secret(&self) -> bool {
+        self.has_checked_secret.get()
     }
 
     /// Returns the references that were assumed to exist.
@@ -56,6 +63,7 @@ impl<'p> Assumptions<'p> {
 
 impl ManagerLookup for Assumptions<'_> {
     fn has_secret(&self, key: &str) -> Result<Option<bool>, BlueprintError> {
+        self.has_checked_secret.set(true);
         Ok(Some(self.known.is_none_or(|(_, secrets)| secrets.contains(key))))
     }
 

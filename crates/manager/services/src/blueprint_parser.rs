@@ -8,7 +8,6 @@ use conclave_archive::{ArchiveKind, Limits, single_dir, unpack};
 use conclave_blueprint::Plan;
 use conclave_filesync::{FileSync, FileSyncError};
 use conclave_model::{BlueprintId, TenantName};
-use conclave_runtime::compute;
 use conclave_runtime::isolation::{self, JobFailed, Response};
 use conclave_store::TenantUser;
 use serde_json::Value;
@@ -55,8 +54,7 @@ impl Services {
     /// Returns the plan of a blueprint. The caller must check visibility.
     pub async fn plan(&self, tenant: &TenantName, id: &BlueprintId) -> Result<Plan> {
         let text = self.store.blueprint_plan_text(tenant, id).await?;
-        let plan = compute(move || Plan::from_json_str(&text)).await?;
-        plan.map_err(|error| Error::internal(format!("the plan of blueprint {id} cannot be read: {error}")))
+        crate::blueprints::parse_plan(id, text).await
     }
 
     /// Parses a stored blueprint again with additional plugin version constraints, keyed by package name.

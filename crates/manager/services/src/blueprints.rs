@@ -9,13 +9,22 @@ use conclave_store::{BlueprintChange, ResourceWithFiles, StoreError};
 use crate::labels::Labels;
 use crate::{Error, Result, Session};
 
+pub(crate) fn invalid_blueprint(id: &str) -> Error {
+    let message = format!("blueprint {id} is invalid: correct it and upload it again");
+    Error::new(ErrorCode::InvalidBlueprint, message)
+}
+
+pub(crate) async fn parse_plan(id: &BlueprintId, json: String) -> Result<Plan> {
+    let plan = conclave_runtime::compute(move || Plan::from_json_str(&json)).await?;
+    plan.map_err(|error| Error::internal(format!("the plan of blueprint {id} cannot be read: {error}")))
+}
+
 impl Session {
     /// Returns a blueprint that the caller can see and that has a plan.
     pub(crate) async fn usable_blueprint(&self, id: &str) -> Result<Blueprint> {
         let blueprint: Blueprint = self.read(id).await?;
         if blueprint.state == BlueprintState::Invalid {
-            let message = format!("blueprint {id} is invalid: correct it and upload it again");
-            return Err(Error::new(ErrorCode::InvalidBlueprint, message));
+            return Err(invalid_blueprint(id));
         }
         Ok(blueprint)
     }

@@ -1,8 +1,12 @@
 //! Creates deployments from a blueprint, individually or for a group. Converts a user's request into the rows to store.
 
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use conclave_blueprint::deployment::{DeploymentPlan, DeploymentRequest, deployment_plan};
 use conclave_blueprint::functions::contains_calls;
-use conclave_blueprint::{Map as PlanMap, Plan, Value as PlanValue};
+use conclave_blueprint::{Map as PlanMap, Value as PlanValue};
 use conclave_executor::Audience;
 use conclave_executor::{Assumptions, DeploymentData, ReplayableSuffix, new_dependencies, new_instances, new_node};
 use conclave_model::{
@@ -17,26 +21,30 @@ use unicode_normalization::UnicodeNormalization;
 use uuid::Uuid;
 
 use crate::labels::{Labels, PARENT_KEY};
+use crate::plan_cache::CachedPlan;
 use crate::schedule_spec::parse_default_schedules;
 use crate::{Error, Result, Services, Session, input_references};
 
 /// A plugin that agents implement themselves, so it needs no upload.
 const BUILT_INTO_AGENTS: &str = "cloudify-diamond-plugin";
+/// Up to this many random instance IDs rarely collide, and planning them again is cheap if they do.
+const MAX_UNCHECKED_IDS: usize = 100;
 
 /// A loaded blueprint from which one user creates deployments.
 pub(crate) struct DeploymentFactory {
     session: Session,
     blueprint: BlueprintId,
-    plan: Plan,
+    cached: Arc<CachedPlan>,
+    /// Whether a collision among a few instance IDs is left to the database's unique index.
+    is_optimistic: bool,
 }
 
 impl Session {
     /// Loads a blueprint that the caller can see and returns a factory for its deployments.
     pub(crate) async fn deployment_factory(&self, id: &BlueprintId) -> Result<DeploymentFactory> {
-        let blueprint = self.usable_blueprint(id).await?;
         Ok(DeploymentFactory {
-            // A global blueprint may belong to another tenant.
-            plan: self.plan(&blueprint.owner.tenant_name, id).await?,
+            cached: self.cached_plan(id).await?,
+            is_optimistic: false,
             session: self.clone(),
             blueprint: id.clone(),
         })
@@ -69,8 +77,29 @@ impl DeploymentFactory {
 
     /// Returns the blueprint's `deployment_settings` entry with this name, if it is a string.
     pub(crate) fn setting(&self, name: &str) -> Option<String> {
-        let settings = PlanValue::from(self.plan.deployment_settings.clone()).to_json();
+        let settings = PlanValue::from(self.cached.plan.deployment_settings.clone()).to_json();
         settings[name].as_str().map(str::to_owned)
+    }
+
+    /// Builds and stores one deployment. Like [`Self::build_deployment`], it needs its own thread.
+    pub(crate) async fn create(
+        mut self,
+        id: &New<DeploymentId>,
+        request: DeploymentSettings,
+        visibility: Visibility,
+    ) -> Result<NewDeployment> {
+        self.is_optimistic = true;
+        loop {
+            let (new, _) = self.build_deployment(id, request.clone(), visibility, &[]).await?;
+            match self.session.store.deployment_create(&new).await {
+                Ok(()) => return Ok(new),
+                // An instance ID may be in use. Any other conflict fails the second attempt too.
+                Err(StoreError::Conflict(_)) if self.is_optimistic && new.instances.len() <= MAX_UNCHECKED_IDS => {
+                    self.is_optimistic = false;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 
     /// Builds the deployment plan with its inputs and node instances. Instance IDs are random and can collide in a
@@ -78,14 +107,28 @@ impl DeploymentFactory {
     async fn build_plan(&self, mut request: DeploymentRequest, is_component: bool) -> Result<DeploymentPlan> {
         let service = &self.session;
         let reader = &self.session.reader()?;
-        let secrets = service.store.secret_keys(reader).await?;
+        let mut secrets = None;
+        let no_secrets = HashSet::new();
         let mut suffixes = ReplayableSuffix::default();
         loop {
-            let assumptions = Assumptions::new(&self.plan, &secrets).for_component(is_component);
-            let planned = deployment_plan(&self.plan, &request, &assumptions, suffixes.rewind())?;
+            if secrets.is_none() && self.cached.uses_secrets.load(Ordering::Relaxed) {
+                secrets = Some(service.store.secret_keys(reader).await?);
+            }
+            let visible_secrets = secrets.as_ref().unwrap_or(&no_secrets);
+            let assumptions = Assumptions::new(&self.cached.plan, visible_secrets).for_component(is_component);
+            let planned = deployment_plan(&self.cached.plan, &request, &assumptions, suffixes.rewind());
+            if secrets.is_none() && assumptions.has_checked_secret() {
+                self.cached.uses_secrets.store(true, Ordering::Relaxed);
+                continue;
+            }
+            let planned = planned?;
             let references = assumptions.into_references();
             let ids: Vec<&str> = planned.instances.iter().map(|instance| &*instance.id).collect();
-            let taken = service.store.instance_ids_taken(&reader.tenant, &ids).await?;
+            let taken = if self.is_optimistic && ids.len() <= MAX_UNCHECKED_IDS {
+                Vec::new()
+            } else {
+                service.store.instance_ids_taken(&reader.tenant, &ids).await?
+            };
             if taken.is_empty() {
                 input_references::check(service, reader, &references).await?;
                 return Ok(planned);
@@ -98,7 +141,7 @@ impl DeploymentFactory {
     async fn check_plugins(&self) -> Result<()> {
         let service = &self.session;
         let tenant = self.session.tenant()?;
-        let plan = &self.plan;
+        let plan = &self.cached.plan;
         for plugin in plan
             .deployment_plugins_to_install
             .iter()
@@ -187,7 +230,7 @@ impl DeploymentFactory {
             labels: json!(requested_labels.clone().created_by(username)),
             resource_tags: section(&planned.plan.resource_tags),
         };
-        service.check_secret_inputs(&self.plan, &info).await?;
+        service.check_secret_inputs(&self.cached.plan, &info).await?;
         let declared = json!({
             "labels": section(&planned.plan.labels),
             "display_name": section(&planned.plan.deployment_settings)["display_name"],
@@ -208,7 +251,7 @@ impl DeploymentFactory {
             blueprint: self.blueprint.clone(),
             visibility: private_owner.map_or(visibility, |_| Visibility::PRIVATE),
             creator: private_owner.unwrap_or(service.user_id()),
-            description: self.plan.description.as_str().map(str::to_owned),
+            description: self.cached.plan.description.as_str().map(str::to_owned),
             inputs: info.inputs,
             outputs: info.outputs,
             capabilities: info.capabilities,

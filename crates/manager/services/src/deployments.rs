@@ -1,12 +1,14 @@
 //! Creates, reads, changes and deletes deployments.
 
+use std::collections::HashSet;
+
 use conclave_auth::Permission;
 use conclave_executor::violated_availability_rule;
 use conclave_model::{
     CreateDeployment, DeleteDeployment, Deployment, DeploymentId, ErrorCode, Execution, ExecutionAction,
     ExecutionStatus, GetDeploymentOptions, New, SetSite, SiteName, UpdateDeployment, non_empty,
 };
-use conclave_store::{DeploymentChange, ResourceWithFiles, request_transaction};
+use conclave_store::{DeploymentChange, ResourceWithFiles, StoreError, WritableResource, request_transaction};
 
 use crate::deployment_factory::display_name;
 use crate::labels::{Labels, add_protection_marker};
@@ -48,8 +50,7 @@ impl Session {
         let factory = self.deployment_factory(&request.blueprint_id).await?;
         // The time grows with the size of the plan, so this work must not run on a shared worker thread.
         let task = on_blocking_pool(async move {
-            let (new, _) = factory.build_deployment(&id, request.settings, visibility, &[]).await?;
-            session.store.deployment_create(&new).await?;
+            let new = factory.create(&id, request.settings, visibility).await?;
             session.confine_new_deployment(&new).await?;
             session.deployment(&id).await
         });
@@ -101,12 +102,28 @@ impl Session {
         self.deployment(&id).await
     }
 
-    /// Kills the executions that wait for disk space, if nothing else prevents the forced deletion of their deployment.
-    async fn end_waiting_commits(&self, id: &DeploymentId) -> Result<()> {
+    /// Kills the executions that wait for disk space, if nothing else prevents the forced deletion of any target.
+    async fn end_waiting_commits(&self, targets: &[WritableResource<DeploymentId>]) -> Result<()> {
         let tenant = self.tenant()?;
-        let waiting = self.store.executions_waiting_for_space(tenant, id).await?;
-        if waiting.is_empty() || self.store.protections(tenant, id).await?.covers_all_instances() {
+        let mut waiting = Vec::new();
+        let mut busy = None;
+        for target in targets {
+            match self.store.executions_waiting_for_space(tenant, target.id()).await? {
+                Some(executions) => waiting.extend(executions),
+                None => busy = Some(target.id()),
+            }
+        }
+        if waiting.is_empty() {
             return Ok(());
+        }
+        let refusal = |reason| Error::from(StoreError::Conflict(reason)).conflict_as(ErrorCode::DependentExists);
+        if let Some(id) = busy {
+            return Err(refusal(format!("deployment {id} has an active execution")));
+        }
+        for id in targets.iter().map(WritableResource::id) {
+            if self.store.protections(tenant, id).await?.covers_all_instances() {
+                return Err(refusal(format!("deployment {id} has deletion protection")));
+            }
         }
         self.authorize(Permission::ExecutionCancel)?;
         for &execution_id in &waiting {
@@ -122,21 +139,30 @@ impl Session {
 
     pub async fn deployment_delete(&self, id: DeploymentId, options: DeleteDeployment) -> Result<Deployment> {
         let deployment = self.deployment(&id).await?;
-        let target = self.modifiable(&id).await?;
+        self.delete_deployments(&[id], &options).await?;
+        Ok(deployment)
+    }
+
+    /// Deletes all of these deployments, or none.
+    pub(crate) async fn delete_deployments(&self, ids: &[DeploymentId], options: &DeleteDeployment) -> Result<()> {
         let mut targets = Vec::new();
-        if options.recursive {
-            for child in self.store.deployment_descendants(target.tenant(), &id).await? {
-                targets.push(self.affected_deployment(&child).await?);
+        for id in ids {
+            let target = self.modifiable(id).await?;
+            if options.recursive {
+                for child in self.store.deployment_descendants(target.tenant(), id).await? {
+                    targets.push(self.affected_deployment(&child).await?);
+                }
             }
+            targets.push(target);
         }
+        let mut seen = HashSet::new();
+        targets.retain(|target| seen.insert(target.id().clone()));
         let is_forced = options.force || options.ignore_live_nodes;
         if is_forced {
             // This wait precedes all deletions, so that it holds none of their locks.
-            for target in targets.iter().chain([&target]) {
-                self.end_waiting_commits(target.id()).await?;
-            }
+            self.end_waiting_commits(&targets).await?;
         }
-        for target in targets.iter().chain([&target]) {
+        for target in &targets {
             let deleted = self.store.deployment_delete(target, is_forced).await;
             deleted.map_err(|error| Error::from(error).conflict_as(ErrorCode::DependentExists))?;
             let files = ResourceWithFiles::Deployment {
@@ -145,6 +171,6 @@ impl Session {
             };
             self.remove_files_on_commit(files).await?;
         }
-        Ok(deployment)
+        Ok(())
     }
 }

@@ -41,6 +41,7 @@ mod masking;
 mod node_instances;
 mod parse_job;
 mod permissions;
+mod plan_cache;
 mod plugin_catalog;
 mod plugin_upload;
 mod plugins;
@@ -52,6 +53,7 @@ pub mod rules;
 mod schedule_spec;
 mod schedules;
 mod secret_schema;
+mod secret_source;
 mod secrets;
 mod secrets_providers;
 mod secrets_share;
@@ -80,12 +82,14 @@ pub use error::{Error, Result};
 pub use input_references::StoredResources;
 pub use isolated::isolated_jobs;
 pub use labels::ALLOWED_RESERVED_KEYS;
+pub use plan_cache::PlanCache;
 pub use schedules::with_next_occurrences;
 pub use session::Session;
 
 /// The components of this node that the services use.
 pub struct Services {
     pub store: conclave_store::Store,
+    pub plans: PlanCache,
     /// The replicated resource files.
     pub files: conclave_filesync::FileSync,
     pub secrets: conclave_secrets::Secrets,

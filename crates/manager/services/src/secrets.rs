@@ -2,16 +2,16 @@
 
 use conclave_executor::SecretValue;
 use conclave_model::{
-    CreateSecret, GetSecretOptions, JsonObject, New, SecretKey, SecretSettings, SecretWithValue, SetVisibility,
-    TenantName, UpdateSecret, non_empty,
+    CreateSecret, ErrorCode, GetSecretOptions, JsonObject, New, SecretKey, SecretSettings, SecretWithValue,
+    SetVisibility, TenantName, UpdateSecret, non_empty,
 };
+use conclave_secrets::VALUE_TYPE_OPTION;
 use conclave_store::{
     EncryptedValueKind, EncryptedValueLocation, MaskSubject, NewSecret, SecretChange, SecretRow, StoreError,
     Visibility, WritableResource,
 };
 use serde_json::Value;
 
-use crate::secret_schema::validate_and_serialize;
 use crate::{Error, Result, Session};
 
 impl Session {
@@ -30,11 +30,7 @@ impl Session {
 
     /// Finds a secret that the caller may change or delete.
     async fn modifiable_secret(&self, key: &SecretKey) -> Result<(WritableResource<SecretKey>, SecretRow)> {
-        let secret = self
-            .secret_row(key)
-            .await?
-            .ok_or_else(|| StoreError::not_found("Secret", key))?;
-        let target = self.modifiable(key).await?;
+        let (target, secret) = self.store.writable_secret(self.writable_tenant()?, key).await?;
         if secret.is_hidden && !self.may_use_hidden(&secret).await? {
             return Err(Error::forbidden(format!(
                 "User `{}` is not permitted to modify the hidden value secret `{key}`",
@@ -82,14 +78,20 @@ impl Session {
             .ok_or_else(|| StoreError::not_found("Secret", &key))?;
         let mut found = self.secret_without_value(&key).await?;
         if (!row.is_hidden || self.may_use_hidden(&row).await?) && !options._skip_value {
-            let value = self.secrets.value(&row).await?;
+            let content = self.secrets.content(&row).await?;
+            let is_json = row.schema.is_some() || content.as_ref().is_some_and(|content| content.is_json);
+            let value = content.map(|content| content.text);
             self.record_for_execution(&row, value.as_deref()).await?;
-            found.value = match (value, &row.schema) {
-                (Some(text), Some(_)) => serde_json::from_str(&text).unwrap_or(Value::String(text)),
-                (text, _) => text.into(),
+            found.value = match value {
+                Some(text) if is_json => serde_json::from_str(&text).unwrap_or(Value::String(text)),
+                text => text.into(),
             };
         }
-        found.secret.provider_options = self.provider_options(&row).await?;
+        // Clients compare the options with those that they have sent, which do not contain the default.
+        if let Value::Object(mut stored) = self.provider_options(&row).await? {
+            stored.retain(|name, _| name != VALUE_TYPE_OPTION);
+            found.secret.provider_options = (!stored.is_empty()).then_some(stored).into();
+        }
         Ok(found)
     }
 
@@ -129,31 +131,14 @@ impl Session {
         key: &SecretKey,
         settings: &SecretSettings,
         schema: Option<&Value>,
+        existing: Option<&SecretRow>,
     ) -> Result<SecretChange> {
-        let mut change = SecretChange {
+        Ok(SecretChange {
             is_hidden: settings.is_hidden_value,
             visibility: self.visibility(&settings.visibility)?,
+            source: self.secret_source(tenant, key, settings, schema, existing).await?,
             ..SecretChange::default()
-        };
-        if let Some(name) = non_empty(settings.provider_name.as_deref()) {
-            change.provider = Some(
-                self.store
-                    .provider_get(&self.principal.reader(tenant), &name.into())
-                    .await?
-                    .row,
-            );
-        }
-        let options = location(EncryptedValueKind::ProviderOptions, tenant, key);
-        change.provider_options = self.encrypt_object(options, &settings.provider_options).await?;
-        if let Some(value) = &settings.value {
-            let text = validate_and_serialize(tenant, value, schema).await?;
-            change.value = Some(
-                self.secrets
-                    .encrypt(&location(EncryptedValueKind::Value, tenant, key), &text)
-                    .await?,
-            );
-        }
-        Ok(change)
+        })
     }
 
     pub async fn secret_create(&self, key: New<SecretKey>, request: CreateSecret) -> Result<SecretWithValue> {
@@ -168,18 +153,27 @@ impl Session {
             )));
         }
         let schema = (!request.schema.is_empty()).then(|| request.schema.into());
-        if !request.update_if_exists || self.secret_row(&key).await?.is_none() {
-            let stored = self.secret_change(tenant, &key, &settings, schema.as_ref()).await?;
+        let mut existing = None;
+        if request.update_if_exists {
+            match self.modifiable_secret(&key).await {
+                Err(error) if error.code == ErrorCode::NotFound => {}
+                found => existing = Some(found?),
+            }
+        }
+        if existing.is_none() {
+            let stored = self
+                .secret_change(tenant, &key, &settings, schema.as_ref(), None)
+                .await?;
             let new = NewSecret {
                 key: key.clone(),
-                value: stored.value,
+                source: stored
+                    .source
+                    .ok_or_else(|| Error::bad_request("value or provider_name is expected"))?,
                 schema: schema.clone(),
                 is_hidden: stored.is_hidden.unwrap_or_default(),
                 visibility: stored.visibility.unwrap_or_default(),
                 creator: self.user_id(),
                 execution: self.principal.execution.as_ref().map(|(id, _)| *id),
-                provider: stored.provider,
-                provider_options: stored.provider_options,
                 ..NewSecret::default()
             };
             match self.store.secret_create(&self.writable_tenant()?, &new).await {
@@ -192,9 +186,18 @@ impl Session {
                 Ok(()) => return self.written_secret(&key).await,
             }
         }
-        let (target, secret) = self.modifiable_secret(&key).await?;
+        let (target, secret) = match existing {
+            Some(found) => found,
+            None => self.modifiable_secret(&key).await?,
+        };
         let mut change = self
-            .secret_change(tenant, &key, &settings, schema.as_ref().or(secret.schema.as_ref()))
+            .secret_change(
+                tenant,
+                &key,
+                &settings,
+                schema.as_ref().or(secret.schema.as_ref()),
+                Some(&secret),
+            )
             .await?;
         // Clients always send a visibility and a hidden flag, so their default values leave both unchanged.
         change.is_hidden = change.is_hidden.filter(|is_hidden| *is_hidden);
@@ -220,7 +223,7 @@ impl Session {
         let change = SecretChange {
             creator: self.new_owner(creator.as_ref()).await?,
             ..self
-                .secret_change(&secret.tenant, &key, &settings, secret.schema.as_ref())
+                .secret_change(&secret.tenant, &key, &settings, secret.schema.as_ref(), Some(&secret))
                 .await?
         };
         if change == SecretChange::default() {

@@ -230,12 +230,15 @@ impl Store {
             TenantScope::All => (None, None),
             TenantScope::VisibleTo { tenants, user } => (Some(tenants), Some(user)),
         };
-        let sql = format!(
-            "SELECT {key}, {condition} FROM {}
-            WHERE ($1::text IS NULL OR tenant_name = $1) AND ($2::text IS NULL OR {key} = $2)",
-            resource.view(),
-            key = resource.key()
-        );
+        let key = resource.key();
+        // Each combination of filters has its own statement, so that its generic plan can use an index.
+        let by_tenant = tenant.map_or("$1::text IS NULL", |_| "tenant_name = $1");
+        let by_id = match id {
+            Some(_) => format!("{key} = $2"),
+            None => "$2::text IS NULL".to_owned(),
+        };
+        let view = resource.view();
+        let sql = format!("SELECT {key}, {condition} FROM {view} WHERE {by_tenant} AND {by_id}");
         let client = self.client().await?;
         let rows = client.read(&sql, &[&tenant, &id, &tenants, &user]).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
@@ -339,38 +342,43 @@ pub(crate) async fn reserve_id(
     id: &str,
     visibility: Visibility,
 ) -> Result<(), StoreError> {
+    lock_id(transaction, resource.table(), id).await?;
+    let sql = format!("SELECT {}", id_conflict_sql(resource));
+    let row = transaction
+        .read_one(&sql, &[&tenant, &id, &visibility.is_global()])
+        .await?;
+    if row.get(0) {
+        return Err(id_conflict(resource, id, visibility));
+    }
+    Ok(())
+}
+
+/// Returns the SQL condition that another tenant than `$1` prevents the use of the ID `$2`. `$3` is whether the new
+/// object is global. An earlier statement must have locked the ID.
+pub(crate) fn id_conflict_sql(resource: Resource) -> String {
     let table = resource.table();
     let key = resource.key();
-    let is_global = visibility.is_global();
-    lock_id(transaction, table, id).await?;
     // The query joins through the small `tenants` table, because IDs are indexed per tenant.
-    let others = format!(
-        "SELECT FROM tenants t JOIN {table} x ON x.tenant_name = t.name
-        WHERE t.name <> $1 AND x.{key}::text = $2 AND ($3 OR x.visibility = 'global') LIMIT 1"
-    );
-    let taken = transaction.read_opt(&others, &[&tenant, &id, &is_global]).await?;
-    let name = resource.name();
-    match taken {
-        None => Ok(()),
-        Some(_) if is_global => Err(StoreError::Conflict(format!(
-            "`{name}` with ID `{id}` cannot be global: another tenant has one with that ID"
-        ))),
-        Some(_) => Err(StoreError::Conflict(format!(
-            "`{name}` with ID `{id}` already exists as a global resource of another tenant"
-        ))),
-    }
+    format!(
+        "EXISTS (SELECT FROM tenants t JOIN {table} x ON x.tenant_name = t.name
+            WHERE t.name <> $1 AND x.{key}::text = $2 AND ($3 OR x.visibility = 'global'))"
+    )
+}
+
+pub(crate) fn id_conflict(resource: Resource, id: &str, visibility: Visibility) -> StoreError {
+    let reason = if visibility.is_global() {
+        "cannot be global: another tenant has one with that ID"
+    } else {
+        "already exists as a global resource of another tenant"
+    };
+    StoreError::Conflict(format!("`{}` with ID `{id}` {reason}", resource.name()))
 }
 
 /// Locks an ID of this kind until the transaction ends.
 pub(crate) async fn lock_id(transaction: &Transaction<'_>, kind: &str, id: &str) -> Result<(), StoreError> {
-    // Another insert of this key waits for this transaction, even though the row is deleted again. Advisory locks
-    // would fill the server's lock table when one request creates thousands of resources.
-    let insert = "INSERT INTO requests.id_locks VALUES (hashtextextended($1 || '/' || $2, 0))";
-    let delete = "DELETE FROM requests.id_locks WHERE key = hashtextextended($1 || '/' || $2, 0)";
-    for sql in [insert, delete] {
-        let locked = transaction.execute(sql, &[&kind, &id]).await;
-        locked.map_err(StoreError::from_read)?;
-    }
+    transaction
+        .read_one("SELECT requests.lock_id($1, $2)", &[&kind, &id])
+        .await?;
     Ok(())
 }
 

@@ -280,9 +280,32 @@ impl Store {
         let found = self
             .find_visible_row(resource, &scope, &id.to_string(), "tenant_name")
             .await?;
-        let own_tenant: TenantName = found.get(0);
-        if own_tenant != *tenant.name() {
-            let name = resource.name();
+        Self::writable_if_own(tenant, id, &found.get(0))
+    }
+
+    /// Like [`Self::writable_resource`] for a secret, and also returns the secret.
+    ///
+    /// # Errors
+    /// Fails like [`Self::writable_resource`].
+    pub async fn writable_secret(
+        &self,
+        tenant: WritableTenant,
+        key: &SecretKey,
+    ) -> Result<(WritableResource<SecretKey>, crate::SecretRow), StoreError> {
+        let secret = self.secret_get(tenant.reader(), key).await?;
+        let secret = secret.ok_or_else(|| StoreError::not_found("Secret", key))?;
+        let target = Self::writable_if_own(tenant, key, &secret.tenant)?;
+        Ok((target, secret))
+    }
+
+    /// Returns the proof for an object of `own_tenant` that the user can see.
+    fn writable_if_own<Id: ObjectId>(
+        tenant: WritableTenant,
+        id: &Id,
+        own_tenant: &TenantName,
+    ) -> Result<WritableResource<Id>, StoreError> {
+        if own_tenant != tenant.name() {
+            let name = id.resource().name();
             return Err(StoreError::Illegal(format!(
                 "Can't change the global `{name}` with ID `{id}` from another tenant than its own, `{own_tenant}`"
             )));

@@ -89,6 +89,19 @@ async fn insert_upload_execution(transaction: &Transaction<'_>, new: &NewBluepri
     insert_events(transaction, &[event]).await.map(drop)
 }
 
+/// The result of reading a blueprint's plan for a cache.
+#[derive(Debug, PartialEq, Eq)]
+pub enum PlanRead {
+    /// The blueprint still has the version that the caller knows.
+    Unchanged,
+    Changed {
+        version: String,
+        json: String,
+    },
+    /// The upload of the blueprint has failed.
+    Invalid,
+}
+
 impl Store {
     /// Stores the execution of a validation, but not the blueprint.
     ///
@@ -228,6 +241,39 @@ impl Store {
     /// [`StoreError::NotFound`] if the blueprint does not exist.
     pub async fn blueprint_plan_text(&self, tenant: &TenantName, id: &BlueprintId) -> Result<String, StoreError> {
         self.stored_plan(tenant, id).await.map(|JsonText(text)| text)
+    }
+
+    /// Returns the plan of a blueprint that a user can see, unless it still has `known_version`.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the user sees no such blueprint.
+    pub async fn blueprint_plan_if_changed(
+        &self,
+        reader: &TenantUser,
+        id: &BlueprintId,
+        known_version: Option<&str>,
+    ) -> Result<PlanRead, StoreError> {
+        // Every write changes the row's transaction or position. The time distinguishes a restored database.
+        let version = "concat_ws(' ', b.xmin, b.ctid, b.row_id, b.created_at, b.updated_at)";
+        let visible = row_visible_condition("b", "$1", "$2");
+        let sql = format!(
+            "SELECT {version} AS version, state = 'invalid' OR plan IS NULL AS is_invalid,
+                CASE WHEN {version} IS DISTINCT FROM $4 THEN plan END AS plan
+            FROM blueprints b WHERE id = $3 AND {visible} ORDER BY tenant_name <> $1 LIMIT 1"
+        );
+        let client = self.client().await?;
+        let row = client
+            .read_opt(&sql, &[&reader.tenant, &reader.user, &id, &known_version])
+            .await?;
+        let row = row.ok_or_else(|| StoreError::not_found("Blueprint", id))?;
+        if row.get("is_invalid") {
+            return Ok(PlanRead::Invalid);
+        }
+        let version = row.get("version");
+        Ok(match row.get("plan") {
+            Some(JsonText(json)) => PlanRead::Changed { version, json },
+            None => PlanRead::Unchanged,
+        })
     }
 
     async fn stored_plan<T: FromSqlOwned>(&self, tenant: &TenantName, id: &BlueprintId) -> Result<T, StoreError> {

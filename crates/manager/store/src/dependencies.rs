@@ -316,6 +316,9 @@ pub(crate) async fn insert_dependencies(
     source_row: Option<i64>,
     new: &[NewDependency],
 ) -> Result<Vec<Uuid>, StoreError> {
+    if new.is_empty() {
+        return Ok(Vec::new());
+    }
     let strings = |field: fn(&NewDependency) -> Option<&str>| -> Vec<Option<&str>> { new.iter().map(field).collect() };
     let values =
         |field: fn(&NewDependency) -> &Option<Value>| -> Vec<&Option<Value>> { new.iter().map(field).collect() };

@@ -5,7 +5,7 @@ use conclave_types::ExecutionId;
 use serde_json::Value;
 use tokio_postgres::types::Json;
 
-use crate::access::{check_visibility_not_wider, reserve_id, row_visible_condition};
+use crate::access::{check_visibility_not_wider, id_conflict, id_conflict_sql, row_visible_condition};
 use crate::ancestry::{reject_parent_cycle, reject_parent_cycle_of_new};
 use crate::connection::{INSERT_BATCH_SIZE, Transaction};
 use crate::dependencies::{NewDependency, insert_dependencies, reject_if_depended_on};
@@ -13,7 +13,7 @@ use crate::deployment_groups::join_default_group;
 use crate::events::insert_system_execution;
 use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::execution_states::ENDED;
-use crate::file_cleanups::{ResourceWithFiles, reject_pending_cleanup};
+use crate::file_cleanups::{ResourceWithFiles, pending_cleanup_error, pending_cleanup_sql};
 use crate::schedules::{ScheduleSpec, insert_schedule};
 use crate::sites::assign_site;
 use crate::stopping::WAITS_FOR_SPACE;
@@ -295,22 +295,41 @@ impl Store {
     }
 }
 
+/// Fails if another tenant or the files of a deleted deployment occupy the ID. The deployment's row must have been
+/// inserted, because that waits for a concurrent deletion.
+async fn reject_unavailable_id(transaction: &Transaction<'_>, new: &NewDeployment) -> Result<(), StoreError> {
+    let tenant = new.tenant.name();
+    let files = ResourceWithFiles::Deployment {
+        tenant: tenant.clone(),
+        id: new.id.to_string(),
+    };
+    let sql = format!(
+        "SELECT {} AS is_taken, {} AS has_files",
+        id_conflict_sql(Resource::DEPLOYMENTS),
+        pending_cleanup_sql("$4")
+    );
+    let is_global = new.visibility.is_global();
+    let row = transaction
+        .read_one(&sql, &[tenant, &new.id, &is_global, &Json(&files)])
+        .await?;
+    if row.get("is_taken") {
+        return Err(id_conflict(Resource::DEPLOYMENTS, &new.id, new.visibility));
+    }
+    if row.get("has_files") {
+        return Err(pending_cleanup_error());
+    }
+    Ok(())
+}
+
 /// Implements [`Store::deployment_create`] within a transaction. Returns the deployment's row ID.
 pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDeployment) -> Result<i64, StoreError> {
-    reserve_id(
-        transaction,
-        Resource::DEPLOYMENTS,
-        new.tenant.name(),
-        &new.id,
-        new.visibility,
-    )
-    .await?;
     let find = format!(
-        "SELECT row_id, visibility FROM blueprints b WHERE id = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE",
+        "SELECT row_id, visibility FROM requests.lock_id('deployments', $4), blueprints b WHERE id = $2 AND {}
+        ORDER BY tenant_name <> $1 LIMIT 1 FOR SHARE OF b",
         row_visible_condition("b", "$1", "(SELECT u.username FROM users u WHERE u.id = $3)")
     );
     let blueprint = transaction
-        .read_opt(&find, &[new.tenant.name(), &new.blueprint, &new.creator])
+        .read_opt(&find, &[new.tenant.name(), &new.blueprint, &new.creator, &new.id])
         .await?;
     let blueprint = blueprint.ok_or_else(|| StoreError::not_found("Blueprint", &new.blueprint))?;
     let blueprint_row: i64 = blueprint.get(0);
@@ -364,11 +383,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         .await
         .map_err(describe_conflict)?;
     let deployment_row: i64 = row.get(0);
-    let files = ResourceWithFiles::Deployment {
-        tenant: new.tenant.name().clone(),
-        id: new.id.to_string(),
-    };
-    reject_pending_cleanup(transaction, &files).await?;
+    reject_unavailable_id(transaction, new).await?;
     if let Some(site) = &new.site {
         assign_site(
             transaction,

@@ -45,13 +45,23 @@ pub(crate) async fn reject_pending_cleanup(
     transaction: &Transaction<'_>,
     resource: &ResourceWithFiles,
 ) -> Result<(), StoreError> {
-    let sql = "SELECT FROM requests.file_cleanups WHERE resource = $1 AND NOT EXISTS (SELECT FROM restoration) LIMIT 1";
-    match transaction.read_opt(sql, &[&json!(resource)]).await? {
-        None => Ok(()),
-        Some(_) => Err(StoreError::Unavailable(
-            "the files of a deleted resource with this name are still being removed".into(),
-        )),
+    let sql = format!("SELECT {}", pending_cleanup_sql("$1"));
+    if transaction.read_one(&sql, &[&json!(resource)]).await?.get(0) {
+        return Err(pending_cleanup_error());
     }
+    Ok(())
+}
+
+/// Returns the SQL condition of [`reject_pending_cleanup`].
+pub(crate) fn pending_cleanup_sql(resource_sql: &str) -> String {
+    format!(
+        "EXISTS (SELECT FROM requests.file_cleanups WHERE resource = {resource_sql})
+            AND NOT EXISTS (SELECT FROM restoration)"
+    )
+}
+
+pub(crate) fn pending_cleanup_error() -> StoreError {
+    StoreError::Unavailable("the files of a deleted resource with this name are still being removed".into())
 }
 
 impl Store {

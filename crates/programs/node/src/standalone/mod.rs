@@ -146,6 +146,7 @@ impl StandaloneNode<'_> {
             live: self.live.clone(),
         };
         Ok(Services {
+            plans: conclave_services::PlanCache::default(),
             executor: self.executor(&agent_manager, &messaging),
             agent_manager,
             ldap: Ldap::new(store.clone(), secrets.clone()),

@@ -204,6 +204,7 @@ pub(super) fn start_api(
         work_dir: work_dir.clone(),
     });
     let service_layer = Services {
+        plans: conclave_services::PlanCache::default(),
         agent_manager: Arc::clone(&application.agent_manager),
         ldap: health.ldap.clone(),
         oidc: Oidc::new(storage.store.clone(), storage.secrets.clone()),
@@ -261,6 +262,11 @@ fn cluster_view(startup: &Startup<'_>, components: &Components, health: &Health,
         status: control_plane.status_api.collector(),
         events: control_plane.status_api.events(),
         backup_target: components.storage.backup_target.clone(),
+        external_database_host: startup
+            .config
+            .external_database
+            .as_ref()
+            .map(|external| external.host.clone()),
         authorities: startup.identity.ca_bundle.clone(),
         tasks: startup.tasks.services.clone(),
         is_embedded,
