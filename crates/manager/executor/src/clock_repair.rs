@@ -5,7 +5,7 @@ use std::time::Duration;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_schedules::Timetable;
-use conclave_store::{ClockState, StoreError, StoredSchedule};
+use conclave_store::{ClockState, StoreError, StoredSchedule, WorkKind};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::handle::Executor;
@@ -50,6 +50,9 @@ impl Executor {
 
     /// Returns the state of the clock. `handled` is the state that the previous call returned.
     async fn repair_times(&self, handled: ClockState, is_check_due: bool) -> Result<ClockState, StoreError> {
+        if !is_check_due && !self.store().may_have_work(WorkKind::ClockRepair).await {
+            return Ok(ClockState::Steady);
+        }
         let state = self.store().clock_state().await?;
         let is_due = match state {
             ClockState::Steady => is_check_due,

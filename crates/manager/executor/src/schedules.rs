@@ -7,7 +7,7 @@ use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Job};
 use conclave_schedules::{DueAction, DueSchedule, Timetable, decide};
 use conclave_store::WritableResource;
-use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, Transient};
+use conclave_store::{Occurrence, ScheduleSpec, StoreError, StoredSchedule, Transient, WorkKind};
 use jiff::Timestamp;
 
 use crate::create::StartExecutionRequest;
@@ -57,6 +57,9 @@ impl Executor {
     }
 
     async fn schedules_advance(self) -> Result<(), StoreError> {
+        if !self.store().may_have_work(WorkKind::Schedules).await {
+            return Ok(());
+        }
         let mut result = Ok(());
         for (schedule, now) in self.store().schedules_due().await? {
             match self.start_occurrence(&schedule, now).await {
@@ -144,6 +147,9 @@ impl Executor {
             Ok(_) => Ok(()),
             // The next poll retries, unless the occurrence is too late by then.
             Err(StartError::Store(error)) if error.is_transient() => Err(error),
+            Err(StartError::Store(StoreError::ProviderUnavailable(reason))) => {
+                self.store().schedule_postpone(schedule, &reason).await
+            }
             Err(error) => missed(&format!("not started at {at}: {error}"), decision.next).await,
         }
     }

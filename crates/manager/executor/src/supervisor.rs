@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use conclave_auth::{new_secret, secret_hash};
 use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use conclave_runtime::{Backoff, Shutdown, Tasks};
-use conclave_store::{StoreError, StoreNotification};
+use conclave_store::{StoreError, StoreNotification, WorkKind};
+use conclave_types::ExecutionId;
 use conclave_worker::WorkerTask;
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use crate::admission::Admission;
 use crate::failed_ends::{self, FailedEnds};
 use crate::handle::{Executor, ExecutorOptions, Inner};
 use crate::owners::Owners;
-use crate::ring::should_claim;
+use crate::ring::{Ring, should_claim};
 use crate::run::Run;
 
 /// Interval for polling the database, in case a notification is lost.
@@ -31,6 +32,8 @@ struct Supervisor {
     drained: watch::Receiver<Vec<String>>,
     owners: Owners,
     failed_ends: FailedEnds,
+    /// Whether an event has started the round, and not the poll interval.
+    is_woken: bool,
 }
 
 impl Work for Supervisor {
@@ -43,10 +46,15 @@ impl Work for Supervisor {
         let names = self.live.borrow_and_update().clone();
         self.drained.mark_unchanged();
         let available = executor.available(&names);
+        for (name, reported_at) in executor.inner.manager_exits.lock().drain() {
+            self.owners.record_exit(name, reported_at);
+        }
         let owners = self.owners.update(&names, Instant::now());
-        executor
-            .claim_executions(&available, &owners, &self.failed_ends)
-            .await?;
+        if std::mem::take(&mut self.is_woken) || executor.store().may_have_work(WorkKind::Executions).await {
+            executor
+                .claim_executions(&available, &owners, &self.failed_ends)
+                .await?;
+        }
         self.failed_ends.check()?;
         Ok(Round::Done)
     }
@@ -57,6 +65,8 @@ impl Work for Supervisor {
             () = job::changed(&mut self.live) => {}
             () = job::changed(&mut self.drained) => {}
         }
+        self.is_woken = true;
+        self.executor.store().expect_work(WorkKind::Executions);
     }
 
     fn next_delay(&self) -> Option<Duration> {
@@ -77,6 +87,7 @@ impl Executor {
             remote_task_changes: tokio::sync::broadcast::Sender::new(1024),
             execution_changes: tokio::sync::broadcast::Sender::new(1024),
             wake: Notify::new(),
+            manager_exits: Mutex::default(),
             plugins_update_wake: Notify::new(),
             running: Mutex::default(),
             recorders: Mutex::default(),
@@ -110,9 +121,15 @@ impl Executor {
                             if let Some(changed) = self.lock_running().get(&id) {
                                 changed.notify_one();
                             }
-                            self.inner.wake.notify_one();
+                            if self.may_be_claimant(id) {
+                                self.inner.wake.notify_one();
+                            }
                             // There is no receiver unless an operation waits for another deployment.
                             let _receivers = self.inner.execution_changes.send(id);
+                        }
+                        StoreNotification::ManagerExit(name) => {
+                            self.inner.manager_exits.lock().insert(name, Instant::now());
+                            self.inner.wake.notify_one();
                         }
                         StoreNotification::RemoteTask(id) => drop(self.inner.remote_task_changes.send(id)),
                         StoreNotification::Agents => self.inner.options.agent_manager.notify_agents_changed(),
@@ -125,6 +142,14 @@ impl Executor {
         }
     }
 
+    /// Returns whether this manager may have to claim a changed execution, or to promote those that wait for it.
+    fn may_be_claimant(&self, id: ExecutionId) -> bool {
+        let options = &self.inner.options;
+        let available = self.available(&options.live.borrow());
+        let assigned = Ring::of(&available).owner_of(&id.0.as_u128());
+        assigned.is_none_or(|name| name == options.manager_name) || options.workdirs.has_leases()
+    }
+
     fn start_supervisor_job(&self, tasks: &Tasks) {
         let supervisor = Supervisor {
             executor: self.clone(),
@@ -132,6 +157,7 @@ impl Executor {
             drained: self.inner.options.drained.clone(),
             owners: Owners::default(),
             failed_ends: FailedEnds::default(),
+            is_woken: true,
         };
         tasks.spawn_job(
             Job::new("execution supervisor").every(POLL_INTERVAL).quiet(),
@@ -147,9 +173,8 @@ impl Executor {
     ) -> Result<(), StoreError> {
         let tasks = &self.inner.tasks;
         let me = &self.inner.options.manager_name;
-        self.store().executions_promote().await?;
         let others: Vec<String> = owners.iter().filter(|name| *name != me).cloned().collect();
-        for free in self.store().executions_claimable(&others).await? {
+        for free in self.store().executions_to_claim(&others).await? {
             let id = free.id;
             let epoch = free.owner_epoch;
             if self.lock_running().contains_key(&id) || !should_claim(&free, me, live) {
@@ -171,15 +196,19 @@ impl Executor {
             let deployment = claim.deployment.as_str();
             let span = tracing::error_span!("execution", tenant, deployment, execution = %id);
             tasks.spawn("execution", async move {
-                let run = Run::new(executor.clone(), claim, token, changed, stop.clone()).run(free.owner.is_some());
+                let run = Run::new(executor.clone(), claim, token, changed, stop.clone()).run(free);
                 let result = run.instrument(span).await;
+                let may_run_again = result != Ok(false);
+                let result = result.map(drop);
                 failures.record(id, &result);
                 if result.is_err() {
                     stop.sleep(failed_ends::RETRY_DELAY).await;
                 }
                 executor.lock_running().remove(&id);
                 // The execution may have been resumed while this run was ending.
-                executor.inner.wake.notify_one();
+                if may_run_again {
+                    executor.inner.wake.notify_one();
+                }
                 executor.wake_plugins_updates();
             });
         }

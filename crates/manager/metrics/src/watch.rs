@@ -13,7 +13,7 @@ use conclave_executor::Ring;
 use conclave_policies::{ContactLog, Engine, Firing, Point, Policy};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Job};
-use conclave_store::{PolicyDeployment, StoreError};
+use conclave_store::{PolicyDeployment, StoreError, WorkKind};
 
 use crate::Metrics;
 use crate::handle::lock;
@@ -127,7 +127,11 @@ impl Metrics {
     async fn refresh_watches(self: Arc<Self>) -> Result<(), StoreError> {
         let store = &self.options.store;
         let me = &self.options.identity.name;
-        let all = store.policy_deployments_list().await?;
+        let all = if store.may_have_work(WorkKind::Policies).await {
+            store.policy_deployments_list().await?
+        } else {
+            Vec::new()
+        };
         let live = self.options.live.borrow().clone();
         // During an election every manager keeps its current deployments.
         if live.is_empty() {

@@ -8,7 +8,7 @@ use conclave_net::{WebhookFailure, WebhookReceiver};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_services::Services;
-use conclave_store::{AttemptResult, ClaimedDelivery, StoreError, retry_on_unavailable};
+use conclave_store::{AttemptResult, ClaimedDelivery, StoreError, WorkKind, retry_on_unavailable};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -43,7 +43,12 @@ struct Dispatcher {
 impl Work for Dispatcher {
     async fn round(&mut self) -> RoundResult {
         let store = &self.services.store;
-        for delivery in store.deliveries_claim(None, LEASE).await? {
+        let claimed = if store.may_have_work(WorkKind::Webhooks).await {
+            store.deliveries_claim(None, LEASE).await?
+        } else {
+            Vec::new()
+        };
+        for delivery in claimed {
             let services = Arc::clone(&self.services);
             // One tenant's webhook must not fail the job. Its backlog shows in `conclave_webhook_queue_age_seconds`.
             let delivering = async move {

@@ -11,7 +11,7 @@ use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_snapshots::Snapshots;
 use conclave_store::request_transaction::{self, Outcome};
-use conclave_store::{FileCleanup, FileUsage, MarkerExpiry, ResourceWithFiles};
+use conclave_store::{FileCleanup, FileUsage, MarkerExpiry, ResourceWithFiles, WorkKind};
 
 use crate::{Result, Services, Session};
 
@@ -78,6 +78,9 @@ impl Work for RequestCleanup {
     async fn round(&mut self) -> RoundResult {
         let store = &self.services.store;
         store.commit_markers_expire(&mut self.markers).await?;
+        if !store.may_have_work(WorkKind::RequestCleanup).await {
+            return Ok(Round::Done);
+        }
         store.idempotency_keys_expire().await?;
         let mut result = Ok(Round::Done);
         for cleanup in store.file_cleanups_due().await? {

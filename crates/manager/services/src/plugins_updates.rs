@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use conclave_auth::Permission;
 use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate, TenantName};
-use conclave_store::{BlueprintDeployment, NewPluginsUpdate, Resource, request_transaction};
+use conclave_store::{BlueprintDeployment, NewPluginsUpdate, Resource, WorkKind, request_transaction};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -156,7 +156,12 @@ impl Session {
         events.extend(others.skipped.into_iter().map(|text| event("workflow_stage", text)));
         self.store.plugins_update_create(&new, &events).await?;
         let executor = self.executor.clone();
-        request_transaction::after_commit(async move { executor.wake_plugins_updates() }).await;
+        let store = self.store.clone();
+        let wake = async move {
+            store.expect_work(WorkKind::PluginUpdates);
+            executor.wake_plugins_updates();
+        };
+        request_transaction::after_commit(wake).await;
         self.get(PluginsUpdateId(new.id)).await
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Retry, Shutdown, Tasks, clock, progress, spawn_blocking_future};
-use conclave_store::{SnapshotJob, SnapshotTask, StoreError};
+use conclave_store::{SnapshotJob, SnapshotTask, StoreError, WorkKind};
 use conclave_types::{EventKind, EventRecord, ExecutionStatus};
 use uuid::Uuid;
 
@@ -74,6 +74,7 @@ impl Work for Worker {
 
     async fn wake(&mut self) {
         self.inner.job_created.notified().await;
+        self.inner.store.expect_work(WorkKind::SystemExecutions);
     }
 
     fn next_delay(&self) -> Option<Duration> {
@@ -95,6 +96,9 @@ impl Inner {
     }
 
     async fn claim(&self) -> Result<Option<SnapshotJob>, StoreError> {
+        if !self.store.may_have_work(WorkKind::SystemExecutions).await {
+            return Ok(None);
+        }
         let others: Vec<String> = {
             let live = self.live.borrow();
             if !live.contains(&self.node_name) {

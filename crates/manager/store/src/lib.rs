@@ -11,7 +11,9 @@
 
 #[macro_use]
 mod connection;
+mod connection_checks;
 mod connection_manager;
+mod connector;
 #[macro_use]
 mod execution_states;
 
@@ -58,6 +60,7 @@ mod idempotency_keys;
 mod identity;
 mod identity_providers;
 mod json_text;
+mod ldap_accounts;
 mod list;
 mod log_bundles;
 mod logins;
@@ -65,6 +68,7 @@ mod maintenance;
 mod masked;
 mod modifications;
 mod node_instances;
+mod pending_work;
 mod plugin_graphs;
 mod plugins;
 mod plugins_updates;
@@ -91,6 +95,7 @@ mod sessions;
 mod settings;
 mod sites;
 mod snapshots;
+mod steps;
 mod stopping;
 pub mod tables;
 mod tenants;
@@ -100,6 +105,7 @@ mod used_secrets;
 mod user_groups;
 mod users;
 mod views;
+mod warm_sessions;
 mod webhook_deliveries;
 mod webhooks;
 mod work_statistics;
@@ -113,7 +119,7 @@ pub use authority::{
     Authority, FilterKey, ObjectAuthority, ObjectId, WritableAccount, WritableCluster, WritableResource, WritableScope,
     WritableTenant,
 };
-pub use blueprints::{BlueprintChange, NewBlueprint, StoredBlueprint};
+pub use blueprints::{BlueprintChange, NewBlueprint, PlanRead, StoredBlueprint};
 pub use children::{COMPONENT_LABEL, NodeInstances};
 pub use clock::ClockState;
 pub use coalescer::Coalescer;
@@ -141,12 +147,16 @@ pub use filters::NewFilter;
 pub use graphs::{InstanceChange, InstanceCheckResult, Progress, StoredGraph, StoredOperation, Transition};
 pub use heal_facts::{InstanceFacts, StoredHealRecord};
 pub use heal_rounds::{HealCheck, HealKey, HealRecordChange, HealRound};
-pub use health_records::{HealthChange, HealthRecord};
+pub use health_records::{Assessor, HealthAssessment, HealthChange, HealthRecord, StaleDeployments};
 pub use hold::{HeldExecution, HeldPolicies, HeldSchedule, HeldWork};
 pub use hook_events::ClaimedHookEvent;
 pub use idempotency_keys::{IdempotencyKey, StoredResponse};
 pub use identity::{DatabaseActivity, DatabaseIdentity, IdentityCheck, IdentityGuard, IdentityRow};
+pub use identity_providers::StoredLdapSettings;
 pub use json_text::JsonText;
+pub use ldap_accounts::{LdapAccount, LdapPerson};
+pub use list::health::HealthFacts;
+pub use list::health_page::HealthPage;
 pub use list::{
     FilterRule, LabelOperator, ListQuery, NestedItem, Operator, Page, PublicView, Resource, TrackedList, View,
 };
@@ -154,6 +164,7 @@ pub use maintenance::RequestPreconditions;
 pub use masked::Masked;
 pub use modifications::NewModification;
 pub use node_instances::InstancePatch;
+pub use pending_work::WorkKind;
 pub use plugin_graphs::{RecordedOperation, UnstoredOperationCounts};
 pub use plugins::{NewPlugin, PluginHost, PluginPatch, PluginRow};
 pub use plugins_updates::{
@@ -171,17 +182,18 @@ pub use retention::{ExpiringRows, ExpiryCursor};
 pub use retry::{Transient, request_retry, retry_on_unavailable};
 pub use schedules::{Occurrence, ScheduleSpec, StoredSchedule};
 pub use schema::SchemaRelease;
-pub use secrets::{NewSecret, SecretChange, SecretRow};
+pub use secrets::{NewSecret, SecretChange, SecretRow, SecretSource};
 pub use secrets_providers::{NewProvider, ProviderRow};
 pub use settings::{REINSTALL_ON_UPDATE_FAILURE, StoredSetting};
 pub use sites::{Location, NewSite, SiteChange};
 pub use snapshots::{NewSnapshot, NewSnapshotJob, SnapshotJob, SnapshotTask};
+pub use steps::{ExecutionEnd, NewGraph, StepCommit};
 pub use tenants::Member;
-pub use tokens::{CONSOLE_SESSION, NewToken, TokenRow};
+pub use tokens::{CONSOLE_SESSION, ExecutionTokenRow, NewToken, TokenRow};
 pub use updates::{NewUpdate, PlannedChanges, SideEffects, StoredUpdate, UpdateEnd, UpdateStart};
 pub use used_secrets::{MaskFilter, MaskFingerprint, MaskSource, MaskSubject, MaskSummary, SecretOrigin, UsedSecret};
 pub use users::{AccountSource, UserChange, UserRow};
 pub use webhook_deliveries::{AttemptResult, ClaimedDelivery};
 pub use webhooks::{NewWebhook, StoredWebhook};
 pub use work_statistics::{ExecutionResults, WorkStatistics};
-pub use worker_leases::TaskLease;
+pub use worker_leases::{NewLease, TaskLease};

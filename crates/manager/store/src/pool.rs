@@ -1,6 +1,7 @@
 //! The connection pool and its retries.
 
 use std::borrow::Cow;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +15,13 @@ use tokio_postgres::Config;
 use crate::batcher::Batcher;
 use crate::connection::{Connection, Writer};
 use crate::connection_manager::{ConnectionManager, Object, Pool, check_out};
+use crate::connector::Connector;
 use crate::identity::IdentityGuard;
 use crate::list::TotalsCache;
+use crate::pending_work::PendingWork;
 use crate::request_transaction::{self, RequestTransaction};
 use crate::sessions::APPLICATION_NAME;
-use crate::{Authority, Coalescer, InstanceRow, RequestPreconditions, StoreError, TaskLease, TaskOffer, request_retry};
+use crate::{Authority, InstanceRow, NewLease, StoreError, TaskLease, request_retry};
 
 /// See [`Store::revision`]. It is the number of transactions that have ended, without the probe commits.
 pub(crate) const REVISION: &str = "(pg_snapshot_xmax(pg_current_snapshot())::text::bigint
@@ -52,14 +55,15 @@ pub struct Store {
     pool: Pool,
     /// Write requests can hold a connection for a long time, and must leave some for workflows and reads.
     request_pool: Pool,
-    config: Arc<Config>,
+    connector: Arc<Connector>,
     timeout: Duration,
     pause: watch::Receiver<bool>,
     pub(crate) guard: Option<Arc<dyn IdentityGuard>>,
+    pub(crate) health_turn: Arc<tokio::sync::Mutex<()>>,
     pub(crate) totals: Arc<TotalsCache>,
-    pub(crate) preconditions: Arc<Coalescer<RequestPreconditions>>,
+    pub(crate) pending_work: Arc<PendingWork>,
     /// The key is an execution and its owner epoch.
-    pub(crate) new_leases: Arc<Batcher<(ExecutionId, i64), TaskOffer, TaskLease>>,
+    pub(crate) new_leases: Arc<Batcher<(ExecutionId, i64), NewLease, TaskLease>>,
     /// The key is a deployment's row ID, and an item is a token hash.
     pub(crate) ended_leases: Arc<Batcher<i64, String, ()>>,
     /// The key is a deployment's row ID, and an item is a list of instance IDs.
@@ -67,12 +71,12 @@ pub struct Store {
 }
 
 fn build_pool(
-    config: &Config,
+    connector: &Connector,
     size: usize,
     timeout: Duration,
     guard: Option<Arc<dyn IdentityGuard>>,
 ) -> Result<Pool, StoreError> {
-    Pool::builder(ConnectionManager::new(config.clone(), guard))
+    Pool::builder(ConnectionManager::new(connector.clone(), guard))
         // LIFO order reuses the most recent connection, which has cached plans.
         .queue_mode(QueueMode::Lifo)
         .max_size(size)
@@ -111,21 +115,33 @@ impl Store {
             .application_name(application_name)
             .connect_timeout(CONNECT_TIMEOUT)
             .keepalives_idle(Duration::from_secs(5));
+        let connector = Connector::from(config);
         let request_connections = options.connections.div_ceil(3);
         let other_connections = options.connections - request_connections;
         Ok(Self {
-            pool: build_pool(&config, other_connections.max(1), options.timeout, None)?,
-            request_pool: build_pool(&config, request_connections, options.timeout, None)?,
-            config: config.into(),
+            pool: build_pool(&connector, other_connections.max(1), options.timeout, None)?,
+            request_pool: build_pool(&connector, request_connections, options.timeout, None)?,
+            connector: connector.into(),
             timeout: options.timeout,
             pause: options.pause.clone(),
             guard: None,
+            health_turn: Arc::default(),
             totals: Arc::default(),
-            preconditions: Arc::new(Coalescer::new(options.timeout)),
+            pending_work: Arc::default(),
             new_leases: Arc::default(),
             ended_leases: Arc::default(),
             instance_reads: Arc::default(),
         })
+    }
+
+    /// Returns a store for an external database. Each new connection reads the password from a file, rejects a
+    /// read-only server, and finds the schema that has the tables.
+    ///
+    /// # Errors
+    /// Fails if the options are inconsistent.
+    pub fn with_external_database(mut self, password_file: PathBuf) -> Result<Self, StoreError> {
+        self.connector = Arc::new(self.connector.for_external_database(password_file));
+        self.with_new_pools(self.guard.clone())
     }
 
     /// Returns a store whose connections must all pass the guard's check.
@@ -145,7 +161,7 @@ impl Store {
     }
 
     fn with_new_pools(&self, guard: Option<Arc<dyn IdentityGuard>>) -> Result<Self, StoreError> {
-        let rebuild = |pool: &Pool| build_pool(&self.config, pool.status().max_size, self.timeout, guard.clone());
+        let rebuild = |pool: &Pool| build_pool(&self.connector, pool.status().max_size, self.timeout, guard.clone());
         Ok(Self {
             pool: rebuild(&self.pool)?,
             request_pool: rebuild(&self.request_pool)?,
@@ -221,6 +237,20 @@ impl Store {
         self.timeout
     }
 
+    /// Keeps a prepared session for each pool on these standbys. Each is named by the value of the connection
+    /// parameter `options` that makes the proxy choose it.
+    pub async fn warm_standbys(&self, standbys: &[String]) {
+        for manager in [self.request_pool.manager(), self.pool.manager()] {
+            manager.warm.refresh(manager, standbys).await;
+        }
+    }
+
+    /// Makes the pools use the sessions that they have prepared on this server, if they have any.
+    pub fn set_primary(&self, server: &str) {
+        self.request_pool.manager().warm.set_primary(server);
+        self.pool.manager().warm.set_primary(server);
+    }
+
     /// Returns whether no pooled connection is currently in use.
     pub fn is_idle(&self) -> bool {
         let statuses = [self.pool.status(), self.request_pool.status()];
@@ -250,8 +280,8 @@ impl Store {
         Ok(row.get(0))
     }
 
-    /// Returns the settings for opening a dedicated connection outside the pool, for `LISTEN`.
-    pub(crate) fn config(&self) -> &Config {
-        &self.config
+    /// Returns the connector, which opens dedicated connections outside the pools.
+    pub(crate) fn connector(&self) -> &Connector {
+        &self.connector
     }
 }

@@ -10,7 +10,7 @@ use anyhow::Result;
 use conclave_config::NodeConfig;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, compute};
-use conclave_store::Store;
+use conclave_store::{Store, WorkKind};
 use nix::fcntl::OFlag;
 use zip::write::{SimpleFileOptions, ZipWriter};
 
@@ -45,6 +45,9 @@ struct Contributor {
 
 impl Work for Contributor {
     async fn round(&mut self) -> RoundResult {
+        if !self.store.may_have_work(WorkKind::LogBundles).await {
+            return Ok(Round::Done);
+        }
         for (execution, is_part_missing) in self.store.log_bundles_in_progress(&self.node).await? {
             if is_part_missing {
                 let name = self.node.clone();

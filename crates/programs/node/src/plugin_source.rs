@@ -11,7 +11,7 @@ use conclave_operations::OperationError;
 use conclave_plugins::{PackageSource, PluginEnvironments};
 use conclave_runtime::job::{self, Job};
 use conclave_runtime::{Tasks, progress};
-use conclave_store::{PluginHost, Store, StoreError, retry_on_unavailable};
+use conclave_store::{PluginHost, Store, StoreError, WorkKind, retry_on_unavailable};
 use conclave_types::Wagon;
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
@@ -107,6 +107,9 @@ impl ManagerPackageSource {
 
     /// A failed installation is the plugin's state, which its tenant sees. It does not fail the round.
     async fn install_requested(&self, environments: &PluginEnvironments) -> Result<(), StoreError> {
+        if !self.store.may_have_work(WorkKind::PluginInstallations).await {
+            return Ok(());
+        }
         for plugin in self.store.plugins_pending(&self.manager_name).await? {
             let id = plugin.id;
             match progress::allow(progress::LONG_ROUND, environments.install(plugin.into())).await {

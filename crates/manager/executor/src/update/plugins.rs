@@ -9,7 +9,7 @@ use conclave_model::StartUpdate;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_store::{
-    ActivePluginsUpdate, DeploymentPluginsState, PluginsUpdateTarget, StoreError, TenantUser, Transient,
+    ActivePluginsUpdate, DeploymentPluginsState, PluginsUpdateTarget, StoreError, TenantUser, Transient, WorkKind,
 };
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use uuid::Uuid;
@@ -98,6 +98,9 @@ impl Executor {
 
     /// Takes the next action for every open plugin update.
     async fn plugins_updates_advance(&self) -> Result<(), StoreError> {
+        if !self.store().may_have_work(WorkKind::PluginUpdates).await {
+            return Ok(());
+        }
         for update in self.store().plugins_updates_active().await? {
             match next_action(&update) {
                 PluginsUpdateAction::Begin(deployments) => {

@@ -12,6 +12,7 @@ mod commit_markers;
 mod database;
 mod filters;
 mod pause;
+mod pending_work;
 mod request_transactions;
 mod snapshots;
 mod visibility;

@@ -21,6 +21,24 @@ const REVIEWED_CHANGES: &[&str] = &[
     // These triggers only insert into a new table without keys, so they cannot fail a deletion.
     "directories.heads trigger record_deletion",
     "tenants trigger record_deletion",
+    // These triggers only add and merge rows of `health.stale_marks`, and never wait for a lock.
+    "deployments trigger stale_health",
+    "executions trigger changed_health",
+    "executions trigger stale_health",
+    "health.deployments trigger stale_health",
+    "inter_deployment_dependencies trigger stale_health",
+    "node_instances trigger changed_health",
+    "node_instances trigger stale_health",
+    "operations trigger changed_health",
+    "operations trigger stale_health",
+    "health.deployments trigger merge_marks",
+    // These triggers only notify a channel to which the previous release does not listen.
+    "deployments trigger announce_work",
+    "execution_schedules trigger announce_work",
+    "health.webhook_deliveries trigger announce_work",
+    "log_bundles trigger announce_work",
+    "plugin_states trigger announce_work",
+    "plugins_updates trigger announce_work",
     // These triggers do nothing in the sessions of the previous release.
     "executions trigger hooks",
     "executions trigger queued_hooks",
