@@ -167,6 +167,16 @@ impl<T: View> Selection<T> {
             .await?)
     }
 
+    /// Like [`Self::fetch_unparsed`], but the database builds only the fields that the request selects.
+    pub(crate) async fn fetch_included(&self, session: &Session) -> Result<Page<JsonText>>
+    where
+        T: Model,
+    {
+        let mut query = self.resolve(session).await?;
+        query.fields = self.include::<T>()?.into_fields();
+        Ok(session.store.list_unparsed(self.resource, &query).await?)
+    }
+
     pub(crate) async fn fetch(&self, session: &Session) -> Result<Page<T>> {
         Ok(session.store.list(self.resource, &self.resolve(session).await?).await?)
     }
@@ -240,7 +250,7 @@ impl<T: View> Selection<T> {
 /// Returns a page of the resources that the caller can see.
 pub(crate) async fn list<T: PublicView + Model>(session: &Session, selection: Selection<T>) -> Listed<T> {
     selection
-        .respond_unparsed(selection.fetch_unparsed(session).await?, None)
+        .respond_unparsed(selection.fetch_included(session).await?, None)
         .await
 }
 

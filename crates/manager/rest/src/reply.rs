@@ -103,6 +103,10 @@ impl Include {
         Ok(Self(Some(parameter.split(',').map(str::to_owned).collect())))
     }
 
+    pub(crate) fn into_fields(self) -> Option<Vec<String>> {
+        self.0
+    }
+
     /// Returns whether the parameter names this field, or `None` if there is no parameter.
     pub(crate) fn names(&self, field: &str) -> Option<bool> {
         Some(self.0.as_ref()?.iter().any(|name| name == field))

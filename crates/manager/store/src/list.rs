@@ -2,9 +2,11 @@
 
 mod changes;
 mod event_rates;
-mod health;
+pub(crate) mod health;
+pub(crate) mod health_page;
+mod history;
 mod nested;
-
+mod projection;
 mod removal;
 mod resource;
 mod rules;
@@ -14,10 +16,12 @@ mod tests;
 mod totals;
 
 use serde::de::DeserializeOwned;
+use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
 use crate::access::VisibilitySource;
+use crate::connection::Connection;
 use crate::{JsonText, Store, StoreError, TenantScope};
 
 pub use changes::TrackedList;
@@ -54,6 +58,8 @@ pub struct ListQuery {
     pub rules: Vec<FilterRule>,
     /// Whether to count the total. If false, the total of a full page is reported as one more than the page's end.
     pub is_counted: bool,
+    /// The fields that the objects need, or `None` for all. They may have further ones.
+    pub fields: Option<Vec<String>>,
 }
 
 impl ListQuery {
@@ -71,6 +77,7 @@ impl ListQuery {
             search_name: None,
             rules: Vec::new(),
             is_counted: true,
+            fields: None,
         }
     }
 
@@ -83,10 +90,15 @@ impl ListQuery {
 
     /// Returns whether the best query plan is independent of the parameter values. All IDs are equally selective,
     /// whereas the level `error` is rarer than `info`.
-    fn can_use_generic_plan(&self) -> bool {
+    fn can_use_generic_plan(&self, resource: Resource) -> bool {
         let is_id = |field: &str| field == "id" || field.ends_with("_id") && field != "workflow_id";
         // The REST routes add these filters automatically, and no index covers them.
         let is_unindexed = |field: &str| matches!(field, "is_system_workflow" | "type");
+        // Without an ID, the best plan depends on the offset, and on the tenant's share of the events.
+        let needs_id = self.offset > 0 || resource == Resource::EVENTS;
+        if needs_id && !self.equal.iter().any(|(field, _)| is_id(field)) {
+            return false;
+        }
         self.equal.iter().all(|(field, _)| is_id(field) || is_unindexed(field))
             && self.like.is_empty()
             && self.range.is_empty()
@@ -99,7 +111,6 @@ impl ListQuery {
 /// A page of a list.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Page<T> {
-    /// The complete objects.
     pub items: Vec<T>,
     /// Total number of matching objects. For a page that is thousands of items from the end, this may be a cached value
     /// that is a few seconds old.
@@ -126,6 +137,7 @@ pub(crate) struct Conditions {
     /// Number of the parameter that holds the tenant names.
     tenants: Option<usize>,
     is_single_execution: bool,
+    needs_custom_plan: bool,
 }
 
 impl Conditions {
@@ -208,6 +220,22 @@ impl Conditions {
         }
     }
 
+    /// Runs a query that has these conditions, with the kind of plan that they need.
+    pub(crate) async fn query(&self, client: &Connection, sql: &str) -> Result<Vec<Row>, StoreError> {
+        let rows = if self.needs_custom_plan {
+            client.query_uncached(sql, &self.parameters()).await
+        } else {
+            client.query(sql, &self.parameters()).await
+        };
+        rows.map_err(classify_query_error)
+    }
+
+    /// Like [`Self::query`], for an aggregate.
+    pub(crate) async fn query_one(&self, client: &Connection, sql: &str) -> Result<Row, StoreError> {
+        let row = self.query(client, sql).await?.pop();
+        row.ok_or_else(|| StoreError::Internal("an aggregate returned no row".into()))
+    }
+
     pub(crate) fn parameters(&self) -> Vec<&(dyn ToSql + Sync)> {
         self.values
             .iter()
@@ -228,7 +256,10 @@ fn trigram_expression(column: &str) -> String {
 }
 
 pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Conditions, StoreError> {
-    let mut conditions = Conditions::default();
+    let mut conditions = Conditions {
+        needs_custom_plan: !query.can_use_generic_plan(resource),
+        ..Conditions::default()
+    };
     conditions.scope(resource, &query.scope);
     for (field, values) in &query.equal {
         conditions.equal(resource, resource.attribute(field)?, values);
@@ -330,7 +361,7 @@ fn page_statement(
     let view = resource.view();
     let columns = sort_keys(resource, &query.sort, &mut conditions)?;
     let mut selection = format!(
-        "FROM {view}{} ORDER BY {}",
+        "{} ORDER BY {}",
         conditions.where_clause(),
         order(&columns, is_reversed)
     );
@@ -338,11 +369,21 @@ fn page_statement(
     if offset > 0 {
         selection += &format!(" OFFSET ${}", conditions.bind(offset));
     }
+    let source = query.fields.clone().and_then(|mut fields| {
+        // Filters and sort keys read this field from the object.
+        if selection.contains("'deployment_status'") {
+            fields.push("deployment_status".to_owned());
+        }
+        projection::view_with_fields(view, &fields)
+    });
+    let source = source.as_deref().unwrap_or(view);
     let sql = if resource.is_large() && size.is_some() {
         let order = order(&columns, false);
-        format!("SELECT object FROM {view} WHERE place = ANY(ARRAY(SELECT place {selection})) ORDER BY {order}")
+        let candidates = history::newest_executions(resource, query, &mut conditions);
+        let places = format!("SELECT place FROM {}{selection}", candidates.as_deref().unwrap_or(view));
+        format!("SELECT object FROM {source} WHERE place = ANY(ARRAY({places})) ORDER BY {order}")
     } else {
-        format!("SELECT object {selection}")
+        format!("SELECT object FROM {source}{selection}")
     };
     Ok((sql, conditions))
 }
@@ -386,12 +427,7 @@ impl Store {
         }
         let (select, conditions) = page_statement(resource, query, None)?;
         let client = self.client().await?;
-        let rows = if query.can_use_generic_plan() {
-            client.query(&select, &conditions.parameters()).await
-        } else {
-            client.query_uncached(&select, &conditions.parameters()).await
-        };
-        let rows = rows.map_err(classify_query_error)?;
+        let rows = conditions.query(&client, &select).await?;
         let found = rows.len() as i64;
         let is_last = query.size.is_none_or(|size| found < size) && (found > 0 || query.offset == 0);
         let total = if is_last {
@@ -422,9 +458,9 @@ impl Store {
         // The total and the page must come from the same snapshot. Bitmap scans are disabled because PostgreSQL assumes
         // that an execution without statistics is small enough to sort.
         let mut begin = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_bitmapscan = off".to_owned();
-        if conditions.is_single_execution {
-            // The same index serves every offset, and re-planning takes longer than reading.
-            begin += "; SET LOCAL plan_cache_mode = force_generic_plan";
+        // For one execution, the same index serves every offset, and re-planning takes longer than reading.
+        if !conditions.is_single_execution {
+            begin += "; SET LOCAL plan_cache_mode = auto";
         }
         transaction.batch_execute(&begin).await.map_err(StoreError::from_read)?;
         let counted = transaction.query_one(&count, &conditions.parameters()).await;

@@ -13,7 +13,7 @@ macro_rules! definitions {
 }
 
 /// Each view comes after those that it uses.
-const VIEWS: &[(&str, &str)] = &definitions! {
+pub(crate) const VIEWS: &[(&str, &str)] = &definitions! {
     agent_liveness
     tenant_roles managed_tenants deployment_parents nonresponsive_hosts policy_states
     deployment_states api_executions api_agents api_audit_log

@@ -22,13 +22,15 @@ SELECT d.id, d.tenant_name, d.created_at, d.updated_at, d.visibility, d.display_
         greatest(own.state, below.services_state, below.environments_state) AS deployment_status, below.services_state AS sub_services_status,
         below.environments_state AS sub_environments_status, below.services AS sub_services_count, below.environments AS sub_environments_count,
         below.services + below.environments > 0 AS has_sub_deployments
-        FROM deployment_states own
-        CROSS JOIN (SELECT count(*) FILTER (WHERE NOT s.is_environment) AS services,
+        -- PostgreSQL omits each of these outer joins if a request selects none of its fields.
+        FROM (SELECT d.row_id OFFSET 0) this
+        LEFT JOIN (SELECT DISTINCT ON (row_id) * FROM deployment_states WHERE row_id = d.row_id) own ON own.row_id = this.row_id
+        LEFT JOIN (SELECT count(*) FILTER (WHERE NOT s.is_environment) AS services,
                 count(*) FILTER (WHERE s.is_environment) AS environments,
                 max(s.state) FILTER (WHERE NOT s.is_environment) AS services_state,
                 max(s.state) FILTER (WHERE s.is_environment) AS environments_state
-            FROM deployments_below(d.tenant_name, d.id) b JOIN deployment_states s ON s.row_id = b.row_id) below
-        WHERE own.row_id = d.row_id) o) AS object,
+            FROM deployments_below(d.tenant_name, d.id) b JOIN deployment_states s ON s.row_id = b.row_id
+            WHERE (SELECT count(*) FROM deployment_parents c WHERE c.parents ? d.id) > 0) below ON true) o) AS object,
     d.ctid AS place,
     coalesce(jsonb_path_query_first(d.labels, '$[*] ? (@.key == "csys-env-type").value') #>> '{}', '') AS environment_type
 FROM deployments d

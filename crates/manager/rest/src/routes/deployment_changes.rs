@@ -97,7 +97,7 @@ pub(super) async fn node_instances(
         .any(|field| include.names(field) != Some(false));
     let is_unchanged = session.principal.is_sys_admin() && !options._evaluate_functions;
     if !has_properties || is_unchanged {
-        let page = selection.fetch_unparsed(session).await?;
+        let page = selection.fetch_included(session).await?;
         return selection.respond_unparsed(page, None).await;
     }
     let mut page = selection.fetch(session).await?;

@@ -1,11 +1,16 @@
 //! Routes for deployments, their groups and the dependencies between them.
 
+use std::collections::BTreeMap;
+
 use axum::http::request::Parts;
 use conclave_model::{
-    CreateDeployment, CreateDeploymentOptions, Dependency, Deployment, DeploymentGroup, DeploymentId, ErrorCode,
-    HealthFilters, HealthReport, New, VisibilityLevel,
+    CreateDeployment, CreateDeploymentOptions, Dependency, Deployment, DeploymentGroup, DeploymentId,
+    DeploymentWorkflows, ErrorCode, HealthFilters, HealthReport, New, VisibilityLevel,
 };
+use conclave_runtime::compute;
 use conclave_services::{Error, Result, Session};
+use conclave_store::JsonText;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::list::{Listed, Selection, list};
 use crate::reply::Rendered;
@@ -114,12 +119,33 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 pub(super) async fn deployments(session: &Session, selection: Selection<Deployment>) -> Listed<Deployment> {
-    // Decoding turns the stored map of workflows into the list that clients expect.
     let has_workflows = selection.include::<Deployment>()?.names("workflows") != Some(false);
-    let page = selection.fetch_unparsed(session).await?;
-    selection
-        .respond_unparsed(page, has_workflows.then_some(std::convert::identity))
-        .await
+    let mut page = selection.fetch_included(session).await?;
+    if has_workflows {
+        let stored = std::mem::take(&mut page.items);
+        page.items = compute(move || with_workflow_lists(stored)).await??;
+    }
+    selection.respond_unparsed(page, None).await
+}
+
+/// Turns each deployment's stored map of workflows into the list that clients expect. Most deployments have the same
+/// workflows as their predecessor on the page, and reuse its list.
+fn with_workflow_lists(mut deployments: Vec<JsonText>) -> Result<Vec<JsonText>> {
+    let mut last_map = String::new();
+    let mut last_list = Box::<RawValue>::default();
+    for JsonText(text) in &mut deployments {
+        let mut fields: BTreeMap<&str, &RawValue> = serde_json::from_str(text)?;
+        let map = fields.remove("workflows").map_or("null", RawValue::get);
+        if map != last_map {
+            let part = format!(r#"{{"workflows": {map}, "scaling_groups": null}}"#);
+            let decoded: DeploymentWorkflows = serde_json::from_str(&part)?;
+            last_list = to_raw_value(&decoded.workflows)?;
+            map.clone_into(&mut last_map);
+        }
+        fields.insert("workflows", &last_list);
+        *text = serde_json::to_string(&fields)?;
+    }
+    Ok(deployments)
 }
 
 async fn health(

@@ -97,7 +97,7 @@ async fn executions(
     if let Some(group) = &filters._group_id {
         selection.require("execution_group_id", &[group]);
     }
-    let page = selection.fetch_unparsed(session).await?;
+    let page = selection.fetch_included(session).await?;
     // After deleting a deployment, a client polls its executions until the deployment is gone. An empty list therefore
     // returns 404 if the deployment does not exist.
     for id in selection

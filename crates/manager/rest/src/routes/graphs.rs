@@ -62,7 +62,7 @@ async fn operations(
     }
     let has_parameters = selection.include::<Operation>()?.names("parameters") != Some(false);
     if !has_parameters || session.principal.is_sys_admin() {
-        let page = selection.fetch_unparsed(session).await?;
+        let page = selection.fetch_included(session).await?;
         return selection.respond_unparsed(page, None).await;
     }
     let mut page = selection.fetch(session).await?;

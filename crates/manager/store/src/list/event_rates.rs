@@ -27,7 +27,8 @@ impl Store {
             count(""),
             count(" AND severity = 'error'")
         );
-        let rows = self.client().await?.read(&sql, &conditions.parameters()).await?;
+        let client = self.client().await?;
+        let rows = conditions.query(&client, &sql).await?;
         Ok(rows.iter().map(|row| row.get::<_, Json<EventRate>>("rate").0).collect())
     }
 }

@@ -3,7 +3,7 @@
 
 use serde::de::DeserializeOwned;
 
-use super::{Conditions, ListQuery, Operator, Page, Resource, classify_query_error, conditions, escape_like};
+use super::{Conditions, ListQuery, Operator, Page, Resource, conditions, escape_like};
 use crate::{Store, StoreError};
 
 /// The kind of nested item to list.
@@ -108,10 +108,7 @@ impl Store {
             view = resource.view()
         );
         let client = self.client().await?;
-        let row = client
-            .query_one(&sql, &conditions.parameters())
-            .await
-            .map_err(classify_query_error)?;
+        let row = conditions.query_one(&client, &sql).await?;
         let items = row.get(0);
         let total = row.get(1);
         Page {

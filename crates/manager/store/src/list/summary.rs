@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{ListQuery, Resource, classify_query_error, conditions};
+use super::{ListQuery, Resource, conditions};
 use crate::{Store, StoreError};
 
 impl Store {
@@ -26,10 +26,7 @@ impl Store {
             conditions.where_clause()
         );
         let client = self.client().await?;
-        let rows = client
-            .query(&sql, &conditions.parameters())
-            .await
-            .map_err(classify_query_error)?;
+        let rows = conditions.query(&client, &sql).await?;
         let counted = rows.into_iter().map(|row| match row.get(0) {
             Value::Array(values) => (values, row.get(1)),
             other => (vec![other], row.get(1)),

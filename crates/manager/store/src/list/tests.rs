@@ -1,5 +1,8 @@
 //! Checks that no list query scans a whole table, using large tables and PostgreSQL's counts of pages and rows.
 
+mod generic_plans;
+mod projections;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -241,6 +244,7 @@ async fn check_list_costs(rows: u32) {
             };
             let filtered = entries.split(' ').flat_map(|entry| narrowed(&all, entry));
             for query in std::iter::once(all.clone()).chain(filtered) {
+                too_expensive.extend(generic_plans::check_list(&store, resource, &query).await);
                 let (pages, plan) = cost(&store, resource, &query).await;
                 let rows_read = max_rows_read(&serde_json::from_str(&plan).unwrap());
                 if pages > MAX_PAGES_READ || rows_read > f64::from(rows / 2) {
@@ -249,7 +253,9 @@ async fn check_list_costs(rows: u32) {
             }
         }
     }
+    too_expensive.extend(generic_plans::check_lookups(&store).await);
     assert!(too_expensive.is_empty(), "{}", too_expensive.join("\n"));
+    projections::ids_of_deployments_need_no_other_table(&store).await;
     level_filter_is_replanned_each_time(&store).await;
     deployments_are_sorted_by_a_label(&store).await;
     a_small_tenant_does_not_read_the_events_of_others(&store).await;
@@ -276,7 +282,11 @@ async fn level_filter_is_replanned_each_time(store: &Store) {
             "{field}"
         );
     }
-    assert!(ten_from(0).with("is_system_workflow", "false").can_use_generic_plan());
+    assert!(
+        ten_from(0)
+            .with("is_system_workflow", "false")
+            .can_use_generic_plan(Resource::EXECUTIONS)
+    );
 }
 
 async fn trigram_index_is_not_used_for_equality(store: &Store) {
@@ -324,6 +334,7 @@ async fn objects_match_their_type(store: &Store, resource: Resource) {
     query.is_counted = false;
     let object = store.list::<Value>(resource, &query).await.unwrap().items.pop();
     let object = object.unwrap_or_else(|| panic!("{} has no rows", resource.view()));
+    projections::each_field_can_be_selected_alone(store, resource).await;
     let typed = resource::round_trip(resource, object.clone());
     let typed = typed.unwrap_or_else(|error| panic!("{}: {error} in {object}", resource.view()));
     let names = |object: &Value| BTreeSet::from_iter(object.as_object().unwrap().keys().cloned());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use super::{Conditions, ListQuery, Resource, classify_query_error, conditions};
+use super::{Conditions, ListQuery, Resource, conditions};
 use crate::access::hidden_rows_sql;
 use crate::connection::Connection;
 use crate::{StoreError, TenantScope};
@@ -54,7 +54,7 @@ pub(super) fn is_precounted(resource: Resource, query: &ListQuery) -> bool {
         && has_only_equality_filters(query)
 }
 
-fn has_only_equality_filters(query: &ListQuery) -> bool {
+pub(super) fn has_only_equality_filters(query: &ListQuery) -> bool {
     let has_search = query.search.is_some() || query.search_name.is_some();
     query.like.is_empty() && query.range.is_empty() && query.rules.is_empty() && !has_search
 }
@@ -126,8 +126,7 @@ impl TotalsCache {
             return Ok(total);
         }
         let at = Instant::now();
-        let row = client.query_one(&sql, &conditions.parameters()).await;
-        let total = row.map_err(classify_query_error)?.get(0);
+        let total = conditions.query_one(client, &sql).await?.get(0);
         let mut cache = self.lock();
         cache.retain(|other, counted| *other != key && counted.at.elapsed() < counted.ttl);
         if total >= CACHE_THRESHOLD && cache.len() < MAX_CACHE_ENTRIES {
