@@ -1,5 +1,7 @@
 //! PostgreSQL replication, failover and the proxy.
 
+mod budgets;
+mod cost_meter;
 mod drills;
 mod external;
 mod failover;
