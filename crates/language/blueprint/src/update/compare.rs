@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap as HashMap;
 
 use super::Deployed;
+use super::effect::{is_same_operation, is_same_plugin, is_same_property};
 use super::step::{Action, EntityIdSegment, EntityType, Step};
 use crate::plan::{Node, Operations, Plugin, Relationship};
 use crate::{Map, Plan, Text, Value};
@@ -62,6 +63,12 @@ fn compare_maps(new: &Map, old: &Map, is_same: impl Fn(&Value, &Value) -> bool) 
     changes
 }
 
+fn compare_properties(new: &Map, old: &Map) -> Vec<(Action, Text)> {
+    let mut changes = compare_maps(new, old, |new, old| new == old);
+    changes.retain(|(_, name)| !is_same_property(name, new, old));
+    changes
+}
+
 fn is_same_group(new: &Value, old: &Value) -> bool {
     let (Some(new), Some(old)) = (new.as_map(), old.as_map()) else {
         return new == old;
@@ -90,7 +97,7 @@ fn compare_plugins(nodes: &[Node], old: &HashMap<&str, &Node>, steps: &mut Vec<S
                 .iter()
                 .find(|other| other.name() == plugin.name() && other.executor() == plugin.executor());
             let action = match before {
-                Some(before) if before == plugin => continue,
+                Some(before) if is_same_plugin(plugin, before) => continue,
                 Some(_) => Action::Modify,
                 None => Action::Add,
             };
@@ -138,10 +145,11 @@ fn compare_nodes(
             &node.operations,
             &before.operations,
             &entity_path(&["nodes", &node.name, "operations"]),
+            &plan.data_types,
             steps,
         );
-        compare_relationships(node, before, steps);
-        for (action, name) in compare_maps(&node.properties, &before.properties, |new, old| new == old) {
+        compare_relationships(node, before, &plan.data_types, steps);
+        for (action, name) in compare_properties(&node.properties, &before.properties) {
             let id = entity_path(&["nodes", &node.name, "properties", &name]);
             steps.push(Step::new(action, EntityType::Property, id));
         }
@@ -163,11 +171,20 @@ fn container(node: &Node) -> Option<&Text> {
     containment.map(|relationship| &relationship.target_id)
 }
 
-fn compare_operations(new: &Operations, old: &Operations, base: &[EntityIdSegment], steps: &mut Vec<Step>) {
+fn compare_operations(
+    new: &Operations,
+    old: &Operations,
+    base: &[EntityIdSegment],
+    data_types: &Map,
+    steps: &mut Vec<Step>,
+) {
     if new.ptr_eq(old) {
         return;
     }
     let mut add = |action: Action, name: &Text| {
+        if is_same_operation(name, new, old, data_types) {
+            return;
+        }
         let mut id = base.to_vec();
         id.push(EntityIdSegment::Name(name.clone()));
         steps.push(Step::new(action, EntityType::Operation, id));
@@ -197,7 +214,7 @@ fn key(relationship: &Relationship) -> (&Text, &Text) {
     (&relationship.type_name, &relationship.target_id)
 }
 
-fn compare_relationships(node: &Node, before: &Node, steps: &mut Vec<Step>) {
+fn compare_relationships(node: &Node, before: &Node, data_types: &Map, steps: &mut Vec<Step>) {
     let relationship_path = |indexes: &[usize]| {
         let mut id = entity_path(&["nodes", &node.name, "relationships"]);
         id.extend(indexes.iter().copied().map(EntityIdSegment::Index));
@@ -243,9 +260,9 @@ fn compare_relationships(node: &Node, before: &Node, steps: &mut Vec<Step>) {
         ] {
             let mut base = relationship_path(&[index]);
             base.push(EntityIdSegment::Name(section.into()));
-            compare_operations(new, old, &base, steps);
+            compare_operations(new, old, &base, data_types, steps);
         }
-        for (action, name) in compare_maps(&relationship.properties, &before.properties, |new, old| new == old) {
+        for (action, name) in compare_properties(&relationship.properties, &before.properties) {
             let mut id = relationship_path(&[index]);
             id.extend(entity_path(&["properties", &name]));
             steps.push(Step::new(action, EntityType::Property, id).unsupported());

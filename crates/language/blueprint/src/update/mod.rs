@@ -6,12 +6,15 @@
 //! both plans.
 
 mod compare;
+mod effect;
+mod key_secrets;
 mod order;
 mod step;
 
 use crate::plan::Node;
 use crate::{Map, Plan, Value};
 
+pub use key_secrets::{keep_key_secrets, key_secret_name};
 pub use step::{Action, EntityIdSegment, EntityType, Step};
 
 /// The parts of the current deployment that an update compares.
@@ -158,6 +161,104 @@ mod tests {
             steps(old, new),
             (vec![], vec!["modify nodes:a".to_owned(), "modify nodes:x".to_owned()])
         );
+    }
+
+    fn operation(function: &str, executor: &str, inputs: Json) -> Json {
+        let plugin = if function.is_empty() { "" } else { "p" };
+        json!({"plugin": plugin, "operation": function, "executor": executor, "inputs": inputs})
+    }
+
+    fn script(path: &str, executor: &str) -> Json {
+        operation("script_runner.tasks.run", executor, json!({"script_path": path}))
+    }
+
+    fn count_steps(section: &str, old: &Json, new: &Json) -> usize {
+        let plan = |content: &Json| json!({"nodes": [node("a", json!({section: content}))]});
+        steps(plan(old), plan(new)).0.len()
+    }
+
+    #[test]
+    fn operations_are_compared_by_their_effect() {
+        let empty = operation("", "", json!({}));
+        let create = script("a.sh", "auto");
+        let mut annotated = create.clone();
+        annotated["has_intrinsic_functions"] = json!(true);
+        annotated["inputs_types"] = json!({"x": "string"});
+        let heal = operation("cloudify_types.component.heal", "", json!({}));
+        let upgrade = |inputs| operation("cloudify_agent.operations.create_agent_amqp", "", inputs);
+        let start = |inputs| operation("cloudify_types.component.execute_start", "", inputs);
+        let untyped = start(json!({"x": {}}));
+        let typed = |name: &str| {
+            let mut typed = start(json!({"x": {"type": name}}));
+            typed["inputs_types"] = json!({"x": name});
+            typed
+        };
+        let former_mkfs = "https://raw.githubusercontent.com/cloudify-cosmo/cloudify-manager/4.2/cloudify/fs/mkfs.sh";
+        let mkfs = "file:///opt/manager/resources/cloudify/fs/mkfs.sh";
+        for (old, new, expected) in [
+            (&create, &annotated, 0),
+            (&untyped, &typed("dict"), 0),
+            (&untyped, &typed("large"), 1),
+            (&typed("list"), &typed("dict"), 1),
+            (&empty, &heal, 0),
+            (&script("a.sh", "host_agent"), &create, 0),
+            (&script(former_mkfs, "auto"), &script(mkfs, "auto"), 0),
+            (&upgrade(json!({})), &upgrade(json!({"manager_ip": ""})), 0),
+            (&start(json!({"interval": 10})), &start(json!({"interval": 1})), 0),
+            (&start(json!({"timeout": 10})), &start(json!({"timeout": 1})), 1),
+            (&script("a.sh", "central_deployment_agent"), &create, 1),
+            (&script("b.sh", "auto"), &create, 1),
+            (&empty, &create, 1),
+            (&create, &empty, 1),
+            (&create, &heal, 1),
+        ] {
+            let count = count_steps("operations", &json!({"i.o": old}), &json!({"i.o": new}));
+            assert_eq!(count, expected, "{old} -> {new}");
+        }
+        let with_short_name = json!({"i.create": create, "create": create});
+        let ambiguous = json!({"i.create": create, "j.create": empty});
+        assert_eq!(count_steps("operations", &with_short_name, &ambiguous), 0);
+        assert_eq!(count_steps("operations", &ambiguous, &with_short_name), 0);
+        assert_eq!(count_steps("operations", &json!({}), &json!({"i.heal": heal})), 0);
+        assert_eq!(count_steps("operations", &json!({}), &with_short_name), 2);
+    }
+
+    #[test]
+    fn added_builtin_defaults_are_not_changes() {
+        let old = json!({"agent_config": {}, "config": {"deployment": {}}, "serial": 1.8446744073709552e19});
+        for (name, value, expected) in [
+            ("use_external_resource", json!(false), 0),
+            ("use_external_resource", json!(true), 1),
+            ("agent_config", json!({"network": "default"}), 0),
+            ("agent_config", json!({"network": "other"}), 1),
+            ("config", json!({"deployment": {"external_resource": false}}), 0),
+            ("config", json!({"deployment": {}, "network": "default"}), 1),
+            ("config", json!({}), 1),
+            ("serial", json!({"$int": "18446744073709551617"}), 0),
+            ("serial", json!({"$int": "28446744073709551617"}), 1),
+            ("other", json!(false), 1),
+        ] {
+            let mut new = old.clone();
+            new[name] = value;
+            assert_eq!(count_steps("properties", &old, &new), expected, "{new}");
+        }
+    }
+
+    #[test]
+    fn imported_key_secrets_stay_until_the_path_changes() {
+        let host = |setting: &str, key: Json| -> Node {
+            let call = operation("run", "", json!({"fabric_env": {setting: key}}));
+            let fields = json!({"properties": {"agent_config": {"key": key}}, "operations": {"i.o": call}});
+            serde_json::from_value(node("a", fields)).unwrap()
+        };
+        let stored = host("key", json!({"get_secret": "cfyagent_key___etc_a.pem"}));
+        let inputs = |node: &Node| node.operations.get("i.o").unwrap().inputs.clone();
+        for (path, is_kept) in [("/etc/a.pem", true), ("/etc/a", false), ("/etc/b.pem", false)] {
+            let mut new = host("key_filename", json!(path));
+            keep_key_secrets(&mut new, &stored);
+            assert_eq!(new.properties == stored.properties, is_kept, "{path}");
+            assert_eq!(inputs(&new) == inputs(&stored), is_kept, "{path}");
+        }
     }
 
     #[test]

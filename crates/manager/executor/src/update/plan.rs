@@ -11,7 +11,7 @@ use conclave_blueprint::modification::{
 };
 use conclave_blueprint::plan::Node;
 use conclave_blueprint::topology::{Instance, InstanceRelationship};
-use conclave_blueprint::update::{Deployed, EntityIdSegment, EntityType, Step, Update};
+use conclave_blueprint::update::{Deployed, EntityIdSegment, EntityType, Step, Update, keep_key_secrets};
 use conclave_blueprint::{Map, MemoryBudget, Plan, Value as PlanValue};
 use conclave_model::StartUpdate;
 use conclave_store::{DeploymentRows, FoldedNode, NewNode, PlannedChanges, UpdateEnd, UpdateStart};
@@ -225,6 +225,7 @@ fn comparable_plan(evaluated: &Plan, before: &[Node], parameters: &StartUpdate) 
     let before: HashMap<&str, &Node> = before.iter().map(|node| (&*node.name, node)).collect();
     for node in &mut plan.nodes {
         let Some(old) = before.get(&*node.name) else { continue };
+        keep_key_secrets(node, old);
         let fixed_count = node.instances.get("deploy").filter(|count| !count.is_null()).cloned();
         let existing = |key: &str| old.scalable().get(key).cloned().unwrap_or_default();
         let current = existing("current_instances");
