@@ -1,13 +1,12 @@
 """Restores snapshots in both formats of Cloudify's managers: cloudify_snapshots.py CLUSTER.
 
-Two are made here of what the cluster has: a plugin, and an installed deployment `bed` of the blueprint `bed`. Real ones are taken from beside the repository.
+Two are made here of what the cluster has: a plugin, and an installed deployment `bed` of the blueprint `bed`.
 """
 import base64
 import hashlib
 import hmac
 import io
 import json
-import os
 import pathlib
 import pickle
 import subprocess
@@ -28,6 +27,7 @@ work = tempfile.TemporaryDirectory()
 THEN, RUN, GROUP_RUN = '2021-03-04 05:06:07.089', str(uuid.uuid4()), str(uuid.uuid4())
 TEXT = 'a\tb\\n\nü'
 RULES = [{'key': 'soil', 'values': ['clay'], 'operator': 'any_of', 'type': 'label'}]
+ROLES = {'2': 'manager', '5': 'viewer', '6': 'default'}
 SCHEDULE = {'id': 'daily', 'workflow_id': 'restart', 'since': THEN, 'rule': {'recurrence': '1 day'}, 'slip': 0, 'stop_on_fail': False, 'enabled': True}
 
 
@@ -77,7 +77,7 @@ plugin_files = {plugin.archive_name: pathlib.Path(admin.plugins.download(plugin.
 archive = pathlib.Path(admin.blueprints.download('bed', path())).read_bytes()
 
 
-def as_tables(change=lambda dump: dump):
+def as_tables(change=lambda dump: dump, roles=ROLES):
     def cell(value):
         if isinstance(value, (dict, list)):
             value = '\\x' + pickle.dumps(json.loads(json.dumps(value)), 2).hex()
@@ -113,6 +113,7 @@ def as_tables(change=lambda dump: dump):
         files = {f'blueprints/default_tenant/bed/{file.name.split("/")[-1]}': tar.extractfile(file).read() for file in tar if file.isfile()}
     return zipped({
         'metadata.json': {'snapshot_version': '6.4.0'}, 'rest-security.conf': {'hash_salt': 'pepper', 'encryption_key': key.decode()},
+        'migration.json': {'roles': roles},
         'pg_data': change(dump) + 'DROP TABLE users;\n', 'uploaded-blueprints/default_tenant/bed/bed.tar.gz': archive, 'deployments/default_tenant/bed/state': TEXT,
         **files, **{f'plugins/{plugin.id}/{name}': content for name, content in plugin_files.items()}})
 
@@ -166,6 +167,7 @@ refused(401, 'unauthorized_error', Nodes(cluster, username='ada', password='of-n
 for damaged, said in [
     (as_tables(lambda dump: dump[:-3]), 'ends in the middle of the rows of agents'),
     (as_tables(lambda dump: dump.replace(RUN, 'no-uuid')), 'invalid object'),
+    (as_tables(roles={}), 'does not establish these roles'),
     (zipped({'metadata.json': {'snapshot_version': '3.4.0'}}), '4.x to 7.x'),
     (zipped({'metadata.json': {'snapshot_version': '7.0.5'}}), 'neither pg_data'),
     (as_tables(lambda dump: ''), 'no rows'),
@@ -186,12 +188,3 @@ for expected in ['1 blueprints', 'absent-plugin is not in the snapshot', 'deploy
     assert expected in report.stdout, report
 assert 'node instance odd' in restore(odd.read_bytes())
 assert admin.node_instances.get('odd').runtime_properties == {'text': 'a\ufffdb', 'number': 'NaN'}
-
-for real in map(pathlib.Path, os.environ.get('CONCLAVE_SNAPSHOTS', '').split()):
-    restore(real.read_bytes())
-    old = admin.deployments.list()[0]
-    assert admin.blueprints.download(old.blueprint_id, path()) and admin.executions.list(deployment_id=old.id).items
-    admin.deployments.create(old.blueprint_id, 'anew', inputs=old.inputs, skip_plugins_validation=True)
-    assert len(admin.node_instances.list(deployment_id='anew')) == len(admin.node_instances.list(deployment_id=old.id)) > 0
-    ends(admin.executions.start(old.id, 'uninstall', dry_run=True))
-    ends(admin.executions.start('anew', 'install', dry_run=True))

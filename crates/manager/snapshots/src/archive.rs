@@ -106,7 +106,11 @@ pub(crate) fn open(archive: File) -> Result<ZipArchive<File>, SnapshotError> {
 
 /// Returns the number of entries and the uncompressed size that the archive declares. This function blocks.
 pub(crate) fn unpacked_size(archive: File) -> Result<(usize, u64), SnapshotError> {
-    let mut zip = open(archive)?;
+    declared_size(open(archive)?)
+}
+
+/// Works like [`unpacked_size`] for any zip file.
+pub(crate) fn declared_size(mut zip: ZipArchive<File>) -> Result<(usize, u64), SnapshotError> {
     let mut bytes = 0u64;
     for index in 0..zip.len() {
         let entry = zip

@@ -15,6 +15,6 @@ mod restore;
 mod snapshots;
 mod worker;
 
-pub use cloudify::{Findings, ImportReport, report_import};
+pub use cloudify::{EnabledSchedule, Findings, ImportReport, report_import};
 pub use error::SnapshotError;
 pub use snapshots::{SnapshotContents, SnapshotOptions, Snapshots};

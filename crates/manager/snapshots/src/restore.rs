@@ -71,12 +71,11 @@ impl Inner {
         unpacked: &Path,
         work_dir: &Path,
     ) -> Result<(), SnapshotError> {
-        let files = work_dir.join(FILES_DIR);
-        let objects = work_dir.join(DATABASE_DIR);
-        let plugins = cloudify::arrange(unpacked, &files)?;
+        let mut import = cloudify::Import::resolve(unpacked, work_dir)?;
         if !is_loaded {
-            let notes = cloudify::convert(unpacked, &plugins, &self.secrets, &objects).await?;
-            let notes: Vec<_> = notes
+            let objects = import.finish_rows(&self.secrets).await?;
+            let messages = import.report.messages();
+            let notes: Vec<_> = messages
                 .into_iter()
                 .map(|text| self.event(job, "workflow_stage", text))
                 .collect();
@@ -87,7 +86,10 @@ impl Inner {
                 .database_import_cloudify(job, ReaderStream::with_capacity(file, COPY_CHUNK_BYTES).boxed(), &notes)
                 .await?;
         }
-        self.restore_files(job, &files, FileDetails::default()).await
+        let heads = self.store.directory_heads(None).await?;
+        import.files.place_working_directories(&heads)?;
+        self.restore_files(job, &import.files.root, FileDetails::default())
+            .await
     }
 
     /// Unpacks a snapshot's archive on this node and returns the directory with its contents.

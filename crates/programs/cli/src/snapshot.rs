@@ -36,13 +36,8 @@ pub(crate) fn run(
     if json {
         print_line(serde_json::to_string_pretty(&report)?);
     } else {
-        for (title, counts) in [("Imported", &report.imported), ("Left out", &report.left_out)] {
-            let describe = |(kind, count): (&String, &u64)| format!("{count} {}", kind.replace('_', " "));
-            let counts = counts.iter().map(describe).collect::<Vec<_>>().join(", ");
-            print_line(format!(
-                "{title}: {}",
-                if counts.is_empty() { "nothing" } else { &counts }
-            ));
+        for line in report.count_lines() {
+            print_line(line);
         }
         print_findings("Will not work", &report.problems);
         print_findings("Notes", &report.notes);

@@ -7,18 +7,19 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use super::{DUMP_FILE, SKIPPED_KINDS, Sink, damaged, pickle};
+use super::spool::{self, Spool};
+use super::{DEFAULT_TENANT, damaged, mark_as_used, pickle};
 use crate::SnapshotError;
 
+pub(super) const DUMP_FILE: &str = "pg_data";
 /// The foreign keys: the column that holds a row ID, the table that it refers to, and the field that receives the
 /// referenced row's name.
-const FOREIGN_KEYS: [(&str, &str, &str); 25] = [
+const FOREIGN_KEYS: [(&str, &str, &str); 24] = [
     ("_tenant_id", "tenants", "tenant_name"),
     ("tenant_id", "tenants", "tenant_name"),
     ("_creator_id", "users", "created_by"),
     ("user_id", "users", "username"),
     ("group_id", "groups", "group"),
-    ("role_id", "roles", "role"),
     ("_blueprint_fk", "blueprints", "blueprint_id"),
     ("_default_blueprint_fk", "blueprints", "default_blueprint_id"),
     ("_deployment_fk", "deployments", "deployment_id"),
@@ -51,8 +52,23 @@ const FOREIGN_KEYS: [(&str, &str, &str); 25] = [
     ("deployment_groups_labels._labeled_model_fk", "deployment_groups", "of"),
     ("_upload_execution_fk", "executions", "upload_execution_id"),
 ];
-/// Cloudify's roles, whose table is not in any dump. They are numbered in this order, starting at 1.
-const ROLES: [&str; 6] = ["sys_admin", "manager", "user", "operations", "viewer", "default"];
+/// The fields that have another name in the model: the table, the name in the row, and the name in the model.
+const RENAMED_FIELDS: [(&str, &str, &str); 9] = [
+    ("users", "password", "password_hash"),
+    ("users_roles", "username", "holder"),
+    ("users_tenants", "username", "holder"),
+    ("groups_roles", "group", "holder"),
+    ("groups_tenants", "group", "holder"),
+    ("permissions", "name", "permission"),
+    ("secrets", "id", "key"),
+    ("events", "node_id", "node_instance_id"),
+    ("logs", "node_id", "node_instance_id"),
+];
+const BOOLEAN_COLUMNS: &str = "active allow_custom_parameters enabled is_dry_run is_hidden_value private_resource \
+    runtime_only_evaluation show_getting_started stop_on_fail";
+const NUMBER_COLUMNS: &str = "concurrency creation_counter deploy_number_of_instances failed_logins_counter \
+    finished_operations index latitude longitude max_number_of_instances min_number_of_instances number_of_instances \
+    planned_number_of_instances slip total_operations version";
 /// The columns that hold a pickle or, in later versions, JSON.
 const STRUCTURED_COLUMNS: &str = "blueprint_labels capabilities default_inputs error_causes excluded_wheels \
     execution_arguments external_source external_target groups inputs labels operations outputs parameters plan \
@@ -60,7 +76,7 @@ const STRUCTURED_COLUMNS: &str = "blueprint_labels capabilities default_inputs e
     runtime_properties scaling_groups schema supported_platform supported_py_versions system_properties \
     target_deployment_func type_hierarchy wheels workflows";
 /// The fields that a row inherits from the rows that it refers to, unless it has its own value.
-const INHERITED_FIELDS: [&str; 3] = ["tenant_name", "created_by", "deployment_id"];
+const INHERITED_FIELDS: [&str; 4] = ["tenant_name", "created_by", "deployment_id", "deployment_tenant"];
 
 type Row = Map<String, Value>;
 
@@ -68,14 +84,9 @@ type Row = Map<String, Value>;
 #[derive(Default)]
 struct ReferencedRows(HashMap<(&'static str, String), Row>);
 
-pub(super) fn read(dump: &Path, sink: Sink<'_>) -> Result<(), SnapshotError> {
+pub(super) fn read(unpacked: &Path, spool: &mut Spool) -> Result<(), SnapshotError> {
+    let dump = &unpacked.join(DUMP_FILE);
     let mut referenced = ReferencedRows::default();
-    for (number, role) in (1..).zip(ROLES) {
-        referenced.0.insert(
-            ("roles", format!("{number}")),
-            Row::from_iter([("name".into(), role.into())]),
-        );
-    }
     for_each_row(dump, |table, mut row| {
         if let Some((_, table, _)) = FOREIGN_KEYS.iter().find(|link| link.1 == table) {
             row.retain(|column, _| {
@@ -97,18 +108,68 @@ pub(super) fn read(dump: &Path, sink: Sink<'_>) -> Result<(), SnapshotError> {
         }
         Ok(())
     })?;
-    if referenced.0.keys().all(|(table, _)| *table == "roles") {
+    if referenced.0.is_empty() {
         return Err(damaged(DUMP_FILE, "it has no rows"));
     }
     for_each_row(dump, |table, mut row| {
-        if !SKIPPED_KINDS.contains(&table) {
-            decode(table, &mut row)
-                .map_err(|reason| damaged(format!("{table}, {}", first_value(&row, &["id"])), reason))?;
+        let kind = if table == "groups" { "user_groups" } else { table };
+        if spool::is_read(kind) {
+            let location = format!("{table}, {}", first_value(&row, &["id"]));
+            decode(table, &mut row).map_err(|reason| damaged(&location, reason))?;
             referenced.resolve(table, &mut row, 0);
-            row.entry("tenant_name").or_insert_with(|| "default_tenant".into());
+            let has_tenant_id = row.contains_key("_tenant_id") || row.contains_key("tenant_id");
+            if has_tenant_id && !row.contains_key("tenant_name") {
+                return Err(damaged(location, "its tenant is missing"));
+            }
+            convert_scalars(&mut row);
+            convert_fields(table, &mut row);
         }
-        sink(if table == "groups" { "user_groups" } else { table }, row.into())
-    })
+        spool.add(kind, row, None)
+    })?;
+    mark_as_used(dump)
+}
+
+/// Converts booleans and numbers. An invalid one stays a string, which the model rejects.
+fn convert_scalars(row: &mut Row) {
+    for column in BOOLEAN_COLUMNS.split(' ') {
+        let value = match first_value(row, &[column]).to_ascii_lowercase().as_str() {
+            "t" | "true" => true,
+            "f" | "false" => false,
+            _ => continue,
+        };
+        row.insert(column.into(), value.into());
+    }
+    for column in NUMBER_COLUMNS.split(' ') {
+        if let Some(Ok(number)) = row.get(column).and_then(Value::as_str).map(str::parse) {
+            row.insert(column.into(), Value::Number(number));
+        }
+    }
+}
+
+/// Gives a row the fields that the model expects.
+fn convert_fields(table: &str, row: &mut Row) {
+    let mut renames = vec![("role_id", "role"), ("resource_availability", "visibility")];
+    for (renamed_table, column, field) in RENAMED_FIELDS {
+        if renamed_table == table {
+            renames.push((column, field));
+        }
+    }
+    for (column, field) in renames {
+        if let Some(value) = row.swap_remove(column) {
+            row.entry(field).or_insert(value);
+        }
+    }
+    if row.get("private_resource") == Some(&Value::Bool(true)) {
+        row.entry("visibility").or_insert_with(|| "private".into());
+    }
+    row.entry("tenant_name").or_insert_with(|| DEFAULT_TENANT.into());
+    let (field, value) = match table {
+        "events" => ("type", Value::from("cloudify_event")),
+        "logs" => ("type", Value::from("cloudify_log")),
+        "users" => ("is_first_admin", Value::from(first_value(row, &["id"]) == "0")),
+        _ => return,
+    };
+    row.insert(field.into(), value);
 }
 
 fn first_value<'r>(row: &'r Row, columns: &[&str]) -> &'r str {
@@ -136,6 +197,10 @@ impl ReferencedRows {
             // The longest chain leads from an event to the tenant of its blueprint.
             if depth < 3 {
                 self.resolve(target, &mut other, depth + 1);
+            }
+            if let Some(tenant) = other.get("tenant_name") {
+                let reference = field.trim_end_matches("_id").trim_end_matches("_name");
+                row.insert(format!("{reference}_tenant"), tenant.clone());
             }
             for (field, value) in other
                 .into_iter()

@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use serde_json::Value;
 
 const MAX_DEPTH: usize = 100;
+/// The limit for one integer, whose conversion takes quadratic time.
+const MAX_INTEGER_BYTES: usize = 2048;
 /// Approximate limit on the expanded size in bytes. A pickle stores a shared object only once, so a small one can
 /// expand enormously.
 const MAX_EXPANDED_BYTES: usize = 512 << 20;
@@ -122,11 +124,10 @@ impl<'a> Unpickler<'a> {
             b'M' => self.number(2)?.into(),
             b'J' => decode_signed(self.bytes(4)?)?,
             0x8a => decode_signed(self.length_prefixed(1)?)?,
+            0x8b => decode_signed(self.length_prefixed(4)?)?,
             b'I' => self.line()?.parse::<i64>().ok()?.into(),
-            b'G' => f64::from_be_bytes(self.bytes(8)?.try_into().ok()?).into(),
-            b'U' | b'T' | b'X' | b'C' | b'B' | 0x8c => String::from_utf8_lossy(self.length_prefixed(width)?)
-                .replace('\0', "<NUL>")
-                .into(),
+            b'G' => convert_float(f64::from_be_bytes(self.bytes(8)?.try_into().ok()?)),
+            b'U' | b'T' | b'X' | b'C' | b'B' | 0x8c => String::from_utf8_lossy(self.length_prefixed(width)?).into(),
             // A class is represented by its name.
             b'c' => self.line().and(self.line())?.into(),
             0x93 => self
@@ -197,17 +198,42 @@ impl<'a> Unpickler<'a> {
 /// Decodes a signed little-endian integer. One that needs more than 64 bits becomes `{"$int": …}`, which is how the
 /// database stores it.
 fn decode_signed(bytes: &[u8]) -> Option<Value> {
-    let mut all = [if bytes.last().is_some_and(|last| *last >= 0x80) {
-        0xff
-    } else {
-        0
-    }; 16];
-    all.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    let number = i128::from_le_bytes(all);
-    Some(
-        serde_json::Number::from_i128(number)
-            .map_or_else(|| serde_json::json!({"$int": number.to_string()}), Value::Number),
-    )
+    if bytes.len() > MAX_INTEGER_BYTES {
+        return None;
+    }
+    let is_negative = bytes.last().is_some_and(|last| *last >= 0x80);
+    // These are the decimal digits of the absolute value, with the least significant one first.
+    let mut digits = vec![0_u32];
+    for (position, byte) in bytes.iter().enumerate().rev() {
+        let mut carry = if is_negative {
+            u32::from(!*byte) + u32::from(position == 0)
+        } else {
+            u32::from(*byte)
+        };
+        for digit in &mut digits {
+            carry += *digit * 256;
+            *digit = carry % 10;
+            carry /= 10;
+        }
+        while carry > 0 {
+            digits.push(carry % 10);
+            carry /= 10;
+        }
+    }
+    let mut text = String::from(if is_negative { "-" } else { "" });
+    text.extend(digits.iter().rev().filter_map(|digit| char::from_digit(*digit, 10)));
+    let number = text.parse().ok().and_then(serde_json::Number::from_i128);
+    Some(number.map_or_else(|| serde_json::json!({"$int": text}), Value::Number))
+}
+
+/// Converts a float. One that JSON lacks becomes its name with a leading NUL, which the import removes and reports.
+fn convert_float(number: f64) -> Value {
+    match number {
+        f64::INFINITY => "\0Infinity".into(),
+        f64::NEG_INFINITY => "\0-Infinity".into(),
+        _ if number.is_nan() => "\0NaN".into(),
+        _ => number.into(),
+    }
 }
 
 #[cfg(test)]
@@ -220,6 +246,7 @@ mod tests {
 class Plan(dict): pass
 shared = [1.5, None, True, -7, 300, 2 ** 40, 'ü']
 plan = Plan(a=shared, b=shared, c=(1, 2), d=collections.OrderedDict({80: {3}}), e=-2 ** 70)
+plan.update(f=2 ** 130, g=float('inf'))
 plan.attribute = 1
 for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
         let output = std::process::Command::new("python3")
@@ -242,6 +269,8 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
             "c": [1, 2],
             "d": {"80": [3]},
             "e": {"$int": "-1180591620717411303424"},
+            "f": {"$int": "1361129467683753853853498429727072845824"},
+            "g": "\0Infinity",
         });
         assert_eq!(
             pickles().iter().map(|pickle| read(pickle).unwrap()).collect::<Vec<_>>(),

@@ -5,10 +5,16 @@ use serde_json::Value;
 const REPLACEMENT: &str = "\u{fffd}";
 /// The numbers that Python writes as bare words. They become strings.
 const SPECIAL_NUMBERS: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
+/// Every integer with fewer digits fits into 64 bits.
+const MIN_LARGE_INTEGER_DIGITS: usize = 19;
 
 /// Parses JSON as Python writes it. Unpaired surrogates become NUL, which [`replace_nul`] then reports, and a special
-/// number becomes its name with a leading NUL.
+/// number becomes its name with a leading NUL. An integer beyond 64 bits becomes `{"$int": …}`.
 pub(super) fn parse_python_json(text: &str) -> serde_json::Result<Value> {
+    let mut digit_runs = text.as_bytes().split(|byte| !byte.is_ascii_digit());
+    if digit_runs.any(|digits| digits.len() >= MIN_LARGE_INTEGER_DIGITS) {
+        return serde_json::from_str(&to_standard_json(text));
+    }
     serde_json::from_str(text).or_else(|_| serde_json::from_str(&to_standard_json(text)))
 }
 
@@ -25,6 +31,7 @@ fn to_standard_json(mut rest: &str) -> String {
             (_, _, Some(0xd800..=0xdbff)) if matches!(code_unit(&rest[6..]), Some(0xdc00..=0xdfff)) => (12, None),
             (_, _, Some(0xd800..=0xdfff)) => (6, Some("\\u0000".into())),
             ('\\', ..) => (1 + rest[1..].chars().next().map_or(0, char::len_utf8), None),
+            ('-' | '0'..='9', ..) if !is_in_string => convert_number(rest),
             _ => (first.len_utf8(), None),
         };
         is_in_string ^= first == '"';
@@ -32,6 +39,16 @@ fn to_standard_json(mut rest: &str) -> String {
         rest = &rest[length..];
     }
     output
+}
+
+/// Returns the length of the number at the start of `text`, and its replacement if it needs one.
+fn convert_number(text: &str) -> (usize, Option<String>) {
+    let end = text.find(|letter: char| !letter.is_ascii_digit() && !"+-.eE".contains(letter));
+    let number = &text[..end.unwrap_or(text.len())];
+    let digits = number.strip_prefix('-').unwrap_or(number);
+    let is_integer = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+    let is_large = is_integer && number.parse::<i64>().is_err() && number.parse::<u64>().is_err();
+    (number.len(), is_large.then(|| format!(r#"{{"$int":"{number}"}}"#)))
 }
 
 /// Removes NUL from all strings and keys. Returns whether there was any.
@@ -62,6 +79,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn large_integers_keep_their_digits() {
+        let text = r#"[-9223372036854775809, 18446744073709551615, 0.50000000000000000000, "18446744073709551617"]"#;
+        let expected = json!([{"$int": "-9223372036854775809"}, u64::MAX, 0.5, "18446744073709551617"]);
+        assert_eq!(parse_python_json(text).unwrap(), expected);
+    }
 
     #[test]
     fn only_values_that_cannot_be_stored_change() {

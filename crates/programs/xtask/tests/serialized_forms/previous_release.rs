@@ -19,6 +19,8 @@ const REVIEWED_CHANGES: &[&str] = &[
     "status::StepReport.healing_seconds",
     "status::StepReport.lost",
     "status::StepReport.pause_seconds",
+    // It is never stored. The previous release rejects it, and the switchover continues without it.
+    "postgres::DriverCommand.SwitchWal",
     // A drill refuses this fault while a node runs the previous release.
     "drill::Fault.loss",
     // The type is now `status::DrillLock`, and has only gained optional fields.
@@ -35,6 +37,10 @@ const REVIEWED_CHANGES: &[&str] = &[
     "model::OidcSettings.previous_issuer",
     // A tenant's webhook needs cluster version 5 for this format.
     "types::WebhookFormat.teams",
+    // These only decoded parts of a Cloudify snapshot.
+    "snapshots::NodeOutline",
+    "snapshots::PluginOutline",
+    "snapshots::PluginUse",
     // Only a child process of the same build sends it.
     "services::ImportQuery.DownloadHasFailed",
     // These only decode the results of a node's own queries, to InfluxDB and to PostgreSQL.
