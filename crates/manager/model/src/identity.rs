@@ -193,4 +193,15 @@ pub struct Ldap {
     pub ldap_is_active_directory: Option<bool>,
     #[schemars(range(min = 0))]
     pub ldap_nested_levels: Option<i32>,
+    /// The hours after a user's last login at which their new tokens expire at the latest. The default is 168.
+    #[schemars(range(min = 1))]
+    pub ldap_token_hours: Option<i32>,
+}
+
+/// The link between an account and an LDAP entry.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct LdapLink {
+    pub username: Username,
+    /// The permanent ID of the entry.
+    pub subject: String,
 }

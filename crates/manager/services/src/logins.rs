@@ -2,7 +2,7 @@
 
 use conclave_auth::Permission;
 use conclave_auth::{ApiToken, LdapError, LdapSettings};
-use conclave_model::{CreateToken, Ldap, Token, TokenId, non_empty};
+use conclave_model::{CreateToken, Ldap, LdapLink, Token, TokenId, Username, non_empty};
 use conclave_runtime::clock;
 use conclave_store::{AccountSource, NewToken, StoreError};
 
@@ -91,6 +91,7 @@ impl Session {
             attribute_group_membership: text(&request.ldap_attribute_group_membership),
             is_active_directory: request.ldap_is_active_directory.unwrap_or_default(),
             nested_levels: request.ldap_nested_levels.unwrap_or(1),
+            token_hours: request.ldap_token_hours,
         };
         match self.ldap.enable(&self.writable_cluster()?, &settings).await {
             Ok(()) => Ok(request),
@@ -98,6 +99,27 @@ impl Session {
             Err(LdapError::Secret(error)) => Err(error.into()),
             Err(other) => Err(Error::bad_request(format!("{other}; nothing has changed"))),
         }
+    }
+
+    pub async fn ldap_link_get(&self, name: Username) -> Result<LdapLink> {
+        let user = self.user_row(&name).await?;
+        match self.store.external_identity_get(user.id).await? {
+            Some(identity) if user.source() == AccountSource::Ldap => Ok(LdapLink {
+                username: user.username,
+                subject: identity.subject,
+            }),
+            _ => Err(Error::not_found(format!(
+                "user `{name}` is not linked to an LDAP entry"
+            ))),
+        }
+    }
+
+    /// Lets the entry that now has an account's name take over that account.
+    pub async fn ldap_unlink(&self, name: Username) -> Result<LdapLink> {
+        let link = self.ldap_link_get(name).await?;
+        let user = self.store.user_id(&link.username).await?;
+        self.store.ldap_account_unlink(&self.writable_cluster()?, user).await?;
+        Ok(link)
     }
 
     pub async fn ldap_disable(&self) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use conclave_auth::OidcError;
 use conclave_model::{CreateOidcLink, OidcLink, OidcSettings, Username};
-use conclave_store::UserRow;
+use conclave_store::{AccountSource, UserRow};
 
 use crate::users::reject_bootstrap_admin;
 use crate::{Error, Result, Session};
@@ -43,6 +43,7 @@ impl Session {
     async fn link_of(&self, user: &UserRow) -> Result<OidcLink> {
         let username = user.username.clone();
         let identity = self.store.external_identity_get(user.id).await?;
+        let identity = identity.filter(|_| user.source() != AccountSource::Ldap);
         let identity =
             identity.ok_or_else(|| Error::not_found(format!("user `{username}` is not linked to a provider")))?;
         Ok(OidcLink {

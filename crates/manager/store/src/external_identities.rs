@@ -1,10 +1,13 @@
-//! The accounts that log in through an OpenID Connect provider. They are found by issuer and subject, never by name.
+//! The accounts that log in through OpenID Connect or LDAP. They are found by issuer and subject, not by name.
 
 use conclave_model::Username;
 
 use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::{AccountSource, AuditRecord, NewToken, Store, StoreError, WritableCluster};
+
+/// The issuer of all LDAP identities. That of an OpenID Connect provider is a URL.
+pub(crate) const LDAP_ISSUER: &str = AccountSource::Ldap.name();
 
 /// A person at a provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,9 +81,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
-        transaction
-            .write("DELETE FROM external_identities WHERE user_id = $1", &[&user])
-            .await?;
+        unlink(&transaction, user).await?;
         if let Some(ExternalIdentity { issuer, subject }) = identity {
             if let Some((_, owner)) = find_user(&transaction, issuer, subject).await? {
                 return Err(StoreError::Conflict(format!(
@@ -112,35 +113,40 @@ impl Store {
         issuer: &str,
     ) -> Result<(), StoreError> {
         let client = self.writer(cluster).await?;
-        let issuers = "SELECT ARRAY(SELECT DISTINCT issuer FROM external_identities)";
-        let known: Vec<String> = client.read_one(issuers, &[]).await?.get(0);
+        let issuers = "SELECT ARRAY(SELECT DISTINCT issuer FROM external_identities WHERE issuer <> $1)";
+        let known: Vec<String> = client.read_one(issuers, &[&LDAP_ISSUER]).await?.get(0);
         if !known.is_empty() && !known.iter().any(|name| name == previous || name == issuer) {
             let known = known.join(", ");
             return Err(StoreError::Illegal(format!(
                 "previous_issuer: accounts are linked only to {known}"
             )));
         }
-        let sql = "UPDATE external_identities moved SET issuer = $2 WHERE issuer = $1
+        let sql = "UPDATE external_identities moved SET issuer = $2 WHERE issuer = $1 AND issuer <> $3
             AND NOT EXISTS (SELECT FROM external_identities WHERE issuer = $2 AND subject = moved.subject)";
-        client.write(sql, &[&previous, &issuer]).await.map(drop)
+        client.write(sql, &[&previous, &issuer, &LDAP_ISSUER]).await.map(drop)
     }
 
-    /// Shortens the tokens of all linked users to this many hours after their last login.
+    /// Shortens the tokens of all users of single sign-on to this many hours after their last login.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn external_tokens_limit(&self, cluster: &WritableCluster, hours: i32) -> Result<(), StoreError> {
         let sql =
             "WITH limited AS (UPDATE external_identities SET valid_until = last_login_at + make_interval(hours => $1)
-                WHERE valid_until > last_login_at + make_interval(hours => $1) RETURNING user_id, valid_until)
+                WHERE issuer <> $2 AND valid_until > last_login_at + make_interval(hours => $1)
+                RETURNING user_id, valid_until)
             UPDATE tokens t SET expires_at = least(t.expires_at, l.valid_until) FROM limited l
             WHERE t.user_id = l.user_id AND t.execution_id IS NULL";
-        self.writer(cluster).await?.write(sql, &[&hours]).await.map(drop)
+        self.writer(cluster)
+            .await?
+            .write(sql, &[&hours, &LDAP_ISSUER])
+            .await
+            .map(drop)
     }
 }
 
 /// Returns the user with an identity, and locks the identity against the creation of tokens.
-async fn find_user(
+pub(crate) async fn find_user(
     transaction: &Transaction<'_>,
     issuer: &str,
     subject: &str,
@@ -153,9 +159,7 @@ async fn find_user(
 
 async fn log_in(transaction: &Transaction<'_>, login: &ExternalLogin) -> Result<Result<(), LoginRefusal>, StoreError> {
     let ExternalIdentity { issuer, subject } = &login.identity;
-    // Two tabs may finish a user's first login at once.
-    let lock = "SELECT pg_advisory_xact_lock(hashtextextended('external identity ' || $1, 0))";
-    transaction.read(lock, &[subject]).await?;
+    lock_subject(transaction, subject).await?;
     let mapped = "SELECT ARRAY(SELECT id FROM user_groups WHERE oidc_group = ANY($1) FOR SHARE)";
     let groups: Vec<i32> = transaction.read_one(mapped, &[&login.groups]).await?.get(0);
     let (user, username) = match find_user(transaction, issuer, subject).await? {
@@ -166,14 +170,9 @@ async fn log_in(transaction: &Transaction<'_>, login: &ExternalLogin) -> Result<
             Err(refusal) => return Ok(Err(refusal)),
         },
     };
-    let memberships = "WITH ended AS (DELETE FROM user_group_members m USING user_groups g
-            WHERE m.user_id = $1 AND g.id = m.group_id AND g.oidc_group IS NOT NULL AND g.id <> ALL($2::integer[]))
-        INSERT INTO user_group_members (user_id, group_id) SELECT $1, unnest($2::integer[]) ON CONFLICT DO NOTHING";
-    transaction.write(memberships, &[&user, &groups]).await?;
+    replace_memberships(transaction, AccountSource::Oidc, user, &groups).await?;
     if groups.is_empty() {
-        let revoke = "WITH revoked AS (DELETE FROM tokens WHERE user_id = $1 AND execution_id IS NULL)
-            UPDATE external_identities SET valid_until = least(valid_until, now()) WHERE user_id = $1";
-        transaction.write(revoke, &[&user]).await?;
+        revoke_tokens(transaction, user).await?;
         return Ok(Err(LoginRefusal::NoMappedGroup));
     }
     let logged_in = "UPDATE users SET last_login_at = now(), first_login_at = coalesce(first_login_at, now())
@@ -181,10 +180,7 @@ async fn log_in(transaction: &Transaction<'_>, login: &ExternalLogin) -> Result<
     if transaction.write(logged_in, &[&user]).await? == 0 {
         return Ok(Err(LoginRefusal::Inactive));
     }
-    let extend =
-        "UPDATE external_identities SET last_login_at = now(), valid_until = now() + make_interval(hours => $2)
-        WHERE user_id = $1";
-    transaction.write(extend, &[&user, &login.token_hours]).await?;
+    extend_token_limit(transaction, user, login.token_hours).await?;
     let stored = transaction
         .read_opt("SELECT FROM tokens WHERE id = $1", &[&login.session.id])
         .await?;
@@ -206,19 +202,70 @@ async fn create_user(
     let Some(username) = &login.username else {
         return Ok(Err(LoginRefusal::NoUsername));
     };
+    let created = insert_user(transaction, AccountSource::Oidc, username).await?;
+    if let Ok((user, _)) = &created {
+        let link = "INSERT INTO external_identities (user_id, issuer, subject) VALUES ($1, $2, $3)";
+        let ExternalIdentity { issuer, subject } = &login.identity;
+        transaction.write(link, &[user, issuer, subject]).await?;
+    }
+    Ok(created)
+}
+
+/// Creates an account that has the name of its source in place of a password hash.
+pub(crate) async fn insert_user(
+    transaction: &Transaction<'_>,
+    source: AccountSource,
+    username: &str,
+) -> Result<Result<(i32, Username), LoginRefusal>, StoreError> {
     let create = "INSERT INTO users (username, password_hash, role) VALUES ($1, $2, 'default')
         ON CONFLICT DO NOTHING RETURNING id";
-    let Some(row) = transaction
-        .write_opt(create, &[username, &AccountSource::Oidc.name()])
-        .await?
-    else {
+    let Some(row) = transaction.write_opt(create, &[&username, &source.name()]).await? else {
         let first = "SELECT FROM users WHERE id = 0 AND lower(username) = lower($1)";
-        let is_first_administrator = transaction.read_opt(first, &[username]).await?.is_some();
+        let is_first_administrator = transaction.read_opt(first, &[&username]).await?.is_some();
         return Ok(Err(LoginRefusal::NameTaken { is_first_administrator }));
     };
-    let user: i32 = row.get("id");
-    let link = "INSERT INTO external_identities (user_id, issuer, subject) VALUES ($1, $2, $3)";
-    let ExternalIdentity { issuer, subject } = &login.identity;
-    transaction.write(link, &[&user, issuer, subject]).await?;
-    Ok(Ok((user, username.as_str().into())))
+    Ok(Ok((row.get("id"), username.into())))
+}
+
+/// Serializes the logins of a person, because two first logins may finish concurrently.
+pub(crate) async fn lock_subject(transaction: &Transaction<'_>, subject: &str) -> Result<(), StoreError> {
+    let lock = "SELECT pg_advisory_xact_lock(hashtextextended('external identity ' || $1, 0))";
+    transaction.read(lock, &[&subject]).await.map(drop)
+}
+
+/// Makes a user a member of exactly `groups`, among the groups that are mapped for this source.
+pub(crate) async fn replace_memberships(
+    transaction: &Transaction<'_>,
+    source: AccountSource,
+    user: i32,
+    groups: &[i32],
+) -> Result<(), StoreError> {
+    let sql = "WITH ended AS (DELETE FROM user_group_members m USING user_groups g
+            WHERE m.user_id = $1 AND g.id = m.group_id AND g.id <> ALL($2::integer[])
+                AND CASE WHEN $3 THEN g.ldap_dn <> '' ELSE g.oidc_group IS NOT NULL END)
+        INSERT INTO user_group_members (user_id, group_id)
+        SELECT $1, id FROM user_groups WHERE id = ANY($2::integer[]) ON CONFLICT DO NOTHING";
+    let is_ldap = source == AccountSource::Ldap;
+    transaction.write(sql, &[&user, &groups, &is_ldap]).await.map(drop)
+}
+
+/// Records a login, after which new tokens may be valid for this many hours.
+pub(crate) async fn extend_token_limit(transaction: &Transaction<'_>, user: i32, hours: i32) -> Result<(), StoreError> {
+    let sql = "UPDATE external_identities SET last_login_at = now(), valid_until = now() + make_interval(hours => $2)
+        WHERE user_id = $1";
+    transaction.write(sql, &[&user, &hours]).await.map(drop)
+}
+
+/// Deletes a user's tokens and sessions. No new one is valid until the next login.
+pub(crate) async fn revoke_tokens(transaction: &Transaction<'_>, user: i32) -> Result<(), StoreError> {
+    let sql = "WITH revoked AS (DELETE FROM tokens WHERE user_id = $1 AND execution_id IS NULL)
+        UPDATE external_identities SET valid_until = least(valid_until, now()) WHERE user_id = $1";
+    transaction.write(sql, &[&user]).await.map(drop)
+}
+
+/// Deletes a user's identity, and ends the suspension that belongs to it.
+pub(crate) async fn unlink(transaction: &Transaction<'_>, user: i32) -> Result<(), StoreError> {
+    let sql = "WITH deleted AS (DELETE FROM external_identities WHERE user_id = $1 RETURNING user_id, is_suspended)
+        UPDATE users SET active = true WHERE id IN (SELECT user_id FROM deleted WHERE is_suspended)";
+    transaction.write(sql, &[&user]).await.map(drop)
 }

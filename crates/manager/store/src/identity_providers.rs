@@ -1,9 +1,17 @@
-//! External identity providers and their users. For such a user, the password hash column contains the provider's name.
-
-use conclave_model::Username;
+//! The settings of external identity providers.
 
 use crate::authority::Bookkeeping;
 use crate::{Store, StoreError, WritableCluster};
+
+/// The LDAP settings, and the servers that have rejected their search account.
+#[derive(Debug, Clone)]
+pub struct StoredLdapSettings {
+    pub encrypted: Vec<u8>,
+    /// The keys of the servers that rejected the last bind.
+    pub rejected: Vec<String>,
+    /// The keys of those of them that must not be retried yet.
+    pub paused: Vec<String>,
+}
 
 impl Store {
     /// Returns the encrypted settings of a provider, if it is configured.
@@ -28,7 +36,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let client = self.writer(cluster).await?;
         let put = "INSERT INTO identity_providers (name, settings) VALUES ($1, $2)
-            ON CONFLICT (name) DO UPDATE SET settings = $2";
+            ON CONFLICT (name) DO UPDATE SET settings = $2, rejections = '{}'";
         let done = match encrypted {
             Some(encrypted) => client.execute(put, &[&name, &encrypted]).await,
             None => {
@@ -40,44 +48,30 @@ impl Store {
         done.map(drop).map_err(StoreError::from_write)
     }
 
-    /// Synchronizes a provider's user with the provider's groups. Among the groups that have an `ldap_dn`, the user
-    /// becomes a member of exactly those listed in `dns`. The user is created if necessary.
-    ///
-    /// Returns the user's row ID, or `None` if no group matches or the name belongs to a user with a local password.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
-    pub async fn external_user_sync(
-        &self,
-        provider: &str,
-        username: &Username,
-        dns: &[String],
-    ) -> Result<Option<i32>, StoreError> {
-        let mut client = self.writer(&Bookkeeping).await?;
-        let transaction = client.transaction().await?;
-        // Distinguished names are compared ignoring case and spaces after commas.
-        let normalize = |dn| format!(r"regexp_replace(lower({dn}), '(?<!\\), +', ',', 'g')");
-        let sql = format!(
-            "SELECT ARRAY(SELECT id FROM user_groups WHERE {} IN (SELECT {} FROM unnest($1::text[]) dn))",
-            normalize("ldap_dn"),
-            normalize("dn")
-        );
-        let groups: Vec<i32> = transaction.read_one(&sql, &[&dns]).await?.get(0);
-        if !groups.is_empty() {
-            let sql = "INSERT INTO users (username, password_hash, role) SELECT $1, $2, 'default'
-                WHERE NOT EXISTS (SELECT FROM users WHERE lower(username) = lower($1)) ON CONFLICT DO NOTHING";
-            transaction.write(sql, &[&username, &provider]).await?;
-        }
-        let sql = "SELECT id FROM users WHERE lower(username) = lower($1) AND password_hash = $2 FOR NO KEY UPDATE";
-        let found = transaction.read_opt(sql, &[&username, &provider]).await?;
-        let Some(id) = found.map(|row| row.get::<_, i32>(0)) else {
-            return Ok(None);
-        };
-        let sql = "WITH ended AS (DELETE FROM user_group_members m USING user_groups g
-                WHERE m.user_id = $1 AND g.id = m.group_id AND g.ldap_dn <> '' AND g.id <> ALL($2::integer[]))
-            INSERT INTO user_group_members (user_id, group_id) SELECT $1, unnest($2::integer[]) ON CONFLICT DO NOTHING";
-        transaction.write(sql, &[&id, &groups]).await?;
-        transaction.commit().await?;
-        Ok((!groups.is_empty()).then_some(id))
+    /// Returns the LDAP settings. A rejected search account is paused for a minute, and then for longer than the 30
+    /// minutes during which directories usually count failures.
+    pub async fn ldap_settings_get(&self) -> Result<Option<StoredLdapSettings>, StoreError> {
+        let sql = "SELECT settings AS encrypted, ARRAY(SELECT jsonb_object_keys(rejections)) AS rejected,
+                ARRAY(SELECT key FROM jsonb_each(rejections)
+                    WHERE abs(extract(epoch FROM now()) - (value ->> 'at')::numeric)
+                        < CASE WHEN value ->> 'count' = '1' THEN 60 ELSE 31 * 60 END) AS paused
+            FROM identity_providers WHERE name = 'ldap'";
+        let row = self.client().await?.read_opt(sql, &[]).await?;
+        Ok(row.map(|row| from_row! { row => StoredLdapSettings, encrypted, rejected, paused }))
+    }
+
+    /// Records that a server has rejected the search account.
+    pub async fn ldap_rejection_add(&self, key: &str) -> Result<(), StoreError> {
+        let sql = "UPDATE identity_providers SET rejections = rejections || jsonb_build_object($1::text,
+                jsonb_build_object('at', extract(epoch FROM now()),
+                    'count', coalesce((rejections -> $1::text ->> 'count')::integer, 0) + 1))
+            WHERE name = 'ldap'";
+        self.writer(&Bookkeeping).await?.write(sql, &[&key]).await.map(drop)
+    }
+
+    /// Records that a server accepts the search account again.
+    pub async fn ldap_rejection_delete(&self, key: &str) -> Result<(), StoreError> {
+        let sql = "UPDATE identity_providers SET rejections = rejections - $1::text WHERE name = 'ldap'";
+        self.writer(&Bookkeeping).await?.write(sql, &[&key]).await.map(drop)
     }
 }

@@ -67,7 +67,7 @@ impl Store {
         let sql = "WITH changed AS (
                 UPDATE user_groups SET oidc_group = $2 WHERE name = $1 AND oidc_group IS DISTINCT FROM $2 RETURNING id)
             DELETE FROM user_group_members m USING changed g, external_identities i
-            WHERE m.group_id = g.id AND m.user_id = i.user_id";
+            WHERE m.group_id = g.id AND m.user_id = i.user_id AND i.issuer <> 'ldap'";
         self.writer(cluster)
             .await?
             .write(sql, &[&name, &oidc_group])

@@ -23,17 +23,17 @@ access to * by users read by anonymous auth
 /// Starts slapd with a group `gardeners`, which has one member and is itself a member of `staff`.
 pub(crate) fn start_slapd(dir: &Path, [plain, tls]: [u16; 2], gardener: &str) -> TestServer {
     let base = "dc=example,dc=org";
-    let user = |name| {
+    let user = |(id, name)| {
         format!(
             "dn: uid={name},{base}\nobjectClass: account\nobjectClass: simpleSecurityObject\nuid: {name}\n\
-             userPassword: of-{name}\n"
+             userPassword: of-{name}\nentryUUID: {id:08}-0000-4000-8000-000000000000\n"
         )
     };
     let group = |name, member| {
         format!("dn: cn={name},{base}\nobjectClass: groupOfNames\ncn: {name}\nmember: {member},{base}\n")
     };
     let mut entries = vec![format!("dn: {base}\nobjectClass: domain\ndc: example\n")];
-    entries.extend(["lin", "max", "admin", "searcher"].map(user));
+    entries.extend(["lin", "max", "admin", "searcher"].into_iter().enumerate().map(user));
     entries.extend([
         group("gardeners", format!("uid={gardener}")),
         group("staff", "cn=gardeners".into()),
@@ -59,7 +59,7 @@ pub(crate) fn create_certificate(dir: &Path) {
     );
 }
 
-fn run(dir: &Path, line: &str) {
+pub(super) fn run(dir: &Path, line: &str) {
     let output = Command::new("sh").args(["-c", line]).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
 }

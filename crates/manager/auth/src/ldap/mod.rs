@@ -1,25 +1,38 @@
 //! Authentication of users whose passwords and groups are stored in an LDAP server (docs/security/ldap.md).
 
+mod account_check;
 mod active_directory;
+mod directory;
+mod distinguished_name;
+mod entry;
+mod leavers;
+mod login;
 mod session;
 mod settings;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_model::{TenantName, Username};
+use conclave_model::TenantName;
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::{AccountSource, EncryptedValueKind, EncryptedValueLocation, Store, StoreError, WritableCluster};
-use tokio::sync::Semaphore;
+use futures::future::{BoxFuture, join_all};
+use moka::sync::Cache;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-use session::Session;
+pub use account_check::AccountCheck;
+use directory::{Directory, Query, Server};
+pub(crate) use login::LdapLogin;
+use session::{REQUEST_TIMEOUT, Session};
 pub use settings::LdapSettings;
 
 /// The name of this identity provider.
 const PROVIDER_NAME: &str = AccountSource::Ldap.name();
-/// Timeout for an entire login, including the wait for a permit.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_CONCURRENT_SESSIONS: usize = 16;
+/// The user that connection tests look for.
+const PROBE_USER: &str = "conclave-connection-test";
+/// The minimum interval between two account checks that the failed logins of one user cause.
+const CHECK_REQUEST_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An error from configuring or querying LDAP.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +46,9 @@ pub enum LdapError {
     /// The server timed out or closed the connection.
     #[error("the LDAP server is not responding")]
     NoResponse,
+    /// The search account's password is wrong, or the account is locked.
+    #[error("the LDAP server rejected ldap_username with ldap_password")]
+    SearchAccountRejected,
     /// The settings could not be encrypted or decrypted.
     #[error(transparent)]
     Secret(#[from] SecretError),
@@ -41,12 +57,26 @@ pub enum LdapError {
     Store(#[from] StoreError),
 }
 
+impl LdapError {
+    /// Returns whether the cause is in this cluster, and not in the directory.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        matches!(self, Self::Store(_) | Self::Secret(_))
+    }
+}
+
+/// The servers, and the encrypted settings that name them.
+type CachedServers = Option<(Vec<u8>, Arc<[Server]>)>;
+
 /// The cluster's LDAP client. It is cheap to clone.
 #[derive(Clone)]
 pub struct Ldap {
     store: Store,
     secrets: Secrets,
-    session_permits: Arc<Semaphore>,
+    servers: Arc<Mutex<CachedServers>>,
+    check_request: Arc<Notify>,
+    /// The users for whom an account check was requested recently.
+    suspected_leavers: Cache<i32, ()>,
 }
 
 fn settings_location() -> EncryptedValueLocation {
@@ -64,7 +94,9 @@ impl Ldap {
         Self {
             store,
             secrets,
-            session_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SESSIONS)),
+            servers: Arc::default(),
+            check_request: Arc::default(),
+            suspected_leavers: Cache::builder().time_to_live(CHECK_REQUEST_INTERVAL).build(),
         }
     }
 
@@ -83,11 +115,11 @@ impl Ldap {
     /// effect.
     pub async fn enable(&self, cluster: &WritableCluster, settings: &LdapSettings) -> Result<(), LdapError> {
         settings.validate().map_err(LdapError::Settings)?;
-        for server in settings.servers() {
-            let probed = self
-                .with_permit_and_timeout(LOGIN_TIMEOUT, Session::probe(settings, &server))
-                .await;
-            probed.map_err(|error| LdapError::Settings(format!("{}: {error}", server.0)))?;
+        for (url, needs_starttls) in settings.servers() {
+            let test = Box::pin(test_connection(settings, &url, needs_starttls));
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, test).await;
+            let result = result.unwrap_or(Err(LdapError::NoResponse));
+            result.map_err(|error| LdapError::Settings(format!("{url}: {error}")))?;
         }
         let ciphertext = self
             .secrets
@@ -107,105 +139,91 @@ impl Ldap {
         self.store.identity_provider_put(cluster, PROVIDER_NAME, None).await
     }
 
-    /// Checks that one of the servers responds. It succeeds if LDAP is not configured.
+    /// Tests all servers, and returns the result for each. There are none if LDAP is not configured.
     ///
     /// # Errors
-    /// Returns the error of the last server, or of reading the settings.
-    pub async fn ping(&self) -> Result<(), LdapError> {
-        let Some(settings) = self.settings().await? else {
-            return Ok(());
+    /// Fails if the settings cannot be read.
+    pub async fn probe(&self) -> Result<Vec<Result<(), LdapError>>, LdapError> {
+        let Some(directory) = self.directory().await? else {
+            return Ok(Vec::new());
         };
-        let mut outcome = Ok(());
-        for server in settings.servers() {
-            let response = tokio::time::timeout(LOGIN_TIMEOUT, Box::pin(Session::ping(&settings, &server))).await;
-            outcome = response.unwrap_or(Err(LdapError::NoResponse));
-            if outcome.is_ok() {
-                break;
-            }
+        let mut probes = Vec::new();
+        for server in directory.servers.iter() {
+            probes.push(directory.query(server, &Probe));
         }
-        outcome
+        Ok(join_all(probes).await)
     }
 
-    /// Returns the user's row ID if the server accepts the password and the user belongs to a mapped group.
-    pub(crate) async fn log_in(&self, username: &str, password: &str) -> Result<Option<i32>, LdapError> {
-        // Servers treat a bind with an empty password as an anonymous bind, which succeeds.
-        if password.is_empty() || !settings::is_username(username) {
-            return Ok(None);
+    /// Waits until a login on this node has hinted that a user has left.
+    pub async fn check_requested(&self) {
+        self.check_request.notified().await;
+    }
+
+    /// Requests an account check. A login suspends no account itself, because it cannot tell a leaver from a
+    /// directory that has lost its entries.
+    pub(crate) fn suspect_leaver(&self, user: i32) {
+        if self.suspected_leavers.entry(user).or_default().is_fresh() {
+            self.check_request.notify_one();
         }
-        let Some(settings) = self.settings().await? else {
-            return Ok(None);
-        };
-        let Some(groups) = self.log_in_to_any(&settings, username, password).await? else {
-            return Ok(None);
-        };
-        let user = Username::from(username);
-        let id = self.store.external_user_sync(PROVIDER_NAME, &user, &groups).await?;
-        if id.is_none() {
-            tracing::info!(
-                username,
-                ?groups,
-                "the LDAP user belongs to no group that is mapped to a user group"
-            );
-        }
-        Ok(id)
     }
 
     /// Returns the user name in a login such as `ada@example.org`, if that is a name in the configured domain.
     pub(crate) async fn short_name(&self, login: &str) -> Result<Option<String>, LdapError> {
-        Ok(self
-            .settings()
-            .await?
-            .and_then(|settings| settings.short_name(login))
-            .map(str::to_owned))
+        let directory = self.directory().await?;
+        let name = directory.and_then(|directory| directory.settings.short_name(login));
+        Ok(name.map(str::to_owned))
     }
 
-    async fn settings(&self) -> Result<Option<LdapSettings>, LdapError> {
-        let Some(ciphertext) = self.store.identity_provider_get(PROVIDER_NAME).await? else {
+    /// Reads the settings. The servers keep their state until the settings change.
+    async fn directory(&self) -> Result<Option<Directory>, LdapError> {
+        let Some(stored) = self.store.ldap_settings_get().await? else {
             return Ok(None);
         };
-        let settings = serde_json::from_str(&self.secrets.decrypt(&settings_location(), &ciphertext).await?);
+        let plaintext = self.secrets.decrypt(&settings_location(), &stored.encrypted).await?;
         // The parser's message could quote the password.
-        settings.map(Some).map_err(|error| {
+        let settings: LdapSettings = serde_json::from_str(&plaintext).map_err(|error| {
+            let column = error.column();
             LdapError::Settings(format!(
-                "the LDAP settings are damaged at column {}: set them again",
-                error.column()
+                "the LDAP settings are damaged at column {column}: set them again"
             ))
+        })?;
+        let mut cached = self.servers.lock();
+        cached.take_if(|(encrypted, _)| *encrypted != stored.encrypted);
+        let (_, servers) = cached.get_or_insert_with(|| (stored.encrypted.clone(), Server::all_of(&settings)));
+        Ok(Some(Directory {
+            store: self.store.clone(),
+            servers: Arc::clone(servers),
+            stored,
+            settings,
+        }))
+    }
+}
+
+/// Checks that a server completes a search, if there is an account for searches.
+struct Probe;
+
+impl Query for Probe {
+    type Output = ();
+
+    fn run<'a>(&'a self, directory: &'a Directory, mut session: Session<'a>) -> BoxFuture<'a, Result<(), LdapError>> {
+        Box::pin(async move {
+            if directory.settings.search_account().is_some() {
+                session.find_by_name(PROBE_USER).await?;
+            }
+            Ok(())
         })
     }
+}
 
-    /// Asks the servers in order, until one accepts or rejects the login.
-    async fn log_in_to_any(
-        &self,
-        settings: &LdapSettings,
-        username: &str,
-        password: &str,
-    ) -> Result<Option<Vec<String>>, LdapError> {
-        let servers = settings.servers();
-        let timeout = LOGIN_TIMEOUT / u32::try_from(servers.len().max(1)).unwrap_or(1);
-        let mut outcome = Err(LdapError::NoResponse);
-        for server in &servers {
-            outcome = self
-                .with_permit_and_timeout(timeout, Session::log_in(settings, server, username, password))
-                .await;
-            match &outcome {
-                Ok(_) => break,
-                Err(error) => tracing::info!(server = server.0, %error, "failed to query an LDAP server"),
-            }
-        }
-        outcome
+/// Checks that a server accepts the search account of new settings, or the kind of bind that their logins use.
+async fn test_connection(settings: &LdapSettings, url: &str, needs_starttls: bool) -> Result<(), LdapError> {
+    let mut session = Session::open(settings, url, needs_starttls).await?;
+    let Some((name, password)) = settings.search_account() else {
+        // A server that would accept a correct password rejects this one as wrong.
+        return session.bind_user(PROBE_USER, &crate::new_secret(20)).await.map(drop);
+    };
+    if !session.bind_user(name, password).await? {
+        return Err(LdapError::SearchAccountRejected);
     }
-
-    async fn with_permit_and_timeout<T>(
-        &self,
-        timeout: Duration,
-        session: impl Future<Output = Result<T, LdapError>>,
-    ) -> Result<T, LdapError> {
-        let work = async {
-            let _permit = self.session_permits.acquire().await;
-            session.await
-        };
-        tokio::time::timeout(timeout, Box::pin(work))
-            .await
-            .map_err(|_| LdapError::NoResponse)?
-    }
+    session.find_by_name(PROBE_USER).await.map(drop)
 }

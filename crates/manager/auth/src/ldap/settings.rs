@@ -6,7 +6,9 @@ use ldap3::{ldap_escape, parse_filter};
 use serde::{Deserialize, Serialize};
 
 const MAX_NESTED_LEVELS: i32 = 10;
-/// The servers share the timeout of a login.
+const DEFAULT_TOKEN_HOURS: i32 = 168;
+const MAX_TOKEN_HOURS: i32 = 87_600;
+/// A login may have to wait for each server in turn.
 const MAX_SERVERS: usize = 4;
 const STARTTLS_SCHEME: &str = "ldap+tls://";
 
@@ -43,6 +45,8 @@ pub struct LdapSettings {
     pub attribute_group_membership: Option<String>,
     /// Depth of nested groups: 1 means the user's direct groups, 2 adds their parent groups, and so on.
     pub nested_levels: i32,
+    /// The hours after a login for which new tokens of the user may be valid.
+    pub token_hours: Option<i32>,
 }
 
 /// Returns whether `name` is a valid local user name. Such names contain no characters that are special in a filter or
@@ -83,6 +87,10 @@ impl LdapSettings {
             (
                 (1..=MAX_NESTED_LEVELS).contains(&self.nested_levels),
                 "ldap_nested_levels: 1 to 10 is expected",
+            ),
+            (
+                (1..=MAX_TOKEN_HOURS).contains(&self.token_hours()),
+                "ldap_token_hours: 1 to 87600 is expected",
             ),
             (
                 self.bind_name("a") != self.bind_name("b") && !self.bind_name("a").contains('{'),
@@ -127,6 +135,26 @@ impl LdapSettings {
         (given.eq_ignore_ascii_case(expected) && is_username(name)).then_some(name)
     }
 
+    /// Returns whether a login can name an entry. Only Active Directory itself knows all names of its domain.
+    pub(super) fn is_login(&self, login: &str) -> bool {
+        let has_domain = login.contains(['@', '\\']) && login.len() <= 512 && !login.contains(char::is_control);
+        is_username(login) || self.short_name(login).is_some() || (self.is_active_directory && has_domain)
+    }
+
+    /// Returns the name and the password of the account for searches.
+    pub(super) fn search_account(&self) -> Option<(&str, &str)> {
+        Some((self.username.as_deref()?, self.password.as_ref()?.expose()))
+    }
+
+    /// Identifies the place in which people are searched.
+    pub(super) fn search_scope(&self) -> String {
+        format!("{} {}", self.server, self.user_base())
+    }
+
+    pub(super) fn token_hours(&self) -> i32 {
+        self.token_hours.unwrap_or(DEFAULT_TOKEN_HOURS)
+    }
+
     fn domain_dn(&self) -> String {
         let parts = self.domain.iter().flat_map(|domain| domain.split('.'));
         parts.map(|part| format!("dc={part}")).collect::<Vec<_>>().join(",")
@@ -162,8 +190,17 @@ impl LdapSettings {
         self.attribute_group_membership.as_deref().unwrap_or("memberOf")
     }
 
+    /// Returns the names to try in a bind. Without a format, the second one is Cloudify's default.
+    pub(super) fn bind_names(&self, username: &str) -> Vec<String> {
+        let mut names = vec![self.bind_name(username)];
+        if self.bind_format.is_none() && !self.is_active_directory && is_username(username) {
+            names.push(format!("{}={username},ou=users,{}", self.uid(), self.user_base()));
+        }
+        names
+    }
+
     /// Returns the name to bind as. A fully qualified name, which the search account may have, is used unchanged.
-    pub(super) fn bind_name(&self, username: &str) -> String {
+    fn bind_name(&self, username: &str) -> String {
         match &self.bind_format {
             _ if !is_username(username) => username.to_owned(),
             Some(format) => self.expand_template(format, username),
@@ -184,8 +221,14 @@ impl LdapSettings {
             .group_member_filter
             .as_deref()
             .unwrap_or("(|(member={object_dn})(uniqueMember={object_dn}))");
-        self.expand_template(filter, username)
-            .replace("{object_dn}", &ldap_escape(member))
+        let filter = self.expand_template(filter, username);
+        let filter = filter.replace("{object_dn}", &ldap_escape(member));
+        // A filter needs its parentheses to be combined with others.
+        if filter.starts_with('(') {
+            filter
+        } else {
+            format!("({filter})")
+        }
     }
 
     fn expand_template(&self, format: &str, username: &str) -> String {

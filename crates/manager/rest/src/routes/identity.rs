@@ -20,9 +20,14 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/ldap", LdapSet => Session::ldap_enable(request: SecretBody)
             .audited("ldap_server ldap_ca_cert:hidden ldap_username ldap_password:hidden ldap_domain ldap_base_dn \
                 ldap_dn_extra ldap_group_dn ldap_bind_format ldap_user_filter ldap_group_member_filter \
-                ldap_attribute_uid ldap_attribute_group_membership ldap_is_active_directory ldap_nested_levels");
+                ldap_attribute_uid ldap_attribute_group_membership ldap_is_active_directory ldap_nested_levels \
+                ldap_token_hours");
         /// Disables LDAP logins.
         DELETE "/ldap", LdapSet => Session::ldap_disable().audited("");
+        /// Returns the permanent ID of the LDAP entry that logs in as a user.
+        GET "/ldap/links/{name}", LdapSet => Session::ldap_link_get(name: Path);
+        /// Unlinks a user from an LDAP entry. The entry that has the user's name then takes over the account.
+        DELETE "/ldap/links/{name}", LdapSet => Session::ldap_unlink(name: Path).audited("");
         /// Returns the settings of single sign-on, without the client secret.
         GET "/oidc", OidcSet => Session::oidc_get().errors(&[ErrorCode::NotFound]);
         /// Enables single sign-on, or replaces its settings. It first tests the provider's discovery.
