@@ -52,7 +52,7 @@ async fn vault_with_its_own_ca_keeps_its_token_alive() {
     wait_until("Vault accepts a secret", || {
         vault("vault kv put secret/apps/web password=sesame").is_ok()
     });
-    vault(r#"echo 'path "secret/data/*" { capabilities = ["read"] }' | vault policy write reader -"#).unwrap();
+    vault(r#"echo 'path "secret/data/apps/web" { capabilities = ["read"] }' | vault policy write reader -"#).unwrap();
     let [token, unused] =
         [(); 2].map(|()| vault("vault token create -policy=reader -period=45s -field=token").unwrap());
 
@@ -67,7 +67,7 @@ async fn vault_with_its_own_ca_keeps_its_token_alive() {
     provider["connection_parameters"]["cert"] = std::fs::read_to_string(dir.join("vault-ca.pem")).unwrap().into();
     api.send("PUT /secrets-providers", provider.clone()).await;
     provider["test"] = false.into();
-    api.send("PUT /secrets-providers", provider).await;
+    api.send("PUT /secrets-providers", provider.clone()).await;
     api.send(
         "PUT /secrets/password",
         json!({"provider_name": "vault", "provider_options": {"path": "web"}}),
@@ -82,14 +82,25 @@ async fn vault_with_its_own_ca_keeps_its_token_alive() {
     )
     .await;
     assert_eq!(api.get("/secrets/password").await["value"], "sesame");
+
+    provider["test"] = true.into();
+    provider["connection_parameters"]["path"] = "other".into();
+    api.assert_rejected("PUT /secrets-providers", provider.clone(), &["403"])
+        .await;
+    vault("vault secrets disable secret; vault secrets enable -path=secret -version=1 kv").unwrap();
+    api.assert_rejected("PUT /secrets-providers", provider, &["version 2"])
+        .await;
 }
 
 const PROVISION: &str =
-    "samba-tool domain provision --targetdir=samba --realm=EXAMPLE.TEST --domain=EXAMPLE --dns-backend=NONE \
+    "samba-tool domain provision --targetdir=samba --realm=EXAMPLE.TEST --domain=CORP --dns-backend=NONE \
         --host-name=dc --adminpass=Of-admin-1 --configfile=/dev/null --option='server services=ldap' \
         --option='interfaces=127.0.0.1' --option='bind interfaces only=yes' --option=\"pid directory=$PWD\"
     tool() { samba-tool \"$@\" --configfile=samba/etc/smb.conf; }
     tool user create ada Of-ada-1
+    tool user rename ada --upn=ada.lovelace@example.test
+    tool user create bob Of-bob-1
+    tool user create searcher Of-search-1
     for group in first second third; do tool group add $group; tool group addmembers $group ada; done";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,12 +130,12 @@ async fn active_directory_counts_primary_and_ranged_groups() {
             .await;
     }
     // Samba sends an attribute in parts only on request, whereas Windows does so from 1,500 values on.
-    let settings = json!({
+    let mut settings = json!({
         "ldap_server": "ldap+tls://127.0.0.1", "ldap_domain": "example.test", "ldap_is_active_directory": true,
         "ldap_ca_cert": std::fs::read_to_string(dir.join("samba/private/tls/cert.pem")).unwrap(),
         "ldap_attribute_group_membership": "memberOf;range=0-0",
     });
-    api.send("POST /ldap", settings).await;
+    api.send("POST /ldap", settings.clone()).await;
     let status = async |name, password| {
         test.client(1)
             .as_user(name, password)
@@ -137,4 +148,25 @@ async fn active_directory_counts_primary_and_ranged_groups() {
     assert_eq!(status("ada@example.test", "Of-ada-1").await, 200);
     let memberships: Value = api.get("/users/ada?_get_data=true").await["groups"].take();
     assert_eq!(memberships, json!(groups.map(|(name, _)| name)));
+    assert_eq!(status(r"CORP\bob", "Of-bob-1").await, 200);
+    assert_eq!(status("ada.lovelace@example.test", "Of-ada-1").await, 200);
+
+    settings["ldap_username"] = "searcher".into();
+    settings["ldap_password"] = "Of-search-1".into();
+    api.send("POST /ldap", settings).await;
+    assert_eq!(status(r"OTHER\ada", "Of-ada-1").await, 401);
+    assert_eq!(status(r"corp\ada", "Of-ada-1").await, 200);
+    for change in ["rename ada --samaccountname=king", "disable bob"] {
+        shell(
+            dir,
+            &format!("samba-tool user {change} --configfile=samba/etc/smb.conf"),
+        )
+        .unwrap();
+    }
+    assert_eq!(status("bob", "Of-bob-1").await, 401);
+    let is_suspended = async || (api.get("/users/bob").await["active"] == false).then_some(());
+    wait_for("the suspension", Duration::from_secs(120), is_suspended).await;
+    assert_eq!(api.get("/users/ada").await["active"], true);
+    assert_eq!(status("king", "Of-ada-1").await, 200);
+    assert_eq!(api.list("/users").await.len(), 3);
 }

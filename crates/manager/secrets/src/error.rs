@@ -18,7 +18,15 @@ pub enum SecretError {
          it and create it again"
     )]
     Unreadable(String),
-    /// The secrets provider did not return the secret.
+    /// The secrets provider did not return a secret. `location` is the value's path or key there.
+    #[error("failed to read the secret `{key}` from {location} of the secrets provider `{name}`: {reason}")]
+    ProviderRead {
+        key: String,
+        name: String,
+        location: String,
+        reason: Box<ProviderError>,
+    },
+    /// The secrets provider has invalid settings, or has failed a connection test.
     #[error("secrets provider `{name}`: {reason}")]
     Provider { name: String, reason: ProviderError },
     /// A key in the cluster settings is damaged, or was encrypted with another cluster key.
@@ -27,6 +35,19 @@ pub enum SecretError {
     /// A key could not be generated or used, which indicates a problem with this machine.
     #[error("failed to encrypt a secret: {0}")]
     Encryption(String),
+}
+
+impl SecretError {
+    /// Returns whether a provider has failed in a way that a retry may overcome.
+    #[must_use]
+    pub fn is_provider_outage(&self) -> bool {
+        match self {
+            Self::ProviderRead { reason, .. } => reason.is_temporary(),
+            // A connection test that reaches no server has probably been given a wrong address.
+            Self::Provider { reason, .. } => reason.is_temporary() && !matches!(reason, ProviderError::Network(_)),
+            _ => false,
+        }
+    }
 }
 
 /// An error from a request to a secrets provider. It never includes a secret from the response.
@@ -57,6 +78,20 @@ pub enum ProviderError {
     /// The provider has no value for this key.
     #[error("it has no {0}")]
     MissingKey(String),
+}
+
+impl ProviderError {
+    pub(crate) fn is_temporary(&self) -> bool {
+        match self {
+            // Vault responds with 412, 472 and 473 while a replica or a standby cannot serve the request.
+            Self::HttpStatus { status, .. } => matches!(status, 408 | 412 | 429 | 472 | 473 | 500..=599),
+            Self::Network(NetError::Connect { reason, .. }) => {
+                !reason.contains("invalid peer certificate") && !reason.contains("unsupported scheme")
+            }
+            Self::Network(NetError::NoResponse { .. } | NetError::ConnectionRejected { .. }) => true,
+            _ => false,
+        }
+    }
 }
 
 /// The reason why a stored encryption key cannot be loaded.

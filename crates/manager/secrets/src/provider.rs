@@ -6,9 +6,9 @@ use conclave_net::{CaBundle, HttpsClient};
 use http::{Request, header};
 use serde_json::{Map, Value};
 
-use crate::ProviderError;
 use crate::provider_http::{encode_path, parse_response, send};
 use crate::vault::Vault;
+use crate::{ProviderError, ProviderOptions};
 
 /// The type and connection settings of a secrets provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,29 +104,38 @@ impl Provider {
     ///
     /// # Errors
     /// Returns the reason why the value could not be fetched.
-    pub(crate) async fn fetch(&self, key: &str, options: &Map<String, Value>) -> Result<String, ProviderError> {
-        let option = |name: &str| {
-            options
-                .get(name)
-                .and_then(Value::as_str)
-                .filter(|text| !text.is_empty())
-        };
+    pub(crate) async fn fetch(&self, key: &str, options: &ProviderOptions) -> Result<Value, ProviderError> {
+        let location = options.location.as_deref();
         let found = match self {
             Self::Local => {
                 let reason = "a local provider has no external values";
                 return Err(ProviderError::InvalidSettings(reason.into()));
             }
-            Self::Vault(vault) => vault.read(option("path"), key).await?,
+            Self::Vault(vault) => vault.read(location, key).await?,
             Self::Manager(manager) => {
-                let name = option("name").unwrap_or(key);
+                let name = location.unwrap_or(key);
                 let response = manager.get(&format!("api/v3.1/secrets/{}", encode_path(name)?)).await?;
                 response.get("value").cloned()
             }
         };
-        match found {
-            Some(Value::String(text)) => Ok(text),
-            None | Some(Value::Null) => Err(ProviderError::MissingKey(key.to_owned())),
-            Some(other) => Ok(other.to_string()),
+        let found = found.filter(|value| !value.is_null());
+        found.ok_or_else(|| ProviderError::MissingKey(key.to_owned()))
+    }
+
+    /// Describes the place that [`Self::fetch`] reads.
+    pub(crate) fn describe_location(&self, key: &str, options: &ProviderOptions) -> String {
+        let location = options.location.as_deref();
+        match self {
+            Self::Vault(vault) => format!("the path `secret/data/{}`", vault.full_path(location)),
+            Self::Local | Self::Manager(_) => format!("the key `{}`", location.unwrap_or(key)),
+        }
+    }
+
+    /// Sends one request that shows whether the provider is available.
+    pub(crate) async fn ping(&self) -> Result<(), ProviderError> {
+        match self {
+            Self::Vault(vault) => vault.ping().await,
+            Self::Local | Self::Manager(_) => self.check().await,
         }
     }
 
@@ -206,7 +215,8 @@ mod tests {
         let connection = json!({"url": "http://127.0.0.1:1", "token": "t", "path": "team"});
         let vault = Provider::parse("vault", connection.as_object().unwrap()).unwrap();
         let options = json!({"path": "a/../../other"});
-        let error = vault.fetch("key", options.as_object().unwrap()).await;
+        let options = ProviderOptions::from_stored("vault", options.as_object().unwrap());
+        let error = vault.fetch("key", &options).await;
         assert_eq!(error.unwrap_err().to_string(), "a path must not contain `..`");
         assert_eq!(encode_path("%2e%2e/a b").unwrap(), "%252e%252e/a%20b");
     }

@@ -11,13 +11,15 @@ use crate::ProviderError;
 
 /// Timeout for a request, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The explanation of Vault for a path at which no engine is mounted.
+pub(crate) const NO_ENGINE: &str = "no handler for route";
 /// The usual explanations of Vault and of another manager.
 const KNOWN_REASONS: [&str; 9] = [
     "invalid token",
     "permission denied",
     "Vault is sealed",
     "rate limit quota exceeded",
-    "no handler for route",
+    NO_ENGINE,
     "unauthorized_error",
     "forbidden_error",
     "not_found_error",

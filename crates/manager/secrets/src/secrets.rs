@@ -8,7 +8,8 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use crate::key_ring::KeyRing;
-use crate::{Provider, ProviderError, SecretError, SecretsDetails, SettingsStore};
+use crate::provider_outages::Outages;
+use crate::{Provider, ProviderError, ProviderOptions, SecretError, SecretsDetails, SettingsStore, ValueType};
 
 /// The cluster's secrets. It is cheap to clone.
 #[derive(Clone)]
@@ -17,6 +18,14 @@ pub struct Secrets {
     pub(crate) settings_store: Arc<dyn SettingsStore>,
     pub(crate) cluster_key: ClusterKey,
     pub(crate) progress: watch::Sender<SecretsDetails>,
+    pub(crate) outages: watch::Sender<Outages>,
+}
+
+/// The value of a secret.
+pub struct SecretContent {
+    pub text: String,
+    /// Whether `text` is the JSON of a provider's value that must keep its type.
+    pub is_json: bool,
 }
 
 /// Returns the associated data for a storage location, so that a ciphertext cannot be decrypted in another row.
@@ -49,6 +58,14 @@ pub(crate) fn describe(location: &EncryptedValueLocation) -> String {
     }
 }
 
+fn location_in(secret: &SecretRow, kind: EncryptedValueKind) -> EncryptedValueLocation {
+    EncryptedValueLocation {
+        kind,
+        tenant: secret.tenant.clone(),
+        name: secret.key.to_string(),
+    }
+}
+
 pub(crate) fn encryption_error(error: NetError) -> SecretError {
     SecretError::Encryption(error.to_string())
 }
@@ -61,6 +78,7 @@ impl Secrets {
             settings_store,
             cluster_key,
             progress: watch::Sender::default(),
+            outages: watch::Sender::default(),
         }
     }
 
@@ -74,30 +92,56 @@ impl Secrets {
     /// # Errors
     /// Fails if the secret is temporarily unavailable or corrupt.
     pub async fn value(&self, secret: &SecretRow) -> Result<Option<String>, SecretError> {
-        let location = |kind| EncryptedValueLocation {
-            kind,
-            tenant: secret.tenant.clone(),
-            name: secret.key.to_string(),
+        Ok(self.content(secret).await?.map(|content| content.text))
+    }
+
+    /// Like [`Self::value`], but it also returns the type of the value.
+    ///
+    /// # Errors
+    /// Fails if the secret is temporarily unavailable or corrupt.
+    pub async fn content(&self, secret: &SecretRow) -> Result<Option<SecretContent>, SecretError> {
+        if let Some(provider) = secret.external_provider() {
+            return Box::pin(self.fetch(secret, provider)).await.map(Some);
+        }
+        let Some(ciphertext) = &secret.value else {
+            return Ok(None);
         };
-        if let Some(row) = secret.provider.as_ref().filter(|row| row.kind != "local") {
-            let provider = self.provider(row).await?;
-            let location = location(EncryptedValueKind::ProviderOptions);
-            let options = self
-                .decrypt_object(&location, secret.provider_options.as_deref())
-                .await?;
-            let fetched = provider.fetch(&secret.key, &options).await;
-            return fetched.map(Some).map_err(|reason| SecretError::Provider {
+        let text = self
+            .decrypt(&location_in(secret, EncryptedValueKind::Value), ciphertext)
+            .await?;
+        Ok(Some(SecretContent { text, is_json: false }))
+    }
+
+    async fn fetch(&self, secret: &SecretRow, row: &ProviderRow) -> Result<SecretContent, SecretError> {
+        let provider = self.provider(row).await?;
+        let options = self.options(secret, row).await?;
+        let fetched = provider.fetch(&secret.key, &options).await;
+        self.record_response(row, fetched.as_ref().err());
+        match fetched {
+            Ok(Value::String(text)) => Ok(SecretContent { text, is_json: false }),
+            Ok(other) => Ok(SecretContent {
+                text: other.to_string(),
+                is_json: options.value_type == ValueType::Json,
+            }),
+            Err(reason) => Err(SecretError::ProviderRead {
+                key: secret.key.to_string(),
                 name: row.name.clone(),
-                reason,
-            });
+                location: provider.describe_location(&secret.key, &options),
+                reason: Box::new(reason),
+            }),
         }
-        match &secret.value {
-            Some(ciphertext) => self
-                .decrypt(&location(EncryptedValueKind::Value), ciphertext)
-                .await
-                .map(Some),
-            None => Ok(None),
-        }
+    }
+
+    /// Returns the options of a secret for its external provider.
+    ///
+    /// # Errors
+    /// Fails if they cannot be decrypted.
+    pub async fn options(&self, secret: &SecretRow, provider: &ProviderRow) -> Result<ProviderOptions, SecretError> {
+        let location = location_in(secret, EncryptedValueKind::ProviderOptions);
+        let stored = self
+            .decrypt_object(&location, secret.provider_options.as_deref())
+            .await?;
+        Ok(ProviderOptions::from_stored(&provider.kind, &stored))
     }
 
     /// Returns the connection settings of a stored provider.

@@ -45,7 +45,14 @@ impl Secrets {
     /// Returns the time until the next attempt.
     async fn renew_token(&self, row: &ProviderRow) -> Duration {
         let renewed = match self.provider(row).await {
-            Ok(Provider::Vault(vault)) => vault.renew_token().await.map_err(|error| error.to_string()),
+            Ok(Provider::Vault(vault)) => match vault.renew_token().await {
+                // A token may expire within a minute, so the next call retries.
+                Err(error) if error.is_temporary() => {
+                    tracing::info!(tenant = %row.tenant, row.name, %error, "failed to renew a Vault token; retrying");
+                    return Duration::ZERO;
+                }
+                result => result.map_err(|error| error.to_string()),
+            },
             Ok(_) => Ok(None),
             Err(error) => Err(error.to_string()),
         };

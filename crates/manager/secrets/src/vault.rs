@@ -1,17 +1,25 @@
 //! A client for HashiCorp Vault's key-value engine, version 2.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conclave_net::{BufferedResponse, HttpsClient};
 use conclave_types::Credential;
 use http::{Method, Request, header};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::ProviderError;
-use crate::provider_http::{encode_path, parse_response, send};
+use crate::provider_http::{NO_ENGINE, encode_path, parse_response, send};
 
 const LOOKUP_PATH: &str = "v1/auth/token/lookup-self";
+/// Any token that has a right below the mount may read this.
+const MOUNT_PATH: &str = "v1/sys/internal/ui/mounts/secret";
+/// Vault's default policy lets a token read its own rules here.
+const RULES_PATH: &str = "v1/sys/internal/ui/resultant-acl";
+/// The secret that the connection test reads below the provider's path.
+const PROBE_SECRET: &str = "conclave-connection-test";
 
 /// The connection settings of a Vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,28 +56,97 @@ struct Lease {
     lease_duration: u64,
 }
 
+#[derive(Deserialize)]
+struct Mount {
+    #[serde(rename = "type")]
+    _engine: String,
+    options: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TokenRules {
+    exact_paths: BTreeMap<String, PathRule>,
+    glob_paths: BTreeMap<String, PathRule>,
+}
+
+#[derive(Deserialize)]
+struct PathRule {
+    capabilities: Vec<String>,
+}
+
 impl Vault {
+    /// Appends a secret's path to the provider's path.
+    pub(crate) fn full_path(&self, path: Option<&str>) -> String {
+        let parts: Vec<&str> = self.path.as_deref().into_iter().chain(path).collect();
+        parts.join("/")
+    }
+
     /// Returns the value of `key` in the secret at `path`, which is relative to the provider's path.
     pub(crate) async fn read(&self, path: Option<&str>, key: &str) -> Result<Option<Value>, ProviderError> {
-        let parts: Vec<&str> = self.path.as_deref().into_iter().chain(path).collect();
-        if parts.is_empty() {
+        let path = self.full_path(path);
+        if path.is_empty() {
             let reason = "neither the provider nor the secret names a path";
             return Err(ProviderError::InvalidSettings(reason.into()));
         }
-        let response = self.request(Method::GET, &data_path(&parts.join("/"))?).await?;
+        let response = self.request(Method::GET, &data_path(&path)?).await?;
         let mut secret: Envelope<Envelope<Map<String, Value>>> = parse_response(&self.url, &response)?;
         Ok(secret.data.data.remove(key))
     }
 
-    /// Checks that Vault accepts the token, and lets it read the provider's path.
+    /// Checks the version of the engine, and that the token may read the provider's path or a path below it.
     pub(crate) async fn check(&self) -> Result<(), ProviderError> {
-        if let Some(path) = &self.path {
-            // Vault responds with 404 to a token that may read a path that is only a prefix of secrets.
-            let response = self.request(Method::GET, &data_path(path)?).await?;
-            if response.status != 404 {
-                return parse_response::<Value>(&self.url, &response).map(drop);
+        if let Some(mount) = self.read_optional::<Mount>(MOUNT_PATH).await? {
+            let version = mount.options.unwrap_or_default().remove("version");
+            if version.as_deref() != Some("2") {
+                let reason = "the engine at secret/ is not version 2 of the key-value engine; run `vault kv \
+                              enable-versioning secret/`";
+                return Err(ProviderError::InvalidSettings(reason.into()));
             }
         }
+        if let Some(path) = &self.path {
+            let response = self.request(Method::GET, &data_path(path)?).await?;
+            match parse_response::<Value>(&self.url, &response) {
+                // Vault responds with 404 to a token that may read a path that is only a prefix of secrets.
+                Err(ProviderError::HttpStatus {
+                    status: 404, reason, ..
+                }) if reason != NO_ENGINE => {}
+                Err(denied @ ProviderError::HttpStatus { status: 403, .. }) => {
+                    return if self.may_read_below(path).await? {
+                        Ok(())
+                    } else {
+                        Err(denied)
+                    };
+                }
+                result => return result.map(drop),
+            }
+        }
+        self.ping().await
+    }
+
+    async fn may_read_below(&self, path: &str) -> Result<bool, ProviderError> {
+        let probe = data_path(&self.full_path(Some(PROBE_SECRET)))?;
+        if self.request(Method::GET, &probe).await?.status == 404 {
+            return Ok(true);
+        }
+        // The policy may name single secrets.
+        let rules: TokenRules = self.read_optional(RULES_PATH).await?.unwrap_or_default();
+        let prefix = format!("secret/data/{}/", path.trim_matches('/'));
+        let mut rules = rules.exact_paths.iter().chain(&rules.glob_paths);
+        Ok(rules.any(|(path, rule)| path.starts_with(&prefix) && rule.capabilities.iter().any(|name| name == "read")))
+    }
+
+    /// Reads an internal endpoint of Vault, which a policy may deny and another version may lack or change.
+    async fn read_optional<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, ProviderError> {
+        let response = self.request(Method::GET, path).await?;
+        match parse_response::<Envelope<T>>(&self.url, &response) {
+            Ok(envelope) => Ok(Some(envelope.data)),
+            Err(error) if error.is_temporary() => Err(error),
+            Err(_) => Ok(None),
+        }
+    }
+
+    pub(crate) async fn ping(&self) -> Result<(), ProviderError> {
         self.token_status().await.map(drop)
     }
 

@@ -109,7 +109,7 @@ async fn create(secrets: &Secrets, store: &Store, key: &str, value: &str) {
     assert!(!String::from_utf8_lossy(&ciphertext).contains(value));
     let new = NewSecret {
         key: key.into(),
-        value: Some(ciphertext),
+        source: conclave_store::SecretSource::value(ciphertext),
         ..NewSecret::default()
     };
     store.secret_create(&proofs::tenant(TENANT), &new).await.unwrap();

@@ -28,7 +28,11 @@ impl Session {
     pub async fn provider_get(&self, name: ProviderName) -> Result<SecretsProvider> {
         let row = self.provider_row(&name).await?;
         let mut provider: SecretsProvider = self.get(name).await?;
-        if self.authorize(Permission::SecretsProviderCredentials).is_ok() {
+        if self
+            .principal
+            .authorize(Permission::SecretsProviderCredentials, Some(&row.tenant))
+            .is_ok()
+        {
             provider.connection_parameters = Some(self.provider_connection(&row).await?);
         }
         Ok(provider)
@@ -69,6 +73,28 @@ impl Session {
         self.get(name).await.map(Some)
     }
 
+    /// Checks that the caller may change every secret that uses a provider, because the provider decides its value.
+    async fn check_provider_change(&self, provider: &ProviderRow, kind: Option<&str>) -> Result<()> {
+        let name = &provider.name;
+        let secrets = self.store.secrets_of_provider(provider.row).await?;
+        for secret in &secrets {
+            let permitted = self.principal.authorize(Permission::SecretUpdate, Some(&secret.tenant));
+            if permitted.is_err() || self.is_hidden_from_caller(secret) {
+                return Err(Error::forbidden(format!(
+                    "User `{}` is not permitted to modify the secrets provider `{name}`, because it has secrets that \
+                     the user may not modify",
+                    self.username()
+                )));
+            }
+        }
+        if kind.is_some_and(|kind| kind != provider.kind) && !secrets.is_empty() {
+            return Err(Error::conflict(format!(
+                "type: secrets use the provider `{name}`; create another provider, and move them there"
+            )));
+        }
+        Ok(())
+    }
+
     pub async fn provider_update(&self, name: ProviderName, settings: ProviderSettings) -> Result<SecretsProvider> {
         let target = self.modifiable(&name).await?;
         let row = self.provider_row(&name).await?;
@@ -76,6 +102,7 @@ impl Session {
         if settings.name.is_some_and(|other| other != name) {
             return Err(Error::bad_request("name: a secrets provider cannot be renamed"));
         }
+        self.check_provider_change(&row, kind).await?;
         let connection = match settings.connection_parameters {
             unchanged if unchanged.is_empty() => self.provider_connection(&row).await?,
             changed => changed,

@@ -7,8 +7,8 @@ use conclave_model::{
     ExportSecrets, ExportedSecret, ImportSecrets, JsonObject, New, Secret, SecretKey, SecretsImport, Strictness,
     TenantName, non_empty, parse_bool,
 };
-use conclave_secrets::Passphrase;
-use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, SecretChange, StoreError};
+use conclave_secrets::{Passphrase, ProviderOptions, ValueType};
+use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, ProviderRow, SecretChange, SecretSource, StoreError};
 use conclave_types::Credential;
 use serde_json::{Value, json};
 
@@ -189,13 +189,11 @@ impl Import<'_> {
                 );
             }
             let change = SecretChange {
-                value: new.value,
+                source: Some(new.source),
                 schema: new.schema,
                 is_hidden: Some(new.is_hidden),
                 visibility: Some(new.visibility),
                 creator: None,
-                provider: new.provider,
-                provider_options: new.provider_options,
             };
             match self.session.store.secret_update(&target, &change).await {
                 Err(StoreError::Illegal(reason)) => return rejected("visibility", reason),
@@ -301,10 +299,11 @@ impl Import<'_> {
                 }
             }
         }
+        let mut provider_row = None;
         if let Some(name) = provider {
             let reader = self.session.principal.reader(tenant);
             match self.session.store.provider_get(&reader, &name.into()).await {
-                Ok(row) => new.provider = Some(row.row),
+                Ok(row) => provider_row = Some(row),
                 Err(error @ StoreError::NotFound(_)) => add_error("provider", Err(error.into())),
                 Err(other) => return Err(other.into()),
             }
@@ -322,25 +321,42 @@ impl Import<'_> {
             }
         }
         if field_errors.is_empty() {
-            if let Some(value) = value {
-                new.value = Some(
-                    self.session
-                        .secrets
-                        .encrypt(&location(EncryptedValueKind::Value, tenant, key), &value)
-                        .await?,
-                );
-            }
-            if let Some(options) = secret.get("provider_options").filter(|options| options.is_object()) {
-                let associated_data = location(EncryptedValueKind::ProviderOptions, tenant, key);
-                new.provider_options = Some(
-                    self.session
-                        .secrets
-                        .encrypt(&associated_data, &options.to_string())
-                        .await?,
-                );
+            match self.source(secret, tenant, &new.key, provider_row, value).await {
+                Ok(source) => new.source = source,
+                Err(error) if error.status >= 500 => return Err(error),
+                Err(error) => drop(field_errors.insert("provider".into(), error.to_string().into())),
             }
         }
         Ok((new, field_errors))
+    }
+
+    /// Returns the source of an imported secret. Older exports may contain an unused value beside an external provider.
+    async fn source(
+        &self,
+        secret: &JsonObject,
+        tenant: &TenantName,
+        key: &SecretKey,
+        provider: Option<ProviderRow>,
+        value: Option<String>,
+    ) -> Result<SecretSource> {
+        if let Some(provider) = provider.as_ref().filter(|provider| provider.is_external()) {
+            // Only Conclave's exports have the field `schema`, and they name the value type unless it is `string`.
+            let value_type = if secret.contains_key("schema") {
+                ValueType::String
+            } else {
+                self.session.default_value_type()
+            };
+            let given = secret.get("provider_options").and_then(Value::as_object);
+            let given = given.cloned().unwrap_or_default();
+            let options = ProviderOptions::parse(&provider.kind, &given, value_type).map_err(Error::bad_request)?;
+            return self.session.provider_source(tenant, key, provider, &options).await;
+        }
+        let value = value.ok_or_else(|| Error::bad_request("a secret with a local provider needs a value"))?;
+        let location = location(EncryptedValueKind::Value, tenant, key);
+        Ok(SecretSource::Value {
+            encrypted: self.session.secrets.encrypt(&location, &value).await?,
+            local_provider: provider.map(|provider| provider.row),
+        })
     }
 
     /// Checks that the caller may create secrets in a tenant. The inner error is a validation error to report; the

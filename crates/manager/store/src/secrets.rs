@@ -11,13 +11,52 @@ use crate::access::{reserve_id, row_visible_condition, widen_visibility};
 use crate::secrets_providers::{ProviderRow, provider_from_row};
 use crate::{Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
 
+/// The place from which a secret gets its value.
+#[derive(Debug, Clone, PartialEq)]
+pub enum SecretSource {
+    /// The value is stored here. `local_provider` is the row ID of a provider of the type `local`.
+    Value {
+        encrypted: Vec<u8>,
+        local_provider: Option<i64>,
+    },
+    /// The value is read from the external provider with this row ID. The options are encrypted JSON.
+    Provider { row: i64, options: Option<Vec<u8>> },
+}
+
+impl SecretSource {
+    /// Returns the source for an encrypted value that has no provider.
+    #[must_use]
+    pub fn value(encrypted: Vec<u8>) -> Self {
+        Self::Value {
+            encrypted,
+            local_provider: None,
+        }
+    }
+
+    /// Returns the columns `value`, `provider_row_id` and `provider_options`.
+    fn columns(&self) -> (Option<&[u8]>, Option<i64>, Option<&[u8]>) {
+        match self {
+            Self::Value {
+                encrypted,
+                local_provider,
+            } => (Some(encrypted.as_slice()), *local_provider, None),
+            Self::Provider { row, options } => (None, Some(*row), options.as_deref()),
+        }
+    }
+}
+
+impl Default for SecretSource {
+    fn default() -> Self {
+        Self::value(Vec::new())
+    }
+}
+
 /// A secret to store.
 #[derive(Debug, Clone, Default)]
 pub struct NewSecret {
     /// Secret key, unique within the tenant and among global secrets.
     pub key: SecretKey,
-    /// The encrypted value, or `None` if a provider holds it.
-    pub value: Option<Vec<u8>>,
+    pub source: SecretSource,
     /// JSON schema that the value must match. The value is a plain string without a schema, and JSON with one.
     pub schema: Option<Value>,
     /// Whether only the creator and administrators can see the value.
@@ -25,10 +64,6 @@ pub struct NewSecret {
     pub visibility: Visibility,
     /// Row ID of the creating user.
     pub creator: i32,
-    /// Row ID of the secrets provider.
-    pub provider: Option<i64>,
-    /// Encrypted JSON.
-    pub provider_options: Option<Vec<u8>>,
     /// Original creation time, if the secret is imported.
     pub created_at: Option<Timestamp>,
     /// Original time of the last update, if the secret is imported.
@@ -40,8 +75,8 @@ pub struct NewSecret {
 /// Changes to a secret. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SecretChange {
-    /// The encrypted value.
-    pub value: Option<Vec<u8>>,
+    /// Replaces the value, the provider and its options together.
+    pub source: Option<SecretSource>,
     /// See [`NewSecret::schema`].
     pub schema: Option<Value>,
     /// See [`NewSecret::is_hidden`].
@@ -50,10 +85,6 @@ pub struct SecretChange {
     pub visibility: Option<Visibility>,
     /// Row ID of the new owner.
     pub creator: Option<i32>,
-    /// Row ID of the secrets provider.
-    pub provider: Option<i64>,
-    /// Encrypted JSON.
-    pub provider_options: Option<Vec<u8>>,
 }
 
 /// A stored secret.
@@ -85,14 +116,25 @@ const SELECT_SECRETS: &str =
 
 fn secret_from_row(row: &tokio_postgres::Row) -> SecretRow {
     let provider: Option<i64> = row.get("row_id");
-    from_row! { row => SecretRow,
+    let mut secret = from_row! { row => SecretRow,
         tenant, key, value, schema, is_hidden, creator, provider_options,
         visibility: Visibility::from_stored(row.get("visibility")), provider: provider.map(|_|
         provider_from_row(row))
+    };
+    // Version 0.4 keeps the local value of a secret that it moves to a provider.
+    if secret.external_provider().is_some() {
+        secret.value = None;
     }
+    secret
 }
 
 impl SecretRow {
+    /// Returns the provider from which the value is read, unless the value is stored here.
+    #[must_use]
+    pub fn external_provider(&self) -> Option<&ProviderRow> {
+        self.provider.as_ref().filter(|provider| provider.is_external())
+    }
+
     /// Returns the creator of a hidden or private secret.
     #[must_use]
     pub fn owner_if_protected(&self) -> Option<&Username> {
@@ -109,6 +151,7 @@ impl Store {
         let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
         reserve_id(&transaction, Resource::SECRETS, tenant.name(), &new.key, new.visibility).await?;
+        let (value, provider, options) = new.source.columns();
         let sql = "INSERT INTO secrets (tenant_name, key, value, schema, is_hidden_value, visibility, created_by,
                 provider_row_id, provider_options, created_at, updated_at, created_in)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, coalesce($10, now()), coalesce($11, now()),
@@ -121,13 +164,13 @@ impl Store {
                 &[
                     tenant.name(),
                     &new.key,
-                    &new.value,
+                    &value,
                     &new.schema,
                     &new.is_hidden,
                     &new.visibility.as_str(),
                     &new.creator,
-                    &new.provider,
-                    &new.provider_options,
+                    &provider,
+                    &options,
                     &new.created_at,
                     &new.updated_at,
                     &new.execution.map(|id| id.0),
@@ -172,6 +215,16 @@ impl Store {
             .read_opt(sql, &[&secret.tenant, &secret.key, &execution.0])
             .await?;
         Ok(found.is_some())
+    }
+
+    /// Returns the secrets of all tenants that use the provider with this row ID.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn secrets_of_provider(&self, provider: i64) -> Result<Vec<SecretRow>, StoreError> {
+        let sql = format!("{SELECT_SECRETS} WHERE s.provider_row_id = $1");
+        let rows = self.client().await?.read(&sql, &[&provider]).await?;
+        Ok(rows.iter().map(secret_from_row).collect())
     }
 
     /// Returns the keys of all secrets that are visible to a user in a tenant.
@@ -222,9 +275,11 @@ impl Store {
         if let Some(visibility) = change.visibility {
             widen_visibility(&transaction, target, visibility).await?;
         }
-        let sql = "UPDATE secrets SET value = coalesce($3, value), schema = coalesce($4, schema),
+        let (value, provider, options) = change.source.as_ref().map(SecretSource::columns).unwrap_or_default();
+        let sql = "UPDATE secrets SET value = CASE WHEN $9 THEN $3 ELSE value END, schema = coalesce($4, schema),
                 is_hidden_value = coalesce($5, is_hidden_value), created_by = coalesce($6, created_by),
-                provider_row_id = coalesce($7, provider_row_id), provider_options = coalesce($8, provider_options),
+                provider_row_id = CASE WHEN $9 THEN $7 ELSE provider_row_id END,
+                provider_options = CASE WHEN $9 THEN $8 ELSE provider_options END,
                 updated_at = now()
             WHERE tenant_name = $1 AND key = $2";
         let changed = transaction
@@ -233,12 +288,13 @@ impl Store {
                 &[
                     &target.tenant(),
                     &target.id(),
-                    &change.value,
+                    &value,
                     &change.schema,
                     &change.is_hidden,
                     &change.creator,
-                    &change.provider,
-                    &change.provider_options,
+                    &provider,
+                    &options,
+                    &change.source.is_some(),
                 ],
             )
             .await?;

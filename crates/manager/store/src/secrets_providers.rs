@@ -32,6 +32,14 @@ pub struct ProviderRow {
     pub visibility: Visibility,
 }
 
+impl ProviderRow {
+    /// Returns whether the provider holds the values of its secrets.
+    #[must_use]
+    pub fn is_external(&self) -> bool {
+        self.kind != "local"
+    }
+}
+
 pub(crate) fn provider_from_row(row: &tokio_postgres::Row) -> ProviderRow {
     from_row! { row => ProviderRow,
         name, connection, row: row.get("row_id"), tenant: row.get("tenant_name"), kind: row.get("type"),
@@ -98,6 +106,17 @@ impl Store {
         let sql = "SELECT row_id, tenant_name, name, type, connection, visibility AS provider_visibility
             FROM secrets_providers WHERE type = $1";
         let rows = self.client().await?.read(sql, &[&kind]).await?;
+        Ok(rows.iter().map(provider_from_row).collect())
+    }
+
+    /// Returns the providers that have secrets, in all tenants.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn providers_in_use(&self) -> Result<Vec<ProviderRow>, StoreError> {
+        let sql = "SELECT row_id, tenant_name, name, type, connection, visibility AS provider_visibility
+            FROM secrets_providers p, LATERAL (SELECT FROM secrets WHERE provider_row_id = p.row_id LIMIT 1) used";
+        let rows = self.client().await?.read(sql, &[]).await?;
         Ok(rows.iter().map(provider_from_row).collect())
     }
 

@@ -422,6 +422,9 @@ impl Engine for RuntimeEvaluator<'_> {
                     self.secrets.push(secret.clone());
                 }
                 match path {
+                    None if self.storage.is_json_secret(&key) => {
+                        to_result(value_path::lookup_in_secret(&key, &secret, &[])?)
+                    }
                     None => to_result(Value::String(secret)),
                     Some(path) => to_result(value_path::lookup_in_secret(&key, &secret, path)?),
                 }

@@ -78,6 +78,11 @@ pub trait Storage {
     /// If the store fails.
     fn secret(&self, name: &str) -> Result<Option<Text>, BlueprintError>;
 
+    /// Returns whether the text of a secret is the JSON of its value, and not the value itself.
+    fn is_json_secret(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Returns whether a call that reads this secret stays in the result, for another deployment to evaluate.
     fn keeps_secret_reference(&self, _name: &str) -> bool {
         false

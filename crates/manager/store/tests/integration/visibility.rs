@@ -158,7 +158,7 @@ async fn create_resources(store: &Store, anna: i32, visibility: Visibility) {
     store.provider_create(&provider).await.unwrap();
     let secret = NewSecret {
         key: id.into(),
-        value: Some(vec![1]),
+        source: conclave_store::SecretSource::value(vec![1]),
         visibility,
         creator: anna,
         ..NewSecret::default()
