@@ -102,6 +102,8 @@ impl Metrics {
     async fn heal(&self, round: &mut HealRound, watch: &Watch, subject: &Subject) -> Result<(), StoreError> {
         let error = match self.start_heal(round, watch, subject).await {
             Ok(()) | Err(StartError::Running(_)) => return Ok(()),
+            // The status reports the provider, and the next round retries without using up an attempt.
+            Err(StartError::Store(StoreError::ProviderUnavailable(_))) => return Ok(()),
             Err(StartError::Store(error)) if error.is_transient() => return Err(error),
             // The error may quote a host's point, and PostgreSQL cannot store NUL characters.
             Err(error) => error.to_string().replace('\0', ""),

@@ -209,7 +209,7 @@ impl From<StoreError> for Error {
                 is_database_unavailable: true,
                 ..Self::unavailable(message)
             },
-            StoreError::UnknownOutcome => Self::unavailable(message),
+            StoreError::UnknownOutcome | StoreError::ProviderUnavailable(_) => Self::unavailable(message),
             StoreError::Fenced(_) => Self::conflict(message),
             // The database's error text only goes to the manager log.
             StoreError::Internal(_) => Self {
@@ -253,7 +253,10 @@ impl From<SecretError> for Error {
         match error {
             SecretError::Store(error) => error.into(),
             SecretError::Unavailable(_) => Self::unavailable(message),
-            SecretError::Provider { .. } => Self::new(ErrorCode::FailedDependency, message),
+            _ if error.is_provider_outage() => Self::unavailable(message),
+            SecretError::Provider { .. } | SecretError::ProviderRead { .. } => {
+                Self::new(ErrorCode::FailedDependency, message)
+            }
             SecretError::Unreadable(_) | SecretError::InvalidKey { .. } | SecretError::Encryption(_) => {
                 Self::internal(message)
             }

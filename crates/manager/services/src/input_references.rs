@@ -25,6 +25,11 @@ impl ResourceLookup for StoredResources {
         let found = resource_exists(self, reader, reference).await;
         found.map_err(|error| {
             let action = format!("failed to look up a {}", reference.kind);
+            // The lookup only reads, so a secrets provider is the only other source of a temporary error.
+            if error.is_transient() && !error.is_database_unavailable {
+                let reason = format!("{action}: a secrets provider is unavailable");
+                return StartError::Store(StoreError::ProviderUnavailable(reason));
+            }
             if error.is_transient() {
                 tracing::warn!(%error, "{action}");
                 return StartError::Store(StoreError::Unavailable(action));

@@ -17,6 +17,8 @@ use crate::{NewExecution, Store, StoreError, WritableResource};
 
 /// Maximum number of due schedules that are fetched per query.
 const DUE_BATCH_SIZE: i64 = 100;
+/// The start of the error of a schedule whose occurrence stays due.
+const POSTPONED: &str = "postponed: ";
 
 /// The definition of a schedule: which workflow it starts, and when.
 #[derive(Debug, Clone, PartialEq)]
@@ -197,7 +199,8 @@ impl Store {
         let client = self.client().await?;
         let sql = format!(
             "{SELECT_SCHEDULES} WHERE s.enabled AND s.next_occurrence <= now() AND NOT EXISTS (SELECT FROM maintenance)
-                AND {NO_HOLD} ORDER BY s.next_occurrence LIMIT {DUE_BATCH_SIZE}"
+                AND {NO_HOLD}
+            ORDER BY starts_with(s.latest_error, '{POSTPONED}') IS TRUE, s.next_occurrence LIMIT {DUE_BATCH_SIZE}"
         );
         let rows = client.read(&sql, &[]).await?;
         rows.iter()
@@ -219,6 +222,21 @@ impl Store {
         rows.iter()
             .map(|row| Ok((schedule_from_row(row)?, row.get("now"))))
             .collect()
+    }
+
+    /// Records why an occurrence cannot start yet. It stays due, but behind all other schedules.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn schedule_postpone(&self, schedule: &StoredSchedule, reason: &str) -> Result<(), StoreError> {
+        let sql = "UPDATE execution_schedules SET latest_error = $3
+            WHERE row_id = $1 AND version = $2 AND latest_error IS DISTINCT FROM $3";
+        let error = format!("{POSTPONED}{reason}");
+        let client = self.writer(&Bookkeeping).await?;
+        client
+            .write(sql, &[&schedule.row_id, &schedule.version, &error])
+            .await
+            .map(drop)
     }
 
     /// Makes a schedule continue at `next`. The executions that it started for later times no longer count as its

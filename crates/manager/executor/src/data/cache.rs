@@ -92,6 +92,8 @@ pub(super) struct EvaluationCache<'d> {
     /// Whether all instances are loaded.
     has_all_instances: bool,
     pub(super) secrets: HashMap<String, Result<Option<Text>, BlueprintError>>,
+    /// The secrets whose text is the JSON of their value.
+    pub(super) json_secrets: HashSet<String>,
     pub(super) capabilities: HashMap<(String, String), Result<PlanValue, BlueprintError>>,
     /// Members by group, sorted by ID.
     pub(super) groups: HashMap<String, Result<Vec<GroupMember>, BlueprintError>>,
@@ -127,6 +129,7 @@ impl<'d> EvaluationCache<'d> {
             instances_by_node: HashMap::new(),
             has_all_instances: false,
             secrets: HashMap::new(),
+            json_secrets: HashSet::new(),
             capabilities: HashMap::new(),
             groups: HashMap::new(),
             consumers: None,
@@ -389,6 +392,10 @@ impl Storage for EvaluationCache<'_> {
         }
         let cached = self.secrets.get(name).cloned();
         cached.unwrap_or_else(|| Err(self.miss(DataKey::Secret(name.to_owned()))))
+    }
+
+    fn is_json_secret(&self, name: &str) -> bool {
+        self.json_secrets.contains(name)
     }
 
     fn keeps_secret_reference(&self, name: &str) -> bool {

@@ -7,6 +7,7 @@
 
 mod cache;
 mod call;
+mod child_inputs;
 mod group;
 mod runtime_properties;
 mod secret_tracking;
@@ -23,7 +24,7 @@ use conclave_blueprint::functions::{
 use conclave_blueprint::{BlueprintError, ErrorClass, Map as PlanMap, MemoryBudget, Text, Value as PlanValue};
 use conclave_model::{DeploymentId, TenantName};
 use conclave_operations::{NodeWithInstance, OperationCall};
-use conclave_secrets::{SecretError, Secrets};
+use conclave_secrets::{SecretContent, SecretError, Secrets};
 use conclave_store::InstanceRow;
 use conclave_store::{ClaimedExecution, DeploymentInfo, SecretRow, Store, StoreError, StoredBlueprint, TenantUser};
 use conclave_types::InstallToken;
@@ -35,6 +36,7 @@ use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 
 use self::cache::{DataKey, EvaluationCache, Nodes, map, nodes};
+pub use self::child_inputs::ChildValue;
 use crate::mask::{PropertyMasks, SecretValue, remember_deployment};
 
 /// Number of rounds in which instances are loaded individually. An evaluation that needs more instances after that is
@@ -47,7 +49,7 @@ const MAX_CAPABILITY_DEPTH: usize = 20;
 /// The charge for reading another deployment. It limits capabilities that each refer to several others.
 const DEPLOYMENT_READ_BYTES: usize = 4096;
 
-type LoadedSecret = Result<Option<Text>, BlueprintError>;
+type LoadedSecret = Result<Option<SecretContent>, BlueprintError>;
 
 /// Evaluated capabilities of one deployment.
 #[derive(Default)]
@@ -111,7 +113,7 @@ pub enum DataError {
     /// A function cannot be evaluated. Retrying would not help.
     #[error("{0}")]
     Value(BlueprintError),
-    /// The database cannot be read.
+    /// The database or a secrets provider cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -246,16 +248,6 @@ impl DeploymentData {
                 Ok(evaluated)
             }
         }
-    }
-
-    /// Evaluates an input of a child deployment. The calls that read private or hidden secrets stay in the result.
-    ///
-    /// # Errors
-    /// Fails if a function cannot be evaluated or the database cannot be read.
-    pub async fn evaluate_for_child(&self, value: &Value, context: &EvaluationContext) -> Result<Value, DataError> {
-        let value = PlanValue::from(value);
-        let work = |cache: &EvaluationCache<'_>| cache.keeping_references(|| evaluate(&value, context, cache));
-        Ok(self.evaluate_in_rounds(&mut self.new_cache(), work).await?.to_json())
     }
 
     fn for_other(&self, facts: DeploymentInfo, audience: Audience, depth: usize) -> Self {
@@ -412,6 +404,11 @@ impl DeploymentData {
             .await?;
         let load_former = || self.store.former_blueprints(self.facts.row_id);
         call.context.former_blueprints = self.former_blueprints.get_or_try_init(load_former).await?.clone();
+        let stored = call::properties_for_protection(&cache, task);
+        if let Some(stored) = stored {
+            let settings = serde_json::json!(self.protected_settings(task, &stored).await?);
+            call.context.fields.insert("protected_settings".into(), settings);
+        }
         self.store_dependencies(cache.take_used(), task).await?;
         Ok(call)
     }
@@ -524,10 +521,12 @@ impl DeploymentData {
                         cache.protected.insert(DataKey::Secret(name.clone()));
                     }
                     let value = self.secret(row.as_ref()).await?;
-                    if let Ok(Some(text)) = &value {
+                    if let Ok(Some(SecretContent { text, is_json })) = &value {
+                        cache.json_secrets.extend(is_json.then(|| name.clone()));
                         budget.charge(1, text.len()).map_err(DataError::Value)?;
                     }
-                    cache.secrets.insert(name, value);
+                    let text = value.map(|found| found.map(|content| content.text.into()));
+                    cache.secrets.insert(name, text);
                 }
                 DataKey::Group(id) => {
                     let members = match self
@@ -588,13 +587,32 @@ impl DeploymentData {
         Box::pin(async move {
             let Some(row) = row else { return Ok(Ok(None)) };
             if !self.audience.may_read(row) {
-                return Ok(Ok(Some(MASK.into())));
+                return Ok(Ok(Some(SecretContent {
+                    text: MASK.into(),
+                    is_json: false,
+                })));
             }
-            match self.secrets.value(row).await {
+            // One job starts the schedules or heals of all tenants, so it must not wait for each request to time out.
+            if matches!(self.audience, Audience::Manager | Audience::AnyReader)
+                && let Some(provider) = row.external_provider()
+                && self.secrets.has_outage(provider)
+            {
+                let reason = format!(
+                    "the provider `{}` of the secret `{}` is unavailable",
+                    provider.name, row.key
+                );
+                return Err(StoreError::ProviderUnavailable(reason));
+            }
+            // A user who reads outputs or capabilities gets the error in place of the one value.
+            let shows_errors = matches!(&self.audience, Audience::Published(reader) if reader.execution.is_none());
+            match self.secrets.content(row).await {
                 Ok(None) => Ok(Ok(None)),
                 Ok(Some(value)) => {
-                    self.record_secret(SecretValue::of(row, &value)).await?;
-                    Ok(Ok(Some(value.into())))
+                    self.record_secret(SecretValue::of(row, &value.text)).await?;
+                    Ok(Ok(Some(value)))
+                }
+                Err(error) if error.is_provider_outage() && !shows_errors => {
+                    Err(StoreError::ProviderUnavailable(error.to_string()))
                 }
                 Err(SecretError::Store(error)) => Err(error),
                 Err(SecretError::Unavailable(reason)) => Err(StoreError::Unavailable(reason)),
