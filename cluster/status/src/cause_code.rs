@@ -46,6 +46,11 @@ macro_rules! cause_codes {
                 match self { $(Self::$variant => Severity::$severity,)* }
             }
 
+            /// Returns whether a tenant's own service has the problem. It must not block an operator's work.
+            pub fn belongs_to_tenant(self) -> bool {
+                self == Self::SecretsProviderUnavailable
+            }
+
             /// Returns what the code means.
             pub fn summary(self) -> &'static str {
                 match self { $(Self::$variant => $summary,)* }
@@ -227,6 +232,9 @@ cause_codes! {
         "A node cannot reach any of the LDAP servers.",
         "Check the servers, and the route and the firewall from the node to them. The manager's log has the error. \
          Local users can still log in.";
+    LdapAccountRejected = "ldap_account_rejected", Error,
+        "The LDAP servers reject the search account.",
+        "Log in as a local administrator, and run `cfy ldap set` with the account's current password.";
     ArchiveFailing = "archive_failing", Error,
         "The archive or the scheduled backup is failing.",
         "Check that the primary's node can write to `backup.target`, and follow the advice in the cause.";
@@ -272,6 +280,17 @@ cause_codes! {
     SecretsUnreadable = "secrets_unreadable", Warning,
         "No key of this cluster can decrypt some secrets.",
         "The leader's log names them. Create them again, or repeat the restore with a backup that has their key.";
+    SecretsProviderUnavailable = "secrets_provider_unavailable", Warning,
+        "A secrets provider is sealed, overloaded or unreachable.",
+        "The manager's log names the provider and its tenant. Unseal or start it. Operations use their retries in \
+         the meantime.";
+    LdapServerFailing = "ldap_server_failing", Warning,
+        "A node cannot use one of the LDAP servers.",
+        "Logins use the other servers. Repair the server that the manager's log names, or remove it from the settings.";
+    LdapCheckIncomplete = "ldap_check_incomplete", Warning,
+        "People who have left the LDAP directory may still have access.",
+        "Check the directory, the search base and the search account's rights. If the users that the manager's log \
+         names have really left, run `cfy users deactivate` for them.";
     RestoreHeld = "restore_held", Warning,
         "The cluster was restored from a backup, or its database went back in time. It starts nothing automatically.",
         "Review the work in `conclave backup hold list`. Then run `conclave backup hold release --all`, or \

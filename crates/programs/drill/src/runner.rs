@@ -170,7 +170,10 @@ impl Runner {
         self.faults.validate()?;
         let (inspection, own) = self.inspect().await?;
         let status = self.client.status(&own).await?;
-        if let Some(cause) = status.causes_from(self.refuses_from).next() {
+        if let Some(cause) = status
+            .causes_from(self.refuses_from)
+            .find(|cause| !cause.code.belongs_to_tenant())
+        {
             bail!(
                 "refusing to drill a cluster that is not healthy: {}: {}. {}",
                 cause.what,

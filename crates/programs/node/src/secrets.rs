@@ -10,6 +10,7 @@ use conclave_runtime::{Tasks, progress};
 use conclave_secrets::{RenewalSchedule, SecretError, Secrets, SettingsStore};
 use imbl::OrdMap;
 use serde_json::Value;
+use tokio::time::Instant;
 
 /// The name of the periodic task that rotates keys.
 pub(crate) const ROTATION_TASK: &str = "secrets";
@@ -22,6 +23,10 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval for checking whether a Vault token is due for renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval for probing a provider that is unavailable.
+const OUTAGE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which the leader probes every Vault that secrets use.
+const VAULT_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The cluster settings in the Raft state.
 pub(crate) struct RaftSettings(pub(crate) SharedStateLog);
@@ -47,7 +52,7 @@ impl SettingsStore for RaftSettings {
     }
 }
 
-/// Starts the leader's jobs, which rotate keys and renew the tokens of Vault providers.
+/// Starts the jobs that rotate keys, renew the tokens of Vault providers, and probe providers.
 pub(crate) fn start_jobs(secrets: &Secrets, consensus: &Consensus, tasks: &Tasks) {
     let rotation_job = Job::new(ROTATION_TASK)
         .every(RECHECK_INTERVAL)
@@ -76,6 +81,37 @@ pub(crate) fn start_jobs(secrets: &Secrets, consensus: &Consensus, tasks: &Tasks
         schedule: RenewalSchedule::default(),
     };
     tasks.spawn_job(renewal_job, renewal);
+
+    let probe_job = Job::new("secrets providers")
+        .every(OUTAGE_PROBE_INTERVAL)
+        .max_age(MAX_AGE)
+        .long_rounds(progress::LONG_ROUND)
+        .quiet();
+    let probes = ProviderProbes {
+        secrets: secrets.clone(),
+        conditions: [consensus.leader_condition(), consensus.released_condition()],
+        vaults_probed_at: Instant::now(),
+    };
+    tasks.spawn_job(probe_job, probes);
+}
+
+struct ProviderProbes {
+    secrets: Secrets,
+    /// The conditions under which this node also probes the Vaults that have not failed.
+    conditions: [job::Condition; 2],
+    vaults_probed_at: Instant,
+}
+
+impl Work for ProviderProbes {
+    async fn round(&mut self) -> RoundResult {
+        let is_due = self.vaults_probed_at.elapsed() >= VAULT_PROBE_INTERVAL;
+        let includes_vaults = is_due && self.conditions.iter_mut().all(job::Condition::holds);
+        self.secrets.probe_providers(includes_vaults).await?;
+        if includes_vaults {
+            self.vaults_probed_at = Instant::now();
+        }
+        Ok(Round::Done)
+    }
 }
 
 struct KeyRotation {

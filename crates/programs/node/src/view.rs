@@ -31,6 +31,7 @@ pub(crate) struct RaftView {
     pub(crate) status: StatusCollector,
     pub(crate) events: ClusterEventFeed,
     pub(crate) backup_target: Live<Option<CheckedTarget>>,
+    pub(crate) external_database_host: Option<String>,
     pub(crate) authorities: CaBundle,
     /// Task group for work that must continue after the requesting client has disconnected.
     pub(crate) tasks: Tasks,
@@ -73,9 +74,9 @@ fn node_view(node: NodeStatus, is_leader: bool) -> NodeView {
         raft: Component::is_healthy(components.and_then(|components| components.raft.as_ref())),
         database: Component::is_healthy(components.and_then(|components| components.postgres.as_ref())),
         services: components.is_some_and(|components| {
-            components
-                .health()
-                .all(|(name, health)| health.healthy || !is_service(name))
+            components.health().all(|(name, health)| {
+                health.healthy || !is_service(name) || health.code.is_some_and(|code| code.belongs_to_tenant())
+            })
         }),
         heartbeat: node.alive && components.is_some(),
     };
@@ -112,8 +113,13 @@ impl ClusterView for RaftView {
         self.consensus.state().borrow().cluster_version()
     }
 
+    fn external_database_host(&self) -> Option<String> {
+        self.external_database_host.clone()
+    }
+
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {
-        let database = self.consensus.state().borrow().database().system_id.clone();
+        let is_external = self.external_database_host.is_some();
+        let database = self.consensus.state().borrow().archive_id(is_external);
         let unavailable = |error: BackupError| ClusterError::Unavailable(error.to_string());
         let repository = self
             .backup_target
@@ -128,8 +134,11 @@ impl ClusterView for RaftView {
         let listed = listed.unwrap_or(Err(BackupError::Timeout("listing the backups")));
         let contents = listed.map_err(unavailable)?;
         let status = self.status.status().await;
-        let primary = status.primary().and_then(|primary| primary.report.as_ref());
-        let archived_at = primary.and_then(|report| report.archive()?.wal.archived_at);
+        let archived_at = match status.archiving_node().and_then(|report| report.archive()) {
+            Some(archive) if is_external => archive.files.as_ref().and_then(|files| files.archived_at),
+            Some(archive) => archive.wal.archived_at,
+            None => None,
+        };
         let backups = contents
             .inventory
             .oldest_first()
@@ -240,6 +249,7 @@ impl ClusterView for RaftView {
         self.admin
             .remove(&self.node_record(name)?, DataLoss::Refuse)
             .await
+            .map(drop)
             .map_err(to_cluster_error)
     }
 

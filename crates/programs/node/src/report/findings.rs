@@ -134,9 +134,11 @@ impl HealthReporter {
     }
 
     pub(super) fn ldap(&self) -> Finding<()> {
-        let is_unavailable = *self.is_ldap_unavailable.borrow();
-        let cause = is_unavailable.then(|| "no LDAP server responds, so its users cannot log in".to_owned());
-        Finding::new(ldap_probe::TASK, cause.map(with_code(CauseCode::LdapUnavailable)), ())
+        let of_servers = self.ldap_server_problem.borrow().clone();
+        let of_check = self.ldap_check_problem.borrow().clone();
+        let problems = [of_servers, of_check.map(with_code(CauseCode::LdapCheckIncomplete))];
+        let worst = problems.into_iter().flatten().max_by_key(|(code, _)| code.severity());
+        Finding::new(ldap_probe::TASK, worst, ())
     }
 
     pub(super) fn links(&self) -> Finding<BTreeMap<String, LinkDetails>> {
@@ -235,11 +237,12 @@ impl HealthReporter {
         let is_leader = self.consensus.leadership().borrow().is_leader;
         let cause = (is_leader && details.unreadable > 0)
             .then(|| format!("no key of this cluster can decrypt {} values", details.unreadable));
-        Finding::new(
-            secrets::ROTATION_TASK,
-            cause.map(with_code(CauseCode::SecretsUnreadable)),
-            details,
-        )
+        // The status is public, so it does not name the providers or their tenants.
+        let outages = self.secrets.unavailable_providers();
+        let outage = (outages > 0).then(|| format!("{outages} of the secrets providers cannot be read; retrying"));
+        let outage = outage.map(with_code(CauseCode::SecretsProviderUnavailable));
+        let problem = cause.map(with_code(CauseCode::SecretsUnreadable)).or(outage);
+        Finding::new(secrets::ROTATION_TASK, problem, details)
     }
 
     pub(super) fn servers(&self) -> Finding<BTreeMap<String, ServerDetails>> {

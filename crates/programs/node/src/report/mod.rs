@@ -16,7 +16,7 @@ use conclave_net::{NodeIdentity, PublicCertificate};
 use conclave_operations::Sandboxes;
 use conclave_runtime::{Live, Tasks, clock};
 use conclave_secrets::Secrets;
-use conclave_status::{Components, NodeReport};
+use conclave_status::{Components, NodeReport, Problem};
 use conclave_status_api::WebhookStatus;
 use conclave_virtual_ip::VirtualIp;
 use parking_lot::Mutex;
@@ -64,7 +64,8 @@ pub(crate) struct HealthReporter {
     pub(crate) schema: watch::Receiver<bool>,
     pub(crate) monitors: Monitors,
     pub(crate) virtual_ip: VirtualIp,
-    pub(crate) is_ldap_unavailable: watch::Receiver<bool>,
+    pub(crate) ldap_server_problem: watch::Receiver<Option<Problem>>,
+    pub(crate) ldap_check_problem: watch::Receiver<Option<String>>,
     pub(crate) elections: watch::Receiver<Elections>,
     pub(crate) webhooks: Live<WebhookStatus>,
     pub(crate) servers: Servers,

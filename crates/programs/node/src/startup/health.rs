@@ -20,7 +20,7 @@ use crate::monitors::Monitors;
 use crate::report::{HealthReporter, Memory, RESTART_TASK};
 use crate::servers::Servers;
 use crate::store_probe::StoreProbe;
-use crate::{elections, file_probe, ldap_probe, preflight};
+use crate::{elections, file_probe, ldap_accounts, ldap_probe, preflight};
 
 /// The probes, and the components that this stage shares with the API.
 pub(super) struct Health {
@@ -99,7 +99,13 @@ impl Health {
             schema: storage.schema.clone(),
             monitors: self.monitors.clone(),
             virtual_ip: self.virtual_ip.clone(),
-            is_ldap_unavailable: ldap_probe::watch(self.ldap.clone(), &tasks.services),
+            ldap_check_problem: ldap_accounts::watch(
+                self.ldap.clone(),
+                &control_plane.consensus,
+                &storage.schema,
+                &tasks.services,
+            ),
+            ldap_server_problem: ldap_probe::watch(self.ldap.clone(), &tasks.services),
             elections: elections::watch(control_plane.consensus.clone(), &tasks.consul),
             webhooks: options.webhooks,
             servers: Servers {

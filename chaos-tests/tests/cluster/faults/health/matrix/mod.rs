@@ -358,7 +358,7 @@ async fn ldap_server() {
     assert_recovered().await;
 }
 
-/// A provider belongs to one tenant, so its failure is that tenant's error and not a cause in the public status.
+/// A provider belongs to one tenant, so its failure is only a warning in the status.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test --extended matrix"]
 async fn secrets_provider() {
@@ -380,6 +380,7 @@ async fn secrets_provider() {
     let assert_only_provider_fails = async || {
         api.assert_rejected("GET /secrets/password", Value::Null, &["vault"])
             .await;
+        test.wait_for_cause(1, "secrets_provider_unavailable").await;
         test.assert_status_matches_writes(&[1], &[]).await;
     };
     while_slow(PROCESS_STOP_TIME, || freeze_only(process), assert_readable()).await;
