@@ -8,6 +8,7 @@
 
 mod content_ids;
 mod database;
+mod line_queue;
 mod parking;
 mod pipeline;
 mod posted;
@@ -16,5 +17,5 @@ mod wire;
 
 pub use pipeline::{EventPipeline, PipelineOptions, PipelineStatus};
 pub use posted::{EventOrigin, parse_posted};
-pub use sink::{EventSink, EventSinkStatus, LineFilter};
+pub use sink::{EventSink, EventSinkStatus, LineFilter, ReservedLines};
 pub use wire::{MalformedMessage, parse};

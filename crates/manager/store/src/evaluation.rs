@@ -66,6 +66,7 @@ pub struct NodeRow {
 pub struct InstanceRow {
     pub id: String,
     pub node_id: String,
+    pub state: String,
     /// Index among the node's instances, starting at 1.
     pub index: i32,
     /// Version number, which increases with every change.
@@ -84,7 +85,7 @@ pub struct InstanceRow {
 
 const SELECT_INSTANCES: &str =
     "SELECT i.id, i.node_id, i.index, i.version, i.host_id, i.runtime_properties, i.system_properties,
-        i.relationships, i.scaling_groups FROM node_instances i";
+        i.relationships, i.scaling_groups, i.state FROM node_instances i";
 
 impl Store {
     /// Returns the fixed parts of a deployment that belongs to the tenant or is global.
@@ -211,10 +212,9 @@ impl Store {
         deployment_row: i64,
         nodes: Option<&[String]>,
     ) -> Result<Vec<InstanceRow>, StoreError> {
-        let sql = format!(
-            "{SELECT_INSTANCES} WHERE i.deployment_row_id = $1 AND ($2::text[] IS NULL OR i.node_id = ANY($2))
-            ORDER BY i.node_id, i.index"
-        );
+        let by_node = nodes.map_or("$2::text[] IS NULL", |_| "i.node_id = ANY($2)");
+        let sql =
+            format!("{SELECT_INSTANCES} WHERE i.deployment_row_id = $1 AND {by_node} ORDER BY i.node_id, i.index");
         let client = self.client().await?;
         let rows = client.read(&sql, &[&deployment_row, &nodes]).await?;
         Ok(rows.iter().map(instance_from_row).collect())
@@ -234,6 +234,7 @@ fn select_with_hosts(rows_by_id: &HashMap<&str, &Row>, ids: &[String]) -> Vec<In
 
 fn instance_from_row(row: &Row) -> InstanceRow {
     from_row! { row => InstanceRow,
-        id, node_id, index, version, host_id, runtime_properties, system_properties, relationships, scaling_groups
+        id, node_id, index, version, host_id, runtime_properties, system_properties, relationships, scaling_groups,
+        state
     }
 }

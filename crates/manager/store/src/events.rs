@@ -1,102 +1,123 @@
 //! Execution events and logs. They are inserted in batches, and each record is stored only once.
 
 use std::borrow::Borrow;
-use std::collections::BTreeSet;
 
 use conclave_model::{BlueprintId, TenantName};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
+use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
 use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::retention::CUTOFF;
-use crate::{Masked, Store, StoreError};
+use crate::{Masked, Store, StoreError, request_transaction};
 
-/// Inserts a batch of records, skipping those whose execution does not exist. The executions are locked against
-/// deletion during the insert. The statement avoids a join, for which PostgreSQL would hash the records and then sort
-/// them back into order.
-const INSERT: &str = "
-    WITH known AS (SELECT array_agg(id) AS ids, array_agg(tenant_name) AS tenants
-        FROM (SELECT id, tenant_name FROM executions WHERE id = ANY($17) FOR KEY SHARE) e)
-    INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, event_type, logger, level,
-        message, operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
-    SELECT message_id, execution_id, (SELECT tenants FROM known)[array_position((SELECT ids FROM known), execution_id)],
-        type, reported, event_type, logger, level, message, operation, node_name, node_instance_id, source_id,
-        target_id, error_causes, manager_name, agent_name
-    FROM (SELECT unnest($1::uuid[]), unnest($2::uuid[]), unnest($3::text[]), unnest($4::timestamptz[]),
-        unnest($5::text[]), unnest($6::text[]), unnest($7::text[]), unnest($8::text[]), unnest($9::text[]),
-        unnest($10::text[]), unnest($11::text[]), unnest($12::text[]),
-        unnest($13::text[]), unnest($14::jsonb[]), unnest($15::text[]), unnest($16::text[]))
-        AS r (message_id, execution_id, type, reported, event_type, logger, level, message, operation,
-            node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name)
-    WHERE execution_id = ANY((SELECT ids FROM known)::uuid[])";
+/// The names of the columns in [`EventColumns`].
+pub(crate) const EVENT_COLUMNS: &str = "message_id, execution_id, type, reported_timestamp, event_type, logger, level,
+    message, operation, node_name, node_instance_id, source_id, target_id, error_causes, manager_name, agent_name";
+/// The subquery that turns [`EventColumns`] into rows.
+pub(crate) const EVENT_ROWS: &str = "(SELECT unnest($1::uuid[]), unnest($2::uuid[]), unnest($3::text[]),
+    unnest($4::timestamptz[]), unnest($5::text[]), unnest($6::text[]), unnest($7::text[]), unnest($8::text[]),
+    unnest($9::text[]), unnest($10::text[]), unnest($11::text[]), unnest($12::text[]), unnest($13::text[]),
+    unnest($14::jsonb[]), unnest($15::text[]), unnest($16::text[]))";
 /// Clause that skips duplicates. It costs a lookup per record, so callers that can retry omit it on the first attempt.
-const SKIP_DUPLICATES: &str = "ON CONFLICT (message_id) DO NOTHING";
+pub(crate) const SKIP_DUPLICATES: &str = "ON CONFLICT (message_id) DO NOTHING";
+
+/// Returns the statement that inserts a batch of records, skipping those whose execution does not exist. The executions
+/// are locked against deletion during the insert. The statement avoids a join, for which PostgreSQL would hash the
+/// records and then sort them back into order.
+fn insert_statement(on_conflict: &str) -> String {
+    format!(
+        "WITH known AS (SELECT array_agg(id) AS ids, array_agg(tenant_name) AS tenants FROM (
+            SELECT id, tenant_name FROM executions
+            WHERE id = ANY(ARRAY(SELECT DISTINCT unnest($2::uuid[]))) FOR KEY SHARE) e)
+        INSERT INTO events (tenant_name, {EVENT_COLUMNS})
+        SELECT (SELECT tenants FROM known)[array_position((SELECT ids FROM known), execution_id)], r.*
+        FROM {EVENT_ROWS} AS r ({EVENT_COLUMNS})
+        WHERE execution_id = ANY((SELECT ids FROM known)::uuid[]) {on_conflict}"
+    )
+}
+
+/// A batch of records as one array for each column.
+#[derive(Default)]
+pub(crate) struct EventColumns<'a> {
+    ids: Vec<Uuid>,
+    executions: Vec<Uuid>,
+    kinds: Vec<&'a str>,
+    times: Vec<jiff::Timestamp>,
+    event_types: Vec<Option<&'a str>>,
+    loggers: Vec<Option<&'a str>>,
+    levels: Vec<Option<&'a str>>,
+    messages: Vec<String>,
+    operations: Vec<Option<&'a str>>,
+    nodes: Vec<Option<&'a str>>,
+    instances: Vec<Option<&'a str>>,
+    sources: Vec<Option<&'a str>>,
+    targets: Vec<Option<&'a str>>,
+    causes: Vec<Option<&'a Value>>,
+    managers: Vec<Option<&'a str>>,
+    agents: Vec<Option<&'a str>>,
+}
+
+impl<'a> EventColumns<'a> {
+    pub(crate) fn new(records: impl IntoIterator<Item = &'a EventRecord>) -> Self {
+        let mut columns = Self::default();
+        for record in records {
+            let (logger, level) = logger(&record.kind).unzip();
+            columns.ids.push(record.message_id);
+            columns.executions.push(record.execution_id.0);
+            columns.kinds.push(kind_name(&record.kind));
+            columns.times.push(record.reported_timestamp);
+            columns.event_types.push(event_type(&record.kind));
+            columns.loggers.push(logger);
+            columns.levels.push(level);
+            // PostgreSQL's text cannot hold NUL.
+            columns.messages.push(record.message.replace('\0', "<NUL>"));
+            columns.operations.push(record.operation.as_deref());
+            columns.nodes.push(record.node_name.as_deref());
+            columns.instances.push(record.node_instance_id.as_deref());
+            columns.sources.push(record.source_id.as_deref());
+            columns.targets.push(record.target_id.as_deref());
+            columns.causes.push(record.error_causes.as_ref());
+            columns.managers.push(record.manager_name.as_deref());
+            columns.agents.push(record.agent_name.as_deref());
+        }
+        columns
+    }
+
+    pub(crate) fn parameters(&self) -> Vec<&(dyn ToSql + Sync)> {
+        vec![
+            &self.ids,
+            &self.executions,
+            &self.kinds,
+            &self.times,
+            &self.event_types,
+            &self.loggers,
+            &self.levels,
+            &self.messages,
+            &self.operations,
+            &self.nodes,
+            &self.instances,
+            &self.sources,
+            &self.targets,
+            &self.causes,
+            &self.managers,
+            &self.agents,
+        ]
+    }
+}
 
 pub(crate) async fn insert_events(
     transaction: &Transaction<'_>,
     records: &[impl Borrow<EventRecord> + Sync],
 ) -> Result<u64, StoreError> {
-    insert(transaction, records, SKIP_DUPLICATES).await
-}
-
-async fn insert(
-    transaction: &Transaction<'_>,
-    records: &[impl Borrow<EventRecord> + Sync],
-    on_conflict: &str,
-) -> Result<u64, StoreError> {
     if records.is_empty() {
         return Ok(0);
     }
-    let records: Vec<&EventRecord> = records.iter().map(Borrow::borrow).collect();
-    let ids: Vec<Uuid> = records.iter().map(|record| record.message_id).collect();
-    let executions: Vec<Uuid> = records.iter().map(|record| record.execution_id.0).collect();
-    let distinct = Vec::from_iter(BTreeSet::from_iter(&executions));
-    let kinds: Vec<&str> = records.iter().map(|record| kind_name(&record.kind)).collect();
-    let times: Vec<jiff::Timestamp> = records.iter().map(|record| record.reported_timestamp).collect();
-    let event_types: Vec<Option<&str>> = records.iter().map(|record| event_type(&record.kind)).collect();
-    let loggers: Vec<Option<&str>> = records
-        .iter()
-        .map(|record| logger(&record.kind).map(|(logger, _)| logger))
-        .collect();
-    let levels: Vec<Option<&str>> = records
-        .iter()
-        .map(|record| logger(&record.kind).map(|(_, level)| level))
-        .collect();
-    // PostgreSQL's text cannot hold NUL.
-    let messages: Vec<String> = records
-        .iter()
-        .map(|record| record.message.replace('\0', "<NUL>"))
-        .collect();
-    let text = |field: fn(&EventRecord) -> &Option<String>| -> Vec<Option<&str>> {
-        records.iter().map(|record| field(record).as_deref()).collect()
-    };
-    let causes: Vec<Option<&Value>> = records.iter().map(|record| record.error_causes.as_ref()).collect();
-    transaction
-        .write(
-            &format!("{INSERT} {on_conflict}"),
-            &[
-                &ids,
-                &executions,
-                &kinds,
-                &times,
-                &event_types,
-                &loggers,
-                &levels,
-                &messages,
-                &text(|record| &record.operation),
-                &text(|record| &record.node_name),
-                &text(|record| &record.node_instance_id),
-                &text(|record| &record.source_id),
-                &text(|record| &record.target_id),
-                &causes,
-                &text(|record| &record.manager_name),
-                &text(|record| &record.agent_name),
-                &distinct,
-            ],
-        )
-        .await
+    let columns = EventColumns::new(records.iter().map(Borrow::borrow));
+    let sql = insert_statement(SKIP_DUPLICATES);
+    transaction.write(&sql, &columns.parameters()).await
 }
 
 fn kind_name(kind: &EventKind) -> &'static str {
@@ -147,18 +168,20 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written.
     pub async fn events_insert(&self, records: &[Masked<EventRecord>]) -> Result<u64, StoreError> {
-        match self.events_commit(records, "").await {
-            Err(StoreError::Conflict(_)) => self.events_commit(records, SKIP_DUPLICATES).await,
-            outcome => outcome,
+        if records.is_empty() {
+            return Ok(0);
         }
-    }
-
-    async fn events_commit(&self, records: &[Masked<EventRecord>], on_conflict: &str) -> Result<u64, StoreError> {
-        let mut client = self.writer(&Bookkeeping).await?;
-        let transaction = client.transaction().await?;
-        let stored = insert(&transaction, records, on_conflict).await?;
-        transaction.commit().await?;
-        Ok(stored)
+        let columns = EventColumns::new(records.iter().map(|record| &**record));
+        let parameters = columns.parameters();
+        let client = self.writer(&Bookkeeping).await?;
+        // A duplicate would abort the transaction of a request.
+        if !request_transaction::is_active() {
+            match client.write(&insert_statement(""), &parameters).await {
+                Err(StoreError::Conflict(_)) => {}
+                outcome => return outcome,
+            }
+        }
+        client.write(&insert_statement(SKIP_DUPLICATES), &parameters).await
     }
 
     /// Deletes one batch of the records of executions that ended more than `days` days ago. Returns the number of

@@ -310,14 +310,15 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
 /// Takes a shared lock on the group of an execution that is about to end. A concurrent change of the success or failure
 /// group then either sees that the execution has ended, or is seen by this transaction. To avoid deadlocks, every
 /// transaction locks a group before its executions.
+/// Returns whether the execution has a group.
 pub(crate) async fn lock_execution_group(
     transaction: &Transaction<'_>,
     execution: ExecutionId,
-) -> Result<(), StoreError> {
+) -> Result<bool, StoreError> {
     let lock_sql = "SELECT FROM execution_groups g JOIN executions e ON e.execution_group_id = g.id
         WHERE e.id = $1 FOR SHARE OF g";
     let locked = transaction.execute(lock_sql, &[&execution.0]).await;
-    locked.map(drop).map_err(StoreError::from_read)
+    locked.map(|groups| groups > 0).map_err(StoreError::from_read)
 }
 
 /// Adds the deployment of an ended execution to the success or failure group of its execution group.

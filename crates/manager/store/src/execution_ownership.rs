@@ -1,4 +1,4 @@
-//! Execution ownership: claiming, starting and finishing executions. `graphs.rs` records the progress in between.
+//! Execution ownership: claiming, starting and finishing executions. `steps.rs` records the progress in between.
 //!
 //! Every write is conditional on the owner epoch, which increases with each change of owner. A write by a deposed owner
 //! matches no row and is rejected with [`StoreError::Fenced`].
@@ -9,7 +9,7 @@ use conclave_model::{
 use conclave_types::{EventRecord, ExecutionId, ExecutionStatus};
 use futures::Stream;
 use serde_json::Value;
-use tokio_postgres::{AsyncMessage, NoTls};
+use tokio_postgres::AsyncMessage;
 
 use crate::authority::Bookkeeping;
 use crate::connection::{Transaction, decode};
@@ -17,7 +17,9 @@ use crate::events::insert_events;
 use crate::execution_groups::{add_deployment_to_outcome_group, lock_execution_group};
 use crate::executions::{EXECUTIONS_CHANNEL, status};
 use crate::hold::HELD_EXECUTIONS;
+use crate::pending_work::WORK_CHANNEL;
 use crate::schedules::stop_schedule;
+use crate::worker_leases::EXITS_CHANNEL;
 use crate::{JsonText, Masked, Store, StoreError};
 
 /// An execution that this manager has claimed.
@@ -122,7 +124,7 @@ const CLAIM_COLUMNS: &str =
     (SELECT coalesce(jsonb_object_agg(name, value), '{}') FROM settings WHERE scope = 'workflow') AS settings";
 
 /// A change notification received through `LISTEN`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreNotification {
     /// This execution changed.
     Execution(ExecutionId),
@@ -130,6 +132,8 @@ pub enum StoreNotification {
     RemoteTask(conclave_types::OperationId),
     /// The set of agents changed.
     Agents,
+    /// The worker of this node reports that its manager was killed.
+    ManagerExit(String),
 }
 
 fn claim_from_row(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedExecution, StoreError> {
@@ -150,21 +154,44 @@ impl Store {
         &self,
         excluded_owners: &[String],
     ) -> Result<Vec<ClaimableExecution>, StoreError> {
+        let (claimable, _) = self.read_claimable(excluded_owners).await?;
+        Ok(claimable)
+    }
+
+    /// Like [`Self::executions_claimable`], but first promotes the waiting executions that may start.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn executions_to_claim(&self, excluded_owners: &[String]) -> Result<Vec<ClaimableExecution>, StoreError> {
+        let (claimable, has_waiting) = self.read_claimable(excluded_owners).await?;
+        if !has_waiting {
+            return Ok(claimable);
+        }
+        self.executions_promote().await?;
+        self.executions_claimable(excluded_owners).await
+    }
+
+    /// Also returns whether any execution is queued, or scheduled and due.
+    async fn read_claimable(&self, excluded_owners: &[String]) -> Result<(Vec<ClaimableExecution>, bool), StoreError> {
         let client = self.client().await?;
         let sql = format!(
-            "SELECT e.id, e.owner_epoch, e.owner,
+            "SELECT e.id, e.owner_epoch, e.owner, queue.has_waiting,
                 (SELECT min(node) FROM directories.leases WHERE deployment = e.deployment_row_id) AS holder
-            FROM executions e
-            WHERE {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
+            FROM (SELECT EXISTS (SELECT FROM executions
+                WHERE status = 'queued' OR (status = 'scheduled' AND scheduled_for <= now())) AS has_waiting) queue
+            LEFT JOIN executions e
+                ON {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
                 AND NOT EXISTS (SELECT FROM restoration) AND e.id NOT IN {HELD_EXECUTIONS} ORDER BY e.created_at"
         );
-        let rows = client.read(&sql, &[&excluded_owners]).await?;
+        let mut rows = client.read(&sql, &[&excluded_owners]).await?;
+        let has_waiting = rows.first().is_some_and(|row| row.get("has_waiting"));
+        rows.retain(|row| row.get::<_, Option<i64>>("owner_epoch").is_some());
         let claimable = |row: tokio_postgres::Row| {
             from_row! { row => ClaimableExecution,
                 owner_epoch, owner, holder, id: ExecutionId(row.get("id"))
             }
         };
-        Ok(rows.into_iter().map(claimable).collect())
+        Ok((rows.into_iter().map(claimable).collect(), has_waiting))
     }
 
     /// Makes `owner` the owner of an execution, if its epoch is still `expected_epoch`. Returns `None` if another
@@ -394,28 +421,10 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
-        lock_execution_group(&transaction, claim.id).await?;
+        let has_group = lock_execution_group(&transaction, claim.id).await?;
         fence(&transaction, claim).await?;
         insert_events(&transaction, events).await?;
-        let error = error.map(|error| error.as_str());
-        // If the execution succeeded, skipped operations no longer count toward the total.
-        // Clients divide by the total, so a workflow that ran no operation of a plugin reports its other tasks.
-        let sql = "UPDATE executions SET status = $2, error = $3, ended_at = now(), owner = NULL,
-                started_at = coalesce(started_at, now()),
-                total_operations = CASE $2 WHEN 'terminated' THEN done.count ELSE total_operations END,
-                finished_operations = done.count
-            FROM (SELECT CASE WHEN e.finished_operations > 0 OR $2 <> 'terminated' THEN e.finished_operations ELSE (
-                SELECT count(*) FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id
-                WHERE g.execution_id = $1) END AS count
-                FROM executions e WHERE e.id = $1) done
-            WHERE id = $1";
-        transaction.write(sql, &[&claim.id.0, &to.as_str(), &error]).await?;
-        if to == ExecutionStatus::Failed {
-            stop_schedule(&transaction, claim.id).await?;
-        }
-        add_deployment_to_outcome_group(&transaction, claim.id).await?;
-        // The operation of another deployment may be waiting for this execution.
-        crate::executions::notify(&transaction, claim.id).await?;
+        end_execution(&transaction, claim.id, to, error, has_group).await?;
         transaction.commit().await
     }
 
@@ -425,15 +434,15 @@ impl Store {
     /// [`StoreError::Unavailable`] while there is no primary.
     pub async fn listen(&self) -> Result<impl Stream<Item = StoreNotification> + Send + Unpin + 'static, StoreError> {
         use futures::StreamExt;
-        let (client, mut connection) = self
-            .config()
-            .connect(NoTls)
-            .await
-            .map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        let (client, mut connection) = self.connector().connect().await?;
         let mut messages = Box::pin(futures::stream::poll_fn(move |context| {
             connection.poll_message(context)
         }));
-        let listening = format!("LISTEN {EXECUTIONS_CHANNEL}; LISTEN conclave_remote_tasks; LISTEN conclave_agents");
+        let listening = format!(
+            "LISTEN {EXECUTIONS_CHANNEL}; LISTEN conclave_remote_tasks; LISTEN conclave_agents; LISTEN {EXITS_CHANNEL};
+            LISTEN {WORK_CHANNEL}"
+        );
+        let pending_work = std::sync::Arc::clone(&self.pending_work);
         {
             // The connection only makes progress while its messages are polled.
             let mut listen = std::pin::pin!(client.batch_execute(&listening));
@@ -453,6 +462,11 @@ impl Store {
                 let id = match message {
                     Ok(AsyncMessage::Notification(notification)) => match notification.channel() {
                         EXECUTIONS_CHANNEL => notification.payload().parse().ok().map(StoreNotification::Execution),
+                        WORK_CHANNEL => {
+                            pending_work.announce(notification.payload());
+                            None
+                        }
+                        EXITS_CHANNEL => Some(StoreNotification::ManagerExit(notification.payload().to_owned())),
                         "conclave_agents" => Some(StoreNotification::Agents),
                         _ => notification.payload().parse().ok().map(StoreNotification::RemoteTask),
                     },
@@ -462,6 +476,38 @@ impl Store {
             });
         Ok(Box::pin(notifications))
     }
+}
+
+/// Stores an execution's final status, and notifies the managers. The execution and its group must be locked.
+pub(crate) async fn end_execution(
+    transaction: &Transaction<'_>,
+    id: ExecutionId,
+    to: ExecutionStatus,
+    error: Option<&Masked<String>>,
+    has_group: bool,
+) -> Result<(), StoreError> {
+    let error = error.map(|error| error.as_str());
+    // If the execution succeeded, skipped operations no longer count toward the total.
+    // Clients divide by the total, so a workflow that ran no operation of a plugin reports its other tasks.
+    let sql = "UPDATE executions SET status = $2, error = $3, ended_at = now(), owner = NULL,
+            started_at = coalesce(started_at, now()),
+            total_operations = CASE $2 WHEN 'terminated' THEN done.count ELSE total_operations END,
+            finished_operations = done.count
+        FROM (SELECT CASE WHEN e.finished_operations > 0 OR $2 <> 'terminated' THEN e.finished_operations ELSE (
+            SELECT count(*) FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id
+            WHERE g.execution_id = $1) END AS count
+            FROM executions e WHERE e.id = $1) done
+        WHERE id = $1 RETURNING pg_notify($4, id::text)";
+    transaction
+        .write(sql, &[&id.0, &to.as_str(), &error, &EXECUTIONS_CHANNEL])
+        .await?;
+    if to == ExecutionStatus::Failed {
+        stop_schedule(transaction, id).await?;
+    }
+    if has_group {
+        add_deployment_to_outcome_group(transaction, id).await?;
+    }
+    Ok(())
 }
 
 /// Checks that the claim is still valid, and locks the execution until the transaction ends.

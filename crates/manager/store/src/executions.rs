@@ -254,7 +254,8 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
         "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, created_by,
             is_dry_run, allow_custom_parameters, wait_after_fail, token_hash, scheduled_for, is_forced,
             execution_group_id, created_at)
-        VALUES ($1, $2, $3, $4, $5, $11, $6, $7, $8, $9, $10, $12, $13, $14, statement_timestamp())";
+        VALUES ($1, $2, $3, $4, $5, $11, $6, $7, $8, $9, $10, $12, $13, $14, statement_timestamp())
+        RETURNING pg_notify($15, id::text)";
     transaction
         .write(
             insert,
@@ -273,6 +274,7 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
                 &new.scheduled_for,
                 &new.force,
                 &new.group,
+                &EXECUTIONS_CHANNEL,
             ],
         )
         .await?;
@@ -281,7 +283,7 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
         let workflow: String = row.get(1);
         insert_queued_event(transaction, new, &format!("after execution {other} ({workflow})")).await?;
     }
-    notify(transaction, new.id).await
+    Ok(())
 }
 
 /// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had

@@ -1,15 +1,10 @@
-//! Stored task graphs and the progress of their tasks. The states, results and events of one step are written in one
-//! transaction.
-
-use std::collections::HashMap;
-use std::hash::Hash;
+//! Stored task graphs. `steps.rs` records the progress of their tasks.
 
 use conclave_types::{EventRecord, ExecutionId, GraphId, OperationId, OperationState};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::connection::{INSERT_BATCH_SIZE, Transaction};
-use crate::events::insert_events;
 use crate::execution_ownership::{ClaimedExecution, fence};
 use crate::{Masked, Store, StoreError};
 
@@ -128,12 +123,7 @@ impl Store {
         let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         fence(&transaction, claim).await?;
-        let insert = "INSERT INTO tasks_graphs (id, execution_id, name, failure) VALUES ($1, $2, $3, $4)
-            ON CONFLICT (id) DO NOTHING";
-        let inserted = transaction
-            .write(insert, &[&id.0, &claim.id.0, &name, &failure])
-            .await?;
-        if inserted > 0 {
+        if insert_graph(&transaction, claim, id, name, failure).await? {
             let mut tasks = tasks.into_iter();
             let mut total = 0;
             for position_offset in (0..).step_by(INSERT_BATCH_SIZE) {
@@ -169,35 +159,6 @@ impl Store {
             _ => Ok(()),
         }
     }
-
-    /// Stores one step in one transaction. The call is idempotent.
-    ///
-    /// # Errors
-    /// [`StoreError::Fenced`] if another manager now owns the execution.
-    pub async fn progress_commit(
-        &self,
-        claim: &ClaimedExecution,
-        graph: GraphId,
-        progress: &Masked<Progress>,
-    ) -> Result<(), StoreError> {
-        let mut client = self.writer(claim).await?;
-        let transaction = client.transaction().await?;
-        fence(&transaction, claim).await?;
-        // Retries are inserted first, because this step may already contain transitions for them.
-        if !progress.retries.is_empty() {
-            let count = "SELECT coalesce(max(position), 0) FROM operations WHERE tasks_graph_id = $1";
-            let row = transaction.write_one(count, &[&graph.0]).await?;
-            let added = insert_operations(&transaction, graph, row.get(0), &progress.retries).await?;
-            add_total_operations(&transaction, claim, added).await?;
-        }
-        update_operations(&transaction, claim, &progress.transitions).await?;
-        update_instances(&transaction, claim, &progress.instances).await?;
-        for check_result in &progress.check_results {
-            store_check_result(&transaction, claim, check_result).await?;
-        }
-        insert_events(&transaction, &progress.events).await?;
-        transaction.commit().await
-    }
 }
 
 pub(crate) fn state(text: &str) -> Result<OperationState, StoreError> {
@@ -205,81 +166,22 @@ pub(crate) fn state(text: &str) -> Result<OperationState, StoreError> {
         .map_err(|error: conclave_types::UnknownOperationState| StoreError::Internal(error.to_string()))
 }
 
-/// Returns the last item for each key, because one statement can update a row only once.
-fn last_of_each<T, K: Eq + Hash>(items: &[T], key: impl Fn(&T) -> K) -> Vec<&T> {
-    let mut indexes: HashMap<K, usize> = HashMap::new();
-    let mut last: Vec<&T> = Vec::with_capacity(items.len());
-    for item in items {
-        match indexes.entry(key(item)) {
-            std::collections::hash_map::Entry::Occupied(slot) => last[*slot.get()] = item,
-            std::collections::hash_map::Entry::Vacant(slot) => {
-                slot.insert(last.len());
-                last.push(item);
-            }
-        }
-    }
-    last
-}
-
-async fn update_operations(
+/// Inserts a graph without its tasks. Returns false if it already exists.
+pub(crate) async fn insert_graph(
     transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
-    transitions: &[Transition],
-) -> Result<(), StoreError> {
-    if transitions.is_empty() {
-        return Ok(());
-    }
-    let changes = last_of_each(transitions, |transition| transition.operation);
-    let ids: Vec<Uuid> = changes.iter().map(|change| change.operation.0).collect();
-    let states: Vec<&str> = changes.iter().map(|change| change.state.as_str()).collect();
-    let results: Vec<Option<&Value>> = changes.iter().map(|change| change.result.as_ref()).collect();
-    let errors: Vec<Option<&Value>> = changes.iter().map(|change| change.error.as_ref()).collect();
-    let sql = "WITH changed AS (
-            UPDATE operations o SET state = r.state, result = r.result, error = r.error,
-                claim_epoch = CASE WHEN r.state = 'started' THEN $6 ELSE o.claim_epoch END,
-                manager_name = CASE WHEN r.state = 'started' THEN (SELECT owner FROM executions WHERE id = $5)
-                    ELSE o.manager_name END,
-                started_at = CASE WHEN r.state = 'started' THEN now() ELSE o.started_at END,
-                ended_at = CASE WHEN r.state IN ('succeeded', 'failed', 'rescheduled') THEN now() END
-            FROM unnest($1::uuid[], $2::text[], $3::jsonb[], $4::jsonb[]) AS r (id, state, result, error)
-            WHERE o.id = r.id AND (o.state <> r.state OR r.state = 'started' AND o.claim_epoch IS DISTINCT FROM $6)
-            RETURNING o.type, o.state)
-        UPDATE executions SET finished_operations = finished_operations + (
-            SELECT count(*) FROM changed WHERE type = 'RemoteWorkflowTask' AND state IN ('succeeded', 'failed'))
-        WHERE id = $5";
-    transaction
-        .write(
-            sql,
-            &[&ids, &states, &results, &errors, &claim.id.0, &claim.owner_epoch],
-        )
-        .await?;
-    Ok(())
-}
-
-/// Updates the states of node instances. When an instance has started, its earlier check results are obsolete and are
-/// removed.
-async fn update_instances(
-    transaction: &Transaction<'_>,
-    claim: &ClaimedExecution,
-    instances: &[InstanceChange],
-) -> Result<(), StoreError> {
-    if instances.is_empty() {
-        return Ok(());
-    }
-    let changes = last_of_each(instances, |change| change.id.clone());
-    let ids: Vec<&str> = changes.iter().map(|change| change.id.as_str()).collect();
-    let states: Vec<&str> = changes.iter().map(|change| change.state.as_str()).collect();
-    let sql = "UPDATE node_instances i SET state = r.state, version = version + 1, system_properties = CASE r.state
-            WHEN 'started' THEN i.system_properties - '{status,previous_status,configuration_drift,
-                source_relationships_configuration_drift,target_relationships_configuration_drift}'::text[]
-            ELSE i.system_properties END
-        FROM unnest($2::text[], $3::text[]) AS r (id, state) WHERE i.tenant_name = $1 AND i.id = r.id";
-    transaction.write(sql, &[&claim.tenant, &ids, &states]).await?;
-    Ok(())
+    id: GraphId,
+    name: &str,
+    failure: Option<&str>,
+) -> Result<bool, StoreError> {
+    let sql = "INSERT INTO tasks_graphs (id, execution_id, name, failure) VALUES ($1, $2, $3, $4)
+        ON CONFLICT (id) DO NOTHING";
+    let inserted = transaction.write(sql, &[&id.0, &claim.id.0, &name, &failure]).await?;
+    Ok(inserted > 0)
 }
 
 /// Stores a check result. A new `status` moves the existing one to `previous_status`.
-async fn store_check_result(
+pub(crate) async fn store_check_result(
     transaction: &Transaction<'_>,
     claim: &ClaimedExecution,
     check_result: &InstanceCheckResult,

@@ -46,12 +46,6 @@ impl Store {
     /// Fails if the database cannot be written.
     pub async fn executions_promote(&self) -> Result<(), StoreError> {
         let mut client = self.writer(&Bookkeeping).await?;
-        let waiting = "SELECT EXISTS (SELECT 1 FROM executions
-            WHERE status = 'queued' OR (status = 'scheduled' AND scheduled_for <= now()))";
-        let has_waiting: bool = client.read_one(waiting, &[]).await?.get(0);
-        if !has_waiting {
-            return Ok(());
-        }
         let transaction = client.transaction().await?;
         promote(&transaction).await?;
         transaction.commit().await

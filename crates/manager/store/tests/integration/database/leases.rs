@@ -25,7 +25,11 @@ async fn a_task_gets_the_directories_only_if_its_node_and_claim_hold_them() {
     store.execution_create(&new_execution(id)).await.unwrap();
     let claim = store.execution_claim(id, 0, "node1", "a").await.unwrap().unwrap();
     let check = async |claim: &ClaimedExecution, task: &TaskOffer, expected: TaskLease| {
-        assert_eq!(store.lease_create(claim, task).await.unwrap(), expected, "{task:?}");
+        assert_eq!(
+            store.lease_create(claim, task, "worker").await.unwrap(),
+            expected,
+            "{task:?}"
+        );
         let leases = store.directory_renew(std::slice::from_ref(&task.token_hash)).await;
         assert_eq!(leases.unwrap() == 1, expected == TaskLease::WithDirectories, "{task:?}");
     };
@@ -51,7 +55,7 @@ async fn a_task_gets_the_directories_only_if_its_node_and_claim_hold_them() {
 
     let next = store.execution_claim(id, 1, "node1", "b").await.unwrap().unwrap();
     check(&next, &task("node1", "other claim"), TaskLease::TaskOnly).await;
-    let deposed = store.lease_create(&claim, &task("node1", "deposed")).await;
+    let deposed = store.lease_create(&claim, &task("node1", "deposed"), "worker").await;
     assert!(matches!(deposed, Err(StoreError::Fenced(_))), "{deposed:?}");
 }
 
@@ -75,7 +79,7 @@ async fn claim_with_directories(store: &Store) -> ClaimedExecution {
 
 /// Creates the tasks in one batch. On a runtime with one thread, all calls are queued before the batch starts.
 async fn create_together(store: &Store, claim: &ClaimedExecution, tasks: &[TaskOffer]) -> Vec<Option<TaskLease>> {
-    let results = join_all(tasks.iter().map(|task| store.lease_create(claim, task))).await;
+    let results = join_all(tasks.iter().map(|task| store.lease_create(claim, task, "worker"))).await;
     results.into_iter().map(Result::ok).collect()
 }
 
@@ -185,7 +189,7 @@ async fn a_resume_keeps_the_lease_of_an_attempt_that_is_still_stopping() {
     let store = store(&server).await;
     let claim = claim_with_directories(&store).await;
     let stopping = task("node1", "stopping");
-    store.lease_create(&claim, &stopping).await.unwrap();
+    store.lease_create(&claim, &stopping, "worker").await.unwrap();
     let cancelled = store.execution_finish(&claim, ExecutionStatus::Cancelled, None, &[]);
     cancelled.await.unwrap();
     // A resume in the first minute waits for the attempt instead.
