@@ -203,6 +203,18 @@ pub struct LeaseResponse {
     pub cluster: ClusterEndpoints,
 }
 
+/// A management worker's report that its manager was killed. The worker starts no more tasks.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ManagerExitReport {
+    pub node: String,
+    /// The ID with which the manager has marked the leases for this worker.
+    pub incarnation: String,
+    /// The tokens of the operations that the worker has. They keep their leases.
+    pub tokens: Vec<String>,
+    /// Whether the code of a custom workflow is still stopping.
+    pub has_workflows: bool,
+}
+
 /// A request on behalf of a task, authenticated by the task's token. Every request is safe to retry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

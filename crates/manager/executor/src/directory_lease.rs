@@ -4,10 +4,9 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use conclave_attempts::{Admission, LeaseTimes, LeaseWatch};
-use conclave_auth::new_secret;
 use conclave_operations::{OperationContext, OperationServices, Outcome};
 use conclave_runtime::{Backoff, Shutdown, timeout_scale};
-use conclave_store::{ClaimedExecution, DirectoryRequest, StoreError, retry_on_unavailable};
+use conclave_store::{ClaimedExecution, DirectoryRequest, Store, StoreError, retry_on_unavailable};
 use conclave_workdirs::Lease;
 use serde_json::json;
 
@@ -147,9 +146,10 @@ impl Executor {
         stop: &Shutdown,
         operation: impl Future<Output = Outcome>,
     ) -> Outcome {
+        let key = Store::taskless_lease_key(&self.worker().incarnation());
         let lease = Lease {
             has_task: false,
-            ..self.task_lease(claim.deployment_row_id, new_secret(32))
+            ..self.task_lease(claim.deployment_row_id, key)
         };
         let renewed = self.inner.options.workdirs.hold(lease.clone());
         match stop

@@ -68,6 +68,8 @@ pub(crate) struct Inner {
     /// Broadcasts the IDs of executions whose status has changed.
     pub(crate) execution_changes: tokio::sync::broadcast::Sender<ExecutionId>,
     pub(crate) wake: Notify,
+    /// The reports of killed managers that the supervisor has not read yet, with their times of arrival.
+    pub(crate) manager_exits: Mutex<HashMap<String, std::time::Instant>>,
     pub(crate) plugins_update_wake: Notify,
     /// The executions that this manager runs, each with a notifier that fires when the execution is changed externally.
     pub(crate) running: Mutex<HashMap<ExecutionId, Arc<Notify>>>,

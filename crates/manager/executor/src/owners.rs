@@ -7,15 +7,23 @@ use std::time::Instant;
 
 /// How long an unresponsive manager keeps its executions.
 pub(crate) const TAKEOVER_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_millis(1500);
+/// The time after the report of a manager's exit in which that manager gets no grace period.
+const EXIT_REPORT_LIFETIME: FailureTimeout = FailureTimeout::from_secs(3);
 
 /// The managers that are live or within their grace period.
 #[derive(Default)]
 pub(crate) struct Owners {
     live: Vec<String>,
     unresponsive: BTreeMap<String, Instant>,
+    exited: BTreeMap<String, Instant>,
 }
 
 impl Owners {
+    /// Records that a manager's worker has seen it exit, which rules out that it is only busy.
+    pub(crate) fn record_exit(&mut self, name: String, reported_at: Instant) {
+        self.exited.insert(name, reported_at);
+    }
+
     /// Records the live managers, and returns the managers whose executions must not be taken over.
     pub(crate) fn update(&mut self, live: &[String], now: Instant) -> Vec<String> {
         for name in self.live.drain(..) {
@@ -24,6 +32,9 @@ impl Owners {
         self.live.extend_from_slice(live);
         self.unresponsive
             .retain(|name, since| !live.contains(name) && now.duration_since(*since) < TAKEOVER_GRACE_PERIOD.get());
+        self.exited
+            .retain(|_, at| now.duration_since(*at) < EXIT_REPORT_LIFETIME.get());
+        self.unresponsive.retain(|name, _| !self.exited.contains_key(name));
         live.iter().chain(self.unresponsive.keys()).cloned().collect()
     }
 
@@ -41,6 +52,19 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn killed_manager_gets_no_grace_period() {
+        let mut owners = Owners::default();
+        let start = Instant::now();
+        let both = ["a".to_owned(), "b".to_owned()];
+        owners.record_exit("b".into(), start);
+        assert_eq!(owners.update(&both, start), both, "a live manager may have restarted");
+        assert_eq!(owners.update(&both[..1], start), ["a"]);
+        let later = start + Duration::from_secs(60);
+        owners.update(&both, later);
+        assert_eq!(owners.update(&both[..1], later), both, "the report has expired");
+    }
 
     #[test]
     fn unresponsive_manager_keeps_its_executions_for_the_grace_period() {

@@ -9,7 +9,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
-use conclave_agent_protocol::{LeaseRequest, LeaseResponse, WORKER_HEADER};
+use conclave_agent_protocol::{LeaseRequest, LeaseResponse, ManagerExitReport, WORKER_HEADER};
 use conclave_auth::{AuthError, secret_hash};
 use conclave_services::Result;
 
@@ -26,6 +26,7 @@ const MAX_DIRECTORY_REQUEST_BYTES: usize = 128 << 20;
 pub fn worker_router(state: RestState) -> Router {
     let routes = Router::new()
         .route("/worker/leases", post(renew_leases))
+        .route("/worker/manager-exit", post(manager_exit))
         .route("/worker/task", post(task))
         .route(
             "/worker/directories",
@@ -64,6 +65,10 @@ async fn renew_leases(
             .collect(),
         cluster: state.executor.worker().cluster(),
     }))
+}
+
+async fn manager_exit(State(state): State<RestState>, Json(report): Json<ManagerExitReport>) -> Result<(), Rejection> {
+    Ok(state.executor.serve_manager_exit(&report).await?)
 }
 
 async fn task(State(state): State<RestState>, headers: HeaderMap, body: Body) -> Result<Bytes, Rejection> {

@@ -32,6 +32,8 @@ pub(super) struct Task {
     pub(super) node: usize,
     /// Absent while the task is only an offer.
     pub(super) attempt: Option<AttemptId>,
+    /// The worker for which the attempt was leased.
+    pub(super) incarnation: u32,
     pub(super) state: TaskState,
     pub(super) renewals: i64,
 }
@@ -113,8 +115,18 @@ impl Database {
         (rules.admit)(applicant, &Vec::from_iter(self.leases.values().map(holder)))
     }
 
-    pub(super) fn acquire(&mut self, rules: &Rules, node: usize, operation: Operation, attempt: AttemptId) -> bool {
-        if self.admission(rules, node, operation) != Admission::Granted {
+    pub(super) fn acquire(
+        &mut self,
+        rules: &Rules,
+        node: usize,
+        operation: Operation,
+        attempt: AttemptId,
+        is_step: bool,
+    ) -> bool {
+        // An engine step takes unused directories without a decision.
+        let is_free = self.leases.is_empty() || !rules.step_checks_leases;
+        let is_taken_by_step = is_step && is_free && !self.has_ended(operation);
+        if !is_taken_by_step && self.admission(rules, node, operation) != Admission::Granted {
             self.tasks.remove(&operation);
             return false;
         }

@@ -23,6 +23,7 @@ impl World {
                 self.lost.extend(node.attempts.iter().map(|attempt| attempt.id));
                 node.attempts.retain(|attempt| attempt.result.is_some());
             }
+            12..=14 => self.kill_manager(index, until),
             _ => {}
         }
     }

@@ -69,8 +69,12 @@ impl World {
         ready.map(|(operation, _)| (index, *operation)).collect()
     }
 
-    /// Offers an operation to a node. Returns false if it must wait.
+    /// Leases an operation, or offers it to a node. Returns false if it must wait.
     fn place(&mut self, node: usize, operation: Operation) -> bool {
+        // If a slot is free, the step that starts the operation also creates its lease.
+        if self.one_in(2) && self.lease(node, operation, true) {
+            return true;
+        }
         let target = match self.database.admission(&self.rules, node, operation) {
             Admission::Granted => Some(node),
             Admission::HeldBy(holder) => NODES.iter().position(|name| *name == holder),
@@ -79,16 +83,21 @@ impl World {
         let Some(node) = target.filter(|target| self.has_live_manager(*target)) else {
             return false;
         };
+        self.create_task(node, operation);
+        true
+    }
+
+    fn create_task(&mut self, node: usize, operation: Operation) {
         self.database.tasks.insert(
             operation,
             Task {
                 node,
                 attempt: None,
+                incarnation: self.nodes[node].incarnation,
                 state: TaskState::Open,
                 renewals: 0,
             },
         );
-        true
     }
 
     fn follow(&mut self, node: usize, operation: Operation, task: Task, gap: Duration) {
@@ -129,14 +138,23 @@ impl World {
             .iter()
             .filter(|(_, task)| task.node == node && task.attempt.is_none());
         for operation in Vec::from_iter(offers.map(|(operation, _)| *operation)) {
-            self.next_attempt += 1;
-            if self.database.acquire(&self.rules, node, operation, self.next_attempt) {
-                let length = self.random.random_range(1..80);
-                self.nodes[node]
-                    .attempts
-                    .push(Attempt::new(self.next_attempt, operation, length, self.now));
-            }
+            self.lease(node, operation, false);
         }
+    }
+
+    /// Creates a task with a lease for this node's current worker. Returns false if the directories are in use.
+    fn lease(&mut self, node: usize, operation: Operation, is_step: bool) -> bool {
+        self.create_task(node, operation);
+        self.next_attempt += 1;
+        let is_granted = self
+            .database
+            .acquire(&self.rules, node, operation, self.next_attempt, is_step);
+        if is_granted {
+            let length = self.random.random_range(1..80);
+            let attempt = Attempt::new(self.next_attempt, operation, length, self.now);
+            self.nodes[node].attempts.push(attempt);
+        }
+        is_granted
     }
 
     /// Updates the directory, and starts the processes of the attempts that have received their leases.

@@ -7,6 +7,7 @@ mod agents;
 mod database;
 mod faults;
 mod manager;
+mod manager_exit;
 mod mutants;
 mod worker;
 
@@ -18,6 +19,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::LeaseWatch;
 use database::{Database, Status};
+use manager_exit::ExitReport;
 use mutants::Rules;
 use worker::{Attempt, Proposal};
 
@@ -66,6 +68,9 @@ struct Node {
     task_watches: BTreeMap<(Operation, Option<AttemptId>), LeaseWatch>,
     lease_watches: BTreeMap<AttemptId, LeaseWatch>,
     last_read: u32,
+    /// Increases with each manager process, which has its own worker.
+    incarnation: u32,
+    exit_reports: Vec<ExitReport>,
 }
 
 struct World {
@@ -149,6 +154,7 @@ fn run(seed: u64, rules: Rules) -> Checked {
         let first = world.random.random_range(0..NODES.len());
         for node in (first..NODES.len()).chain(0..first) {
             world.step_worker(node)?;
+            world.deliver_exit_report(node);
             world.step_manager(node)?;
         }
         world.check()?;
@@ -156,17 +162,9 @@ fn run(seed: u64, rules: Rules) -> Checked {
     Ok(())
 }
 
-fn seeds() -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    match number("CONCLAVE_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS),
-    }
-}
-
 #[test]
 fn attempts_never_overlap_or_lose_files_and_everything_ends() {
-    for seed in seeds() {
-        assert_eq!(run(seed, Rules::real()), Ok(()), "replay with CONCLAVE_SIM_SEED={seed}");
-    }
+    conclave_testkit_simulation::run_seeds(SEEDS, |seed| {
+        assert_eq!(run(seed, Rules::real()), Ok(()));
+    });
 }

@@ -19,9 +19,12 @@ pub(super) struct Rules {
     pub(super) oldest_valid_epoch: fn(i64) -> i64,
     pub(super) owner_step: fn(TaskState, bool) -> OwnerStep,
     pub(super) times: LeaseTimes,
-    /// The last two rules are SQL in the product.
+    /// The remaining rules are SQL in the product.
     pub(super) renews_cancelled: bool,
     pub(super) revocation_closes_task: bool,
+    pub(super) step_checks_leases: bool,
+    pub(super) exit_checks_incarnation: bool,
+    pub(super) exit_keeps_held_leases: bool,
 }
 
 impl Rules {
@@ -36,6 +39,9 @@ impl Rules {
             times: LeaseTimes::scaled(1),
             renews_cancelled: true,
             revocation_closes_task: true,
+            step_checks_leases: true,
+            exit_checks_incarnation: true,
+            exit_keeps_held_leases: true,
         }
     }
 }
@@ -171,5 +177,26 @@ fn an_owner_gives_up_too_early() {
 fn an_owner_never_gives_up() {
     assert_caught(Violation::NeverEnded, |rules| {
         rules.owner_step = |task, _| owner_step(task, false);
+    });
+}
+
+#[test]
+fn a_step_takes_directories_that_are_in_use() {
+    assert_caught(Violation::Overlap, |rules| {
+        rules.step_checks_leases = false;
+    });
+}
+
+#[test]
+fn a_worker_returns_the_leases_of_another_worker() {
+    assert_caught(Violation::NeedlessRepeat, |rules| {
+        rules.exit_checks_incarnation = false;
+    });
+}
+
+#[test]
+fn a_worker_returns_the_leases_of_running_operations() {
+    assert_caught(Violation::NeedlessRepeat, |rules| {
+        rules.exit_keeps_held_leases = false;
     });
 }

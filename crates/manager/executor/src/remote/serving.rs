@@ -1,7 +1,8 @@
 //! Handles requests from tasks that run in an agent or in any node's management worker. Every manager can serve them.
 
 use bytes::Bytes;
-use conclave_agent_protocol::{TaskLogLine, TaskRequest};
+use conclave_agent_protocol::{ManagerExitReport, TaskLogLine, TaskRequest};
+use conclave_auth::secret_hash;
 use conclave_operations::{OperationServices, Outcome, ServiceError};
 use conclave_store::{AgentRow, InstancePatch, RemoteTask, StoreError};
 use conclave_types::EventRecord;
@@ -12,6 +13,23 @@ use crate::data::DataError;
 use crate::handle::Executor;
 
 impl Executor {
+    /// Ends the leases that a killed manager has left unused, and lets its executions be taken over sooner.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn serve_manager_exit(&self, report: &ManagerExitReport) -> Result<(), StoreError> {
+        let store = self.store();
+        let held: Vec<String> = report.tokens.iter().map(|token| secret_hash(token)).collect();
+        let reply = json!(Outcome::Cancelled).to_string();
+        store
+            .leases_return(&report.node, &report.incarnation, &held, &reply)
+            .await?;
+        if !report.has_workflows {
+            store.taskless_leases_return(&report.incarnation).await?;
+        }
+        Ok(())
+    }
+
     /// Handles a request with which a management worker stores the files of the operation with this token hash.
     ///
     /// # Errors
@@ -45,8 +63,8 @@ impl Executor {
                         .await? =>
                 {
                     match attempt.call_for(agent, token).await {
-                        Err(value_error @ DataError::Value(_)) => {
-                            json!(self.reply(offer, &Outcome::Failed(value_error.into())).await?)
+                        Err(error @ (DataError::Value(_) | DataError::Store(StoreError::ProviderUnavailable(_)))) => {
+                            json!(self.reply(offer, &Outcome::Failed(error.into())).await?)
                         }
                         call => json!(call?),
                     }

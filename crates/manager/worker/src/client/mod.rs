@@ -18,6 +18,7 @@ use conclave_types::Credential;
 use futures::FutureExt;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
+use uuid::Uuid;
 
 use crate::TaskInfo;
 use crate::directory::WorkerDirectory;
@@ -50,6 +51,7 @@ pub struct WorkerOptions {
 pub struct ManagementWorker {
     options: Arc<WorkerOptions>,
     current: Arc<Mutex<Option<Instance>>>,
+    incarnation: Arc<parking_lot::Mutex<Uuid>>,
     starts: StartMonitor,
     shutdown: Shutdown,
 }
@@ -66,6 +68,7 @@ impl ManagementWorker {
         let worker = Self {
             options: Arc::new(options),
             current: Arc::default(),
+            incarnation: Arc::new(Uuid::new_v4().into()),
             starts: StartMonitor::default(),
             shutdown: tasks.shutdown(),
         };
@@ -94,6 +97,12 @@ impl ManagementWorker {
     /// Returns the history of the worker's starts and failures.
     pub fn starts(&self) -> StartMonitor {
         self.starts.clone()
+    }
+
+    /// Returns the ID of the current worker process. If this manager is killed, that worker returns the leases with
+    /// this ID that it has not received. A worker that was replaced returns none.
+    pub fn incarnation(&self) -> String {
+        self.incarnation.lock().to_string()
     }
 
     /// Returns the secret with which workers authenticate.
@@ -231,7 +240,9 @@ impl ManagementWorker {
     }
 
     async fn handshake(&self, mut lifeline: Connection) -> io::Result<Instance> {
+        let incarnation = Uuid::new_v4();
         let bootstrap = Bootstrap {
+            incarnation: Some(incarnation.to_string()),
             config: &self.options.config,
             secret: self.options.secret.clone(),
             cluster: self.cluster(),
@@ -239,6 +250,7 @@ impl ManagementWorker {
         lifeline.writer.send(&bootstrap).await?;
         let (started, _) = lifeline.reader.receive::<Started>().await?;
         let directory = Arc::new(WorkerDirectory::open(started.map_err(io::Error::other)?)?);
+        *self.incarnation.lock() = incarnation;
         Ok(Instance { directory, lifeline })
     }
 }

@@ -12,12 +12,12 @@ use conclave_operations::{
     Environments, OperationError, OperationServices, Outcome, ServiceError, SubmittedOperation, WorkflowChannels,
     WorkflowMessage,
 };
-use conclave_runtime::Shutdown;
+use conclave_runtime::{Shutdown, Tasks};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{ManagementWorker, open};
@@ -70,6 +70,8 @@ pub struct WorkerTask {
     directory: Arc<WorkerDirectory>,
     environments: Arc<dyn Environments>,
     connection: Option<Connection>,
+    /// Whether the pings continue after the operation's end. Dropping it closes their connection.
+    is_storing: watch::Sender<bool>,
 }
 
 /// The batches of lines that are not stored yet, each with its position in the log queue and in the task's output.
@@ -89,6 +91,7 @@ impl WorkerTask {
             directory,
             environments: Arc::clone(&worker.options.environments),
             connection,
+            is_storing: watch::Sender::new(true),
         }
     }
 
@@ -110,6 +113,21 @@ impl WorkerTask {
                 Err(None) => tokio::time::sleep(REATTACH_DELAY).await,
             }
         }
+    }
+
+    /// Pings the worker from the operation's end until its release, while `can_store` returns true. Without pings, the
+    /// worker would scan the directories too, and deliver the result through another manager.
+    pub fn keep_pinging(&mut self, tasks: &Tasks, can_store: impl Fn() -> bool + Send + 'static) {
+        let Some(connection) = self.connection.take() else {
+            return;
+        };
+        let pinging = ping_until_released(connection, self.is_storing.subscribe(), can_store);
+        tasks.spawn("worker pings", pinging);
+    }
+
+    /// Lets the worker deliver the result, unless it is released within a few seconds.
+    pub fn stop_pinging(&self) {
+        self.is_storing.send_replace(false);
     }
 
     /// Notifies the worker that the result is stored.
@@ -173,6 +191,22 @@ impl WorkerTask {
                 Ok(Outcome::Failed(OperationError::non_recoverable(message)))
             }
             Err(_) => Err(None),
+        }
+    }
+}
+
+async fn ping_until_released(
+    mut connection: Connection,
+    mut is_storing: watch::Receiver<bool>,
+    can_store: impl Fn() -> bool,
+) {
+    loop {
+        if let Ok(Err(_released)) = tokio::time::timeout(PING_INTERVAL, is_storing.changed()).await {
+            return;
+        }
+        let should_ping = *is_storing.borrow() && can_store();
+        if should_ping && let Err(error) = connection.writer.send(&FromManager::Ping(0)).await {
+            return tracing::debug!(%error, "failed to ping the management worker");
         }
     }
 }
@@ -308,5 +342,26 @@ fn status(error: &ServiceError) -> u16 {
         ServiceError::NotFound(_) => 404,
         ServiceError::Conflict(_) => 409,
         ServiceError::Failed(_) => 500,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn pings_continue_until_the_result_is_released() {
+        let (manager, worker) = tokio::net::UnixStream::pair().unwrap();
+        let mut worker = Connection::new(worker);
+        let is_storing = watch::Sender::new(true);
+        let pinging = ping_until_released(Connection::new(manager), is_storing.subscribe(), || true);
+        let receiving = async {
+            for _ in 0..2 {
+                let (message, _) = worker.reader.receive::<FromManager>().await.unwrap();
+                assert!(matches!(message, FromManager::Ping(0)), "{message:?}");
+            }
+            drop(is_storing);
+        };
+        tokio::join!(pinging, receiving);
     }
 }

@@ -45,7 +45,12 @@ impl Work for Watchdog {
 
     /// Closes the worker's standard input, so that it exits after its operations.
     async fn stop(&mut self) {
-        self.worker.current.lock().await.take();
+        let current = self.worker.current.lock().await.take();
+        if let Some(mut instance) = current
+            && let Err(error) = instance.lifeline.writer.send(&()).await
+        {
+            tracing::debug!(%error, "failed to tell the management worker that this manager is stopping");
+        }
     }
 }
 

@@ -156,7 +156,10 @@ impl Worker {
             let current = attachment.take();
             let delivering = async {
                 if let Some(attachment) = current {
-                    attachment.serve(task, None).await;
+                    tokio::select! {
+                        () = attachment.serve(task, None) => {}
+                        never = self.spool_if_slow(task) => match never {},
+                    }
                 }
                 self.deliver_remotely(task).await;
             };
@@ -211,6 +214,15 @@ impl Worker {
             () = forwarding => {}
             () = replying => {}
         }
+    }
+
+    /// Saves a result that a responsive manager takes long to store, so that it survives a reboot.
+    async fn spool_if_slow(&self, task: &Task) -> Infallible {
+        let outcome = task.outcome().await;
+        // Without pings, the connection ends before this delay does.
+        tokio::time::sleep(PING_TIMEOUT.get() + RENEWAL_INTERVAL).await;
+        self.spool(task, &outcome).await;
+        std::future::pending().await
     }
 
     async fn spool(&self, task: &Task, outcome: &Outcome) {

@@ -13,7 +13,7 @@ use super::Worker;
 use super::task::Task;
 use crate::{ManagerError, ManagerRequest, TaskInfo};
 
-/// The interval between lease renewals. Operations that finish sooner never renew their lease.
+/// The interval between lease renewals. Operations that finish sooner cause no renewal.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -65,11 +65,11 @@ impl Worker {
     pub(super) async fn renew_leases(&self) {
         let renewing = async {
             loop {
-                let due = self.next_check().await;
+                let tasks = self.next_check().await;
                 let now = Instant::now();
-                let due: Vec<_> = due.into_iter().filter(|task| lease(task).is_due(now)).collect();
-                if !due.is_empty()
-                    && let Err(error) = self.renew(&due).await
+                // Renewing all leases together limits the worker to one commit in each interval.
+                if tasks.iter().any(|task| lease(task).is_due(now))
+                    && let Err(error) = self.renew(&tasks).await
                 {
                     tracing::debug!(%error, "failed to renew the leases of operations; retrying");
                 }

@@ -7,6 +7,7 @@
 mod delivery;
 mod guard;
 mod lease;
+mod manager_exit;
 mod output;
 mod pause;
 mod server;
@@ -43,6 +44,8 @@ use task::Task;
 
 /// Shutdown timeout. Operations get 5 s to exit after SIGTERM, and some more time to report their results.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// This delay adds to the time that a workflow loses in a failover.
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The node-specific part of a worker's settings.
 pub struct Setup {
@@ -82,12 +85,17 @@ pub(crate) struct Bootstrap<C> {
     pub(crate) config: C,
     pub(crate) secret: Credential,
     pub(crate) cluster: ClusterEndpoints,
+    /// See [`crate::ManagementWorker::incarnation`]. A manager of version 0.4 sends none.
+    #[serde(default)]
+    pub(crate) incarnation: Option<String>,
 }
 
 /// The response to [`Bootstrap`]: the worker's directory, or the reason why it cannot start.
 pub(crate) type Started = Result<PathBuf, String>;
 
 struct Worker {
+    node: String,
+    gate: manager_exit::TaskGate,
     directory: WorkerDirectory,
     dispatcher: Dispatcher,
     /// The addresses that operations use, with this node's first.
@@ -162,7 +170,7 @@ pub async fn run<C: DeserializeOwned, E: Display>(setup: impl FnOnce(C) -> Resul
     tokio::select! {
         _ = terminate.recv() => tracing::info!("the management worker received SIGTERM; stopping its operations"),
         _ = hangup.recv() => tracing::info!("the management worker received SIGHUP; stopping its operations"),
-        () = worker.finished(&mut reader) => {}
+        () = worker.finished(&mut reader, bootstrap.incarnation.as_deref()) => {}
         never = worker.report_deadlines() => match never {},
         () = worker.renew_leases() => {
             tracing::warn!("the management worker's directory was deleted; stopping its operations");
@@ -194,6 +202,7 @@ impl Worker {
         let api = access();
         let mut managers = ManagerClient::new(access())?;
         managers.options.secret_header = Some((WORKER_HEADER, secret.into()));
+        managers.options.max_retry_delay = MAX_RETRY_DELAY;
         let tasks = Tasks::new("management worker");
         let python = PythonOptions {
             environments: Arc::new(ManagerEnvironments),
@@ -208,6 +217,8 @@ impl Worker {
         };
         let listener = UnixListener::bind(directory.socket())?;
         let worker = Arc::new(Self {
+            node: setup.node,
+            gate: manager_exit::TaskGate::default(),
             directory,
             dispatcher: Dispatcher::new(environment_options, python)?,
             api,
@@ -240,14 +251,22 @@ impl Worker {
     }
 
     /// Resolves when the manager has exited and no work remains.
-    async fn finished(&self, manager: &mut Reader) {
-        while manager.receive::<()>().await.is_ok() {}
+    async fn finished(&self, manager: &mut Reader, incarnation: Option<&str>) {
+        // A manager that stops normally sends a message first, and releases its own leases.
+        let mut is_killed = true;
+        while manager.receive::<()>().await.is_ok() {
+            is_killed = false;
+        }
         let operations = self.operations.borrow().len();
         if operations > 0 {
             tracing::info!(
                 operations,
                 "the manager has exited; the management worker continues its operations"
             );
+        }
+        let has_other_managers = self.managers.access.hosts().len() > 1;
+        if let Some(incarnation) = incarnation.filter(|_| is_killed && has_other_managers) {
+            self.report_manager_exit(incarnation).await;
         }
         self.idle().await;
     }

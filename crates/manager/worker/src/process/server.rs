@@ -118,6 +118,9 @@ impl Worker {
     }
 
     async fn run_operation(&self, call: OperationCall, cluster: ClusterEndpoints, connection: Connection) {
+        let Some(_admitted) = self.gate.admit(Some(call.token.clone())) else {
+            return;
+        };
         self.prepare_call(cluster);
         let (task, attachments) = self.create_task(TaskInfo::of(&call));
         self.register(&task);
@@ -147,6 +150,9 @@ impl Worker {
     }
 
     async fn run_workflow(&self, mut call: OperationCall, cluster: ClusterEndpoints, connection: Connection) {
+        let Some(_admitted) = self.gate.admit(None) else {
+            return;
+        };
         call.context
             .fields
             .insert("rest_host".into(), cluster.rest_host.first().cloned().into());
