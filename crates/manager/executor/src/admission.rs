@@ -78,6 +78,17 @@ impl<T: Eq + Hash + Clone, K: Eq + Hash + Clone, W> FairQueue<T, K, W> {
         Some((key, waiter))
     }
 
+    /// Takes a slot if one is free, and no waiter could use it.
+    fn try_admit(&mut self, key: &(T, K)) -> bool {
+        let is_eligible = |key: &(T, K)| self.running.get(key).copied().unwrap_or(0) < self.max_per_execution();
+        let is_full = self.running.values().sum::<usize>() >= self.limit;
+        if is_full || !is_eligible(key) || self.waiting.iter().any(|(other, _)| is_eligible(other)) {
+            return false;
+        }
+        *self.running.entry(key.clone()).or_default() += 1;
+        true
+    }
+
     fn release(&mut self, key: &(T, K)) {
         if let Some(running) = self.running.get_mut(key) {
             *running -= 1;
@@ -122,6 +133,16 @@ impl Admission {
                 return permit;
             }
         }
+    }
+
+    /// Returns a permit if one is available without waiting.
+    pub(crate) fn try_acquire(&self, tenant: &TenantName, execution: ExecutionId) -> Option<Permit> {
+        let holder = (tenant.clone(), execution);
+        let is_admitted = self.lock().try_admit(&holder);
+        is_admitted.then(|| Permit {
+            admission: self.clone(),
+            holder: Some(holder),
+        })
     }
 
     /// Returns the numbers of running and waiting operations.

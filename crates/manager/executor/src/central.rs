@@ -7,10 +7,11 @@
 use std::time::{Duration, Instant};
 
 use conclave_auth::{new_secret, secret_hash};
-use conclave_operations::{OperationCall, Outcome};
+use conclave_operations::{ErrorKind, OperationCall, Outcome};
 use conclave_runtime::{Shutdown, ShutdownTrigger};
 use conclave_store::{StoreError, TaskLease, TaskOffer, retry_on_unavailable};
-use conclave_workdirs::Inherited;
+use conclave_types::Credential;
+use conclave_workdirs::{Inherited, RenewedLease};
 use conclave_worker::WorkerTask;
 use serde_json::json;
 use tokio::sync::{oneshot, watch};
@@ -29,9 +30,34 @@ const STOP_GRACE: Duration = Duration::from_secs(3);
 /// The party for which an operation runs.
 pub(crate) enum Requester {
     /// The execution's owner, which is this manager.
-    Owner(oneshot::Sender<AttemptResult>),
+    Owner {
+        result: oneshot::Sender<AttemptResult>,
+        /// Whether the transaction that records a success also ends the lease.
+        ends_lease: bool,
+    },
     /// Another manager, which made an offer with this token hash.
     Peer(String),
+}
+
+/// The transactions in which an operation's lease begins and ends.
+pub(crate) enum LeaseMode {
+    /// The lease has its own transactions.
+    Separate,
+    /// An engine step ends the lease. The previous step has created it, if a slot was free.
+    WithSteps(Option<StepLease>),
+}
+
+/// A slot in this node's worker, with the token of the attempt that uses it.
+pub(crate) struct Slot {
+    pub(crate) permit: Permit,
+    pub(crate) token: Credential,
+}
+
+/// A lease that an engine step has committed.
+pub(crate) struct StepLease {
+    pub(crate) slot: Slot,
+    pub(crate) granted: TaskLease,
+    pub(crate) requested_at: Instant,
 }
 
 /// State of one operation that this manager supervises in the worker.
@@ -43,11 +69,20 @@ struct Supervision {
     task: Option<WorkerTask>,
     /// Whether the worker may have delivered an outcome that this manager has not seen.
     is_lost: bool,
+    /// The lease that an engine step has created, with the time of its request.
+    granted: Option<(TaskLease, Instant)>,
+    /// The lease of a successful operation, until its result is recorded.
+    unreleased: Option<RenewedLease>,
 }
 
 impl Attempt {
     /// Runs the operation here or on another manager, or waits for the worker that is already running it.
-    pub(crate) async fn run_central(&self, stop: &Shutdown) -> AttemptResult {
+    pub(crate) async fn run_central(&self, stop: &Shutdown, mode: LeaseMode) -> AttemptResult {
+        let ends_lease = matches!(mode, LeaseMode::WithSteps(_));
+        let mut step_lease = match mode {
+            LeaseMode::WithSteps(lease) => lease,
+            LeaseMode::Separate => None,
+        };
         let mut is_resumed = self.is_resumed;
         let mut may_have_task = is_resumed || self.executor.inner.options.spread_operations;
         loop {
@@ -59,8 +94,16 @@ impl Attempt {
                     Some(Ok(FollowResult::RunLocally { was_started })) => is_resumed |= was_started,
                 }
             }
-            let (sender, mut ended) = oneshot::channel();
-            let Some(cancel) = self.start_in_worker(is_resumed, Requester::Owner(sender), stop).await else {
+            let (result, mut ended) = oneshot::channel();
+            let owner = Requester::Owner { result, ends_lease };
+            let started = match step_lease.take() {
+                Some(lease) => {
+                    let granted = Some((lease.granted, lease.requested_at));
+                    Some(self.supervise(is_resumed, owner, lease.slot, granted))
+                }
+                None => self.start_in_worker(is_resumed, owner, stop).await,
+            };
+            let Some(cancel) = started else {
                 return Outcome::Cancelled.into();
             };
             match stop.run_until(&mut ended).await {
@@ -86,10 +129,24 @@ impl Attempt {
         let permit = stop
             .run_until(inner.admission.acquire(&self.claim.tenant, self.claim.id))
             .await?;
+        let token = new_secret(32).into();
+        Some(self.supervise(is_resumed, requester, Slot { permit, token }, None))
+    }
+
+    /// Starts the task that supervises the operation, and returns the trigger that cancels the operation.
+    fn supervise(
+        &self,
+        is_resumed: bool,
+        requester: Requester,
+        slot: Slot,
+        granted: Option<(TaskLease, Instant)>,
+    ) -> ShutdownTrigger {
+        let inner = &self.executor.inner;
+        let Slot { permit, token } = slot;
         let cancel = ShutdownTrigger::new();
         let supervision = Supervision {
             attempt: Self {
-                token: new_secret(32).into(),
+                token,
                 is_resumed,
                 ..self.clone()
             },
@@ -97,6 +154,8 @@ impl Attempt {
             is_running: watch::Sender::default(),
             task: None,
             is_lost: false,
+            granted,
+            unreleased: None,
         };
         let shutdown = inner.tasks.shutdown();
         let mut is_running = supervision.is_running.subscribe();
@@ -110,7 +169,7 @@ impl Attempt {
                 () = left_to_worker => {}
             }
         });
-        Some(cancel)
+        cancel
     }
 }
 
@@ -119,15 +178,16 @@ impl Supervision {
         let attempt = self.attempt.clone();
         let cancel = self.cancel.clone();
         // The lease counts from the request, because this manager may be paused before it reads the response.
-        let leased_at = Instant::now();
+        let leased_at = self.granted.map_or_else(Instant::now, |(_, requested_at)| requested_at);
         let leasing = self.create_lease(&requester);
         let (leased, call) = tokio::join!(leasing, cancel.run_until(retry_on_unavailable(|| attempt.call())));
         // The task is created despite a cancellation, because its lease could not be released while still in transit.
         let Some(call) = call else {
             return self.release_directories().await;
         };
+        let step_ends_lease = matches!(requester, Requester::Owner { ends_lease: true, .. });
         let owner = match requester {
-            Requester::Owner(owner) => Some(owner),
+            Requester::Owner { result, .. } => Some(result),
             Requester::Peer(_) => None,
         };
         let leased = match leased {
@@ -141,7 +201,7 @@ impl Supervision {
         let outcome = match (leased, call) {
             // The operation has another task, or the directories are in use elsewhere. The owner finds out which.
             (Ok(false), _) => return,
-            (Ok(true), Ok(call)) => self.run_call(call, leased_at).await,
+            (Ok(true), Ok(call)) => self.run_call(call, leased_at, step_ends_lease).await,
             (Ok(true), Err(error)) => Outcome::Failed(error.into()),
             (Err(error), _) => {
                 match owner {
@@ -153,14 +213,26 @@ impl Supervision {
         };
         let _unfinished = attempt.executor.inner.without_permit.enter();
         drop(permit);
+        // The owner may hold a retry for as long as another execution runs.
+        let is_retry = matches!(&outcome, Outcome::Failed(error) if error.kind == ErrorKind::Retry);
+        if is_retry && let Some(task) = &self.task {
+            task.stop_pinging();
+        }
+        let has_lease = self.unreleased.is_some();
         let (stored, confirmation) = oneshot::channel();
         let ended = AttemptResult {
             outcome: outcome.clone(),
-            receipt: Receipt(Some(stored)),
+            receipt: Receipt {
+                stored: Some(stored),
+                lease: has_lease.then(|| secret_hash(attempt.token.expose())),
+            },
         };
         let owner = owner.filter(|_| outcome != Outcome::Cancelled && !self.is_lost);
         let is_sent = owner.is_some_and(|owner| owner.send(ended).is_ok());
         if !is_sent || confirmation.await.is_err() {
+            if has_lease {
+                self.release_directories().await;
+            }
             attempt.executor.store_outcome(attempt.token.expose(), &outcome).await;
         }
         if let Some(task) = self.task {
@@ -169,11 +241,15 @@ impl Supervision {
     }
 
     async fn create_lease(&self, requester: &Requester) -> Result<TaskLease, StoreError> {
+        if let Some((granted, _)) = self.granted {
+            return Ok(granted);
+        }
         let attempt = &self.attempt;
+        let incarnation = attempt.executor.worker().incarnation();
         let store = attempt.executor.store();
         let token_hash = secret_hash(attempt.token.expose());
         if let Requester::Peer(offer) = requester {
-            let is_taken = retry_on_unavailable(|| store.lease_take(offer, &token_hash)).await?;
+            let is_taken = retry_on_unavailable(|| store.lease_take(offer, &token_hash, &incarnation)).await?;
             return Ok(if is_taken {
                 TaskLease::TaskOnly
             } else {
@@ -187,7 +263,7 @@ impl Supervision {
             is_resumed: attempt.is_resumed,
             token_hash,
         };
-        retry_on_unavailable(|| store.lease_create(&attempt.claim, &task)).await
+        retry_on_unavailable(|| store.lease_create(&attempt.claim, &task, &incarnation)).await
     }
 
     /// Acquires the directories after the task was created, so that revoking their lease always closes the task.
@@ -212,13 +288,15 @@ impl Supervision {
         }
     }
 
-    async fn run_call(&mut self, call: OperationCall, leased_at: Instant) -> Outcome {
+    async fn run_call(&mut self, call: OperationCall, leased_at: Instant, step_ends_lease: bool) -> Outcome {
         let Self {
             attempt,
             cancel,
             is_running,
             task,
             is_lost,
+            unreleased,
+            ..
         } = self;
         let options = &attempt.executor.inner.options;
         let token_hash = [secret_hash(attempt.token.expose())];
@@ -244,18 +322,30 @@ impl Supervision {
             };
             is_running.send_replace(true);
             let finished = task.finish(&services, cancel).await;
+            attempt.executor.keep_pinging(task);
             is_running.send_replace(false);
             *is_lost = finished.is_err();
             finished.unwrap_or_else(|lost| lost.outcome())
         };
-        options
-            .workdirs
-            .run(&context, lease, &services, cancel, operation)
-            .await
+        let workdirs = &options.workdirs;
+        let stored = workdirs
+            .run_until_stored(&context, &lease, &services, cancel, operation)
+            .await;
+        if step_ends_lease && stored.has_lease && matches!(stored.outcome, Outcome::Succeeded(_)) {
+            *unreleased = Some(lease);
+            return stored.outcome;
+        }
+        workdirs.release(&lease, stored).await
     }
 }
 
 impl Executor {
+    /// Tells the worker that this manager is storing an operation's result, for as long as it reaches the database.
+    fn keep_pinging(&self, task: &mut WorkerTask) {
+        let workdirs = self.inner.options.workdirs.clone();
+        task.keep_pinging(&self.inner.tasks, move || workdirs.has_current_leases());
+    }
+
     /// Supervises an operation that an earlier manager process of this node started.
     pub(crate) fn inherit(&self, task: WorkerTask) {
         let inner = &self.inner;
@@ -299,9 +389,9 @@ impl Executor {
         let services = attempt.services();
         let never = Shutdown::never();
         let operation = async {
-            task.finish(&services, &never)
-                .await
-                .unwrap_or_else(|lost| lost.outcome())
+            let finished = task.finish(&services, &never).await;
+            self.keep_pinging(&mut task);
+            finished.unwrap_or_else(|lost| lost.outcome())
         };
         let outcome = directories.run(&services, operation).await;
         self.store_outcome(token.expose(), &outcome).await;

@@ -2,15 +2,18 @@
 
 use conclave_runtime::compute;
 use conclave_store::{
-    InstanceChange, InstanceCheckResult, JsonText, Masked, Progress, StoreError, StoredOperation, Transition,
+    InstanceChange, InstanceCheckResult, JsonText, Masked, NewGraph, Progress, StoreError, StoredOperation, Transition,
 };
-use conclave_types::GraphId;
+use conclave_types::{ExecutionStatus, GraphId};
 use conclave_workflow::{Graph, Phase, Program, Step, Task, Topology};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::events::task_event;
 use crate::run::{RandomIds, Run, StopReason};
+
+/// A larger graph is stored in batches, before its first step.
+const MAX_DEFERRED_TASKS: usize = 500;
 
 impl Run {
     /// Loads the deployment's current nodes and instances.
@@ -22,19 +25,20 @@ impl Run {
         compute(decode).await?.map_err(unreadable_deployment)
     }
 
-    /// Returns the stored graph with its failure reason, if it has failed. Plans and stores a new graph if there is
-    /// none.
+    /// Returns the stored graph with its failure reason, if it has failed. Plans a new graph if there is none. A
+    /// small one is stored with its first step.
     pub(crate) async fn graph(
-        &self,
+        &mut self,
         program: &Program,
         name: &str,
         completed: &[Phase],
     ) -> Result<(GraphId, Graph, Option<String>), StopReason> {
-        if let Some(stored) = self.retry(|| self.store().graph_get(self.claim.id, name)).await? {
+        let is_resumed = self.claim.owner_epoch > 1 || self.claim.resume;
+        let may_be_stored = is_resumed || self.claim.status != ExecutionStatus::Pending;
+        if may_be_stored && let Some(stored) = self.retry(|| self.store().graph_get(self.claim.id, name)).await? {
             let tasks = stored.operations.into_iter().map(load).collect::<Result<_, _>>()?;
             return Ok((stored.id, Graph { tasks }, stored.failure));
         }
-        let claim = &self.claim;
         let topology = self.topology().await?;
         let rolls_back = program.rolls_back_on_cancel(completed);
         let program = program.clone();
@@ -46,18 +50,20 @@ impl Run {
             Err(error) => return Err(StopReason::Fatal(error.to_string())),
         };
         let id = GraphId(Uuid::now_v7());
+        if failure.is_none() && graph.tasks.len() <= MAX_DEFERRED_TASKS {
+            let tasks = graph.tasks.iter().map(store).collect::<Result<_, _>>()?;
+            let name = name.to_owned();
+            self.deferred.graph = Some(NewGraph { id, name, tasks });
+            return Ok((id, graph, None));
+        }
+        self.commit_deferred().await?;
+        let claim = &self.claim;
         self.retry(|| {
             self.store()
                 .graph_create(claim, id, name, graph.tasks.iter().map(store), failure.as_deref())
         })
         .await?;
         Ok((id, graph, failure))
-    }
-
-    pub(crate) async fn commit_step(&self, graph: GraphId, step: &Step) -> Result<(), StopReason> {
-        let progress = self.progress(step)?;
-        self.retry(|| self.store().progress_commit(&self.claim, graph, &progress))
-            .await
     }
 
     pub(crate) fn progress(&self, step: &Step) -> Result<Masked<Progress>, StopReason> {

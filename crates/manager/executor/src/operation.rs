@@ -12,6 +12,7 @@ use conclave_workflow::{OperationTask, Placement};
 use serde_json::Value;
 use tokio::sync::{OnceCell, oneshot};
 
+use crate::central::LeaseMode;
 use crate::data::{DataError, DeploymentData};
 use crate::directory_lease::LocalWork;
 use crate::handle::Executor;
@@ -42,11 +43,16 @@ pub(crate) struct AttemptResult {
 }
 
 /// Confirms that an outcome is in the database. If it is dropped instead, the outcome is saved for the next owner.
-pub(crate) struct Receipt(pub(crate) Option<oneshot::Sender<()>>);
+#[derive(Default)]
+pub(crate) struct Receipt {
+    pub(crate) stored: Option<oneshot::Sender<()>>,
+    /// The token hash of a lease that must end in the transaction that records the outcome.
+    pub(crate) lease: Option<String>,
+}
 
 impl Receipt {
     pub(crate) fn confirm(self) {
-        if let Some(stored) = self.0 {
+        if let Some(stored) = self.stored {
             // If this manager is stopping, the worker delivers the outcome again, which changes nothing.
             let _stopping = stored.send(());
         }
@@ -55,7 +61,7 @@ impl Receipt {
 
 impl From<Outcome> for AttemptResult {
     fn from(outcome: Outcome) -> Self {
-        let receipt = Receipt(None);
+        let receipt = Receipt::default();
         Self { outcome, receipt }
     }
 }
@@ -72,8 +78,8 @@ impl From<DataError> for OperationError {
 impl Attempt {
     /// Runs the operation on its manager or agent until it finishes or `stop` fires. Afterwards, `mask` covers the
     /// secrets in the outcome, and has been applied to an error.
-    pub(crate) async fn run(&self, stop: Shutdown, mask: &ExecutionMask) -> AttemptResult {
-        let mut result = self.run_at_placement(stop.clone()).await;
+    pub(crate) async fn run(&self, stop: Shutdown, mask: &ExecutionMask, mode: LeaseMode) -> AttemptResult {
+        let mut result = self.run_at_placement(stop.clone(), mode).await;
         if let Outcome::Failed(error) = &mut result.outcome {
             if !Box::pin(self.wait_if_requested(error, &stop)).await {
                 return Outcome::Cancelled.into();
@@ -111,7 +117,7 @@ impl Attempt {
         result
     }
 
-    async fn run_at_placement(&self, stop: Shutdown) -> AttemptResult {
+    async fn run_at_placement(&self, stop: Shutdown, mode: LeaseMode) -> AttemptResult {
         // Thousands of attempts may be waiting for a slot. Boxing keeps their futures small until they run.
         match (
             &self.task.placement,
@@ -119,7 +125,7 @@ impl Attempt {
         ) {
             (Placement::Host(host), _) => Box::pin(self.run_on_host(host, &stop)).await.into(),
             (Placement::Central, Some(step)) => Box::pin(self.run_agent_step(step, &stop)).await.into(),
-            (Placement::Central, None) => self.run_central(&stop).await,
+            (Placement::Central, None) => self.run_central(&stop, mode).await,
         }
     }
 

@@ -7,7 +7,7 @@ use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_operations::{ErrorKind, OperationError, Outcome};
 use conclave_runtime::{Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, compute};
-use conclave_store::{ClaimedExecution, Masked, Store, StoreError};
+use conclave_store::{ClaimableExecution, ClaimedExecution, ExecutionEnd, Masked, Store, StoreError};
 use conclave_types::{Credential, EventRecord, ExecutionStatus, GraphId, OperationId, OperationState};
 use conclave_workflow::{
     Engine, Failure, FailureKind, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, WorkflowCall,
@@ -17,11 +17,13 @@ use tokio::sync::{Notify, OnceCell, mpsc};
 use tracing::Instrument;
 use uuid::Uuid;
 
+use crate::central::{LeaseMode, StepLease};
 use crate::data::DeploymentData;
 use crate::events::workflow_event;
 use crate::handle::Executor;
 use crate::mask::ExecutionMask;
 use crate::operation::{Attempt, AttemptResult, Receipt};
+use crate::step::DeferredWrites;
 
 /// Name of the deployment update workflow. A blueprint may define a workflow with the same name, so an execution is a
 /// deployment update only if the database has an update for it.
@@ -42,7 +44,7 @@ const MAX_TAKEOVERS: i32 = 5;
 const TAKEOVER_WINDOW: Duration = Duration::from_secs(120);
 
 /// Timeout for the last database write when the run is about to stop.
-const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Channel that carries results from the operations' tasks to the run.
 type ResultChannel = (
@@ -111,7 +113,12 @@ pub(crate) struct Run {
     pub(crate) tasks: Tasks,
     results: ResultChannel,
     /// Receipts for the outcomes that the engine has received but that are not in the database yet.
-    receipts: Vec<Receipt>,
+    pub(crate) receipts: Vec<Receipt>,
+    pub(crate) deferred: DeferredWrites,
+    /// Whether the last leases of a step included the deployment's directories.
+    pub(crate) holds_directories: bool,
+    /// The status with which the last step has ended the execution.
+    pub(crate) final_status: Option<ExecutionStatus>,
 }
 
 pub(crate) fn now_ms() -> i64 {
@@ -137,6 +144,9 @@ impl Run {
             changed,
             handover: stop.child(),
             receipts: Vec::new(),
+            deferred: DeferredWrites::default(),
+            holds_directories: false,
+            final_status: None,
             stop,
             operations: ShutdownTrigger::new(),
             tasks,
@@ -148,11 +158,12 @@ impl Run {
         self.executor.store()
     }
 
-    /// Runs the execution. `is_orphaned` means that its previous owner did not release it. Returns an error if the
-    /// database rejected the execution's end, so that it must run again.
-    pub(crate) async fn run(mut self, is_orphaned: bool) -> Result<(), String> {
+    /// Runs the execution, which was in the state `unclaimed` before its claim. Returns whether it may need another
+    /// run, or an error if the database rejected the execution's end, so that it must run again.
+    pub(crate) async fn run(mut self, unclaimed: ClaimableExecution) -> Result<bool, String> {
+        let is_orphaned = unclaimed.owner.is_some();
         let outcome = match self.check_runnable(is_orphaned).await {
-            Ok(()) => self.advance().await,
+            Ok(()) => self.advance(unclaimed.holder.is_some()).await,
             rejected => rejected,
         };
         if let Err(why) = &outcome {
@@ -179,7 +190,7 @@ impl Run {
         self.tasks.stop(OPERATION_STOP_TIMEOUT).await;
         match ended {
             Err(StopReason::Fatal(why)) => Err(why),
-            _ => Ok(()),
+            _ => Ok(self.final_status != Some(ExecutionStatus::Terminated)),
         }
     }
 
@@ -229,13 +240,13 @@ impl Run {
         Ok(())
     }
 
-    async fn advance(&mut self) -> Result<(), StopReason> {
+    async fn advance(&mut self, has_earlier_leases: bool) -> Result<(), StopReason> {
         let update = match self.claim.workflow.as_str() {
             UPDATE => self.retry(|| self.store().update_for_execution(&self.claim)).await?,
             _ => None,
         };
         let has_changed_deployment = update.as_ref().is_some_and(|update| update.difference.is_some());
-        if self.claim.status == ExecutionStatus::Pending {
+        if has_earlier_leases && self.claim.status == ExecutionStatus::Pending {
             self.wait_for_stopping_operations().await?;
         }
         let status = self.claim.status;
@@ -272,11 +283,23 @@ impl Run {
 
     /// Runs a built-in workflow phase by phase. The progress of an earlier owner is loaded from the database.
     async fn run_program(&mut self, program: Program) -> Result<(), StopReason> {
-        self.begin().await?;
+        self.deferred.start = Some(self.start_event());
         let mut completed = Vec::new();
         loop {
-            match program.next(&completed) {
-                NextAction::Graph(name) => completed.push(self.phase(&program, name, &completed).await?),
+            let action = program.next(&completed);
+            if !matches!(action, NextAction::Graph(_)) {
+                self.commit_deferred().await?;
+            }
+            match action {
+                NextAction::Graph(name) => {
+                    let phase = Box::pin(self.phase(&program, name, &completed)).await;
+                    if self.final_status.is_some() {
+                        return Ok(());
+                    }
+                    // The phase may have ended before its first step.
+                    self.commit_deferred().await?;
+                    completed.push(phase?);
+                }
                 NextAction::Effect(effect) => {
                     completed.push(self.effect(&program, effect).await?);
                     self.reload_deployment().await?;
@@ -302,7 +325,7 @@ impl Run {
         Ok(())
     }
 
-    async fn begin(&self) -> Result<(), StopReason> {
+    fn start_event(&self) -> Masked<EventRecord> {
         let verb = if self.claim.owner_epoch > 1 {
             "Resuming"
         } else {
@@ -313,8 +336,7 @@ impl Run {
             self.claim.workflow,
             self.dry_run_suffix()
         );
-        let events = [self.workflow_event("workflow_started", text)];
-        self.retry(|| self.store().execution_begin(&self.claim, &events)).await
+        self.workflow_event("workflow_started", text)
     }
 
     fn dry_run_suffix(&self) -> &'static str {
@@ -365,6 +387,7 @@ impl Run {
         }
         let may_remove = engine.may_remove_instances() && !program.is_undoing(completed);
         if may_remove && !has_begun && !engine.pending_removals().is_empty() {
+            self.commit_deferred().await?;
             self.confirm_host_is_dead(&engine).await?;
         }
         // Without a topology, the engine does not undo a failed operation before it repeats that operation.
@@ -386,15 +409,22 @@ impl Run {
                 return Err(stop);
             }
             let step = engine.advance(now_ms(), &mut RandomIds);
+            if engine.outcome(now_ms()) == Some(GraphOutcome::Succeeded) {
+                let phase = make_phase(GraphOutcome::Succeeded, &engine);
+                let phases = [completed, std::slice::from_ref(&phase)].concat();
+                if matches!(program.next(&phases), NextAction::End(GraphOutcome::Succeeded)) {
+                    self.run_last_step(id, &step).await?;
+                    return Ok(phase);
+                }
+            }
             if !step.is_empty() {
-                if let Err(stop) = self.commit_step(id, &step).await {
+                if let Err(stop) = self.run_step(id, &engine, &step).await {
                     self.stop_operations(&stop).await;
                     return Err(stop);
                 }
-                self.receipts.drain(..).for_each(Receipt::confirm);
-                step.started.iter().for_each(|id| self.dispatch(&engine, *id));
                 continue;
             }
+            self.commit_deferred().await?;
             if let Some(outcome) = engine.outcome(now_ms()) {
                 let phase = make_phase(outcome, &engine);
                 if let GraphOutcome::Failed(reason) = &phase.outcome {
@@ -426,7 +456,8 @@ impl Run {
     }
 
     /// Marks the graph as failed, so that a manager that takes over does not resume it.
-    async fn fail_graph(&self, id: GraphId, reason: &str) -> Result<(), StopReason> {
+    async fn fail_graph(&mut self, id: GraphId, reason: &str) -> Result<(), StopReason> {
+        self.commit_deferred().await?;
         let reason = self.mask.current().text(reason.to_owned());
         self.retry(|| self.store().graph_fail(&self.claim, id, &reason)).await
     }
@@ -446,24 +477,15 @@ impl Run {
         if reason.is_forced() {
             return;
         }
-        self.collect_results(&mut engine).await;
+        self.collect_results(&mut engine);
         let step = engine.stop(now_ms(), &mut RandomIds);
         if step.is_empty() || matches!(reason, StopReason::Fenced) {
             return;
         }
-        let recorded = match self.progress(&step) {
-            Ok(progress) => {
-                tokio::time::timeout(
-                    FINAL_COMMIT_TIMEOUT,
-                    self.store().progress_commit(&self.claim, graph, &progress),
-                )
-                .await
-            }
-            Err(_unreadable) => return,
-        };
-        if matches!(recorded, Ok(Ok(()))) {
-            self.receipts.drain(..).for_each(Receipt::confirm);
-        } else {
+        let Ok(progress) = self.progress(&step) else { return };
+        let committing = Box::pin(self.commit_step(graph, &progress, &[], None));
+        let recorded = tokio::time::timeout(FINAL_COMMIT_TIMEOUT, committing).await;
+        if !matches!(recorded, Ok(Ok(_))) {
             tracing::info!(
                 execution = %self.claim.id,
                 "failed to record the results of the last operations; leaving them to the next owner"
@@ -487,7 +509,7 @@ impl Run {
                 if self.results.0.strong_count() > BATCH_THRESHOLD {
                     self.stop.sleep(BATCH_DELAY).await;
                 }
-                self.collect_results(engine).await;
+                self.collect_results(engine);
                 return Ok(());
             }
             () = tokio::time::sleep(pause) => {
@@ -499,13 +521,11 @@ impl Run {
         self.check_cancellation(only_force).await
     }
 
-    /// Passes all available results to the engine so that they are recorded in one step, and flushes the log lines
-    /// first. A client that pages through the events then never misses a line inserted before what it has already read.
-    async fn collect_results(&mut self, engine: &mut Engine) {
+    /// Passes all available results to the engine so that they are recorded in one step.
+    fn collect_results(&mut self, engine: &mut Engine) {
         while let Ok((id, ended)) = self.results.1.try_recv() {
             self.receipts.push(apply_result(engine, id, ended));
         }
-        self.executor.inner.options.logs.flush().await;
     }
 
     /// Checks whether the execution has been cancelled. With `only_force`, a normal cancellation is noted but does not
@@ -524,7 +544,7 @@ impl Run {
         Ok(())
     }
 
-    fn dispatch(&self, engine: &Engine, id: OperationId) {
+    pub(crate) fn dispatch(&self, engine: &Engine, id: OperationId, lease: Option<StepLease>) {
         let Some(task) = engine.operation(id).cloned() else {
             return;
         };
@@ -543,7 +563,10 @@ impl Run {
         let stop = self.operations.signal();
         let span = tracing::Span::current();
         self.tasks.spawn("operation", async move {
-            let ended = attempt.run(stop, &mask).instrument(span).await;
+            let ended = attempt
+                .run(stop, &mask, LeaseMode::WithSteps(lease))
+                .instrument(span)
+                .await;
             if ended.outcome == Outcome::Cancelled {
                 return;
             }
@@ -553,6 +576,26 @@ impl Run {
     }
 
     pub(crate) async fn finish(&self, status: ExecutionStatus, error: Option<String>) -> Result<(), StopReason> {
+        // The logs are flushed first, so a client that sees the final status can read all events.
+        let flush = self.executor.inner.options.logs.flush();
+        if self.stop.run_until(flush).await.is_none() {
+            return Err(StopReason::Stopping);
+        }
+        let ExecutionEnd { status, error, event } = self.prepare_end(status, error).await?;
+        let events = [event];
+        let store = self.store();
+        self.retry(|| store.execution_finish(&self.claim, status, error.as_ref(), &events))
+            .await?;
+        tracing::info!(execution = %self.claim.id, %status, "execution ended");
+        Ok(())
+    }
+
+    /// Resolves the deployment's computed dependencies, and returns the end to record.
+    pub(crate) async fn prepare_end(
+        &self,
+        status: ExecutionStatus,
+        error: Option<String>,
+    ) -> Result<ExecutionEnd, StopReason> {
         let cycle = match self.retry(|| Box::pin(self.resolve_dependency_targets())).await {
             Err(StopReason::Fatal(reason)) => {
                 tracing::warn!(reason, "failed to resolve the targets of dependencies");
@@ -580,20 +623,11 @@ impl Run {
             ),
         };
         let text = format!("'{workflow}' workflow execution {summary}{}", self.dry_run_suffix());
-        // The logs are flushed first, so a client that sees the final status can read all events.
-        let flush = self.executor.inner.options.logs.flush();
-        if self.stop.run_until(flush).await.is_none() {
-            return Err(StopReason::Stopping);
-        }
-        let events = [self.workflow_event(event, text)];
-        let error = error.map(|error| self.mask.current().text(error));
-        self.retry(|| {
-            self.store()
-                .execution_finish(&self.claim, status, error.as_ref(), &events)
+        Ok(ExecutionEnd {
+            status,
+            error: error.map(|error| self.mask.current().text(error)),
+            event: self.workflow_event(event, text),
         })
-        .await?;
-        tracing::info!(execution = %self.claim.id, %status, "execution ended");
-        Ok(())
     }
 
     pub(crate) fn workflow_event(&self, event_type: &str, message: String) -> Masked<EventRecord> {

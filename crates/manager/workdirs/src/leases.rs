@@ -69,6 +69,10 @@ impl LeaseRenewal {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().is_empty()
+    }
+
     pub(crate) fn is_current(&self) -> bool {
         let limit = 2 * RENEWAL_INTERVAL * conclave_runtime::timeout_scale();
         let renewed_at = *self.renewed_at.lock();

@@ -32,6 +32,11 @@ impl Workdirs {
         self.leases.is_current()
     }
 
+    /// Returns whether this manager supervises any attempt that has a lease.
+    pub fn has_leases(&self) -> bool {
+        !self.leases.is_empty()
+    }
+
     /// Runs `operation` with up-to-date directories. Returns its outcome once its changes are stored and its lease has
     /// ended. `stop` interrupts only the preparation.
     ///
@@ -44,11 +49,26 @@ impl Workdirs {
         stop: &Shutdown,
         operation: impl Future<Output = Outcome>,
     ) -> Outcome {
+        let stored = self
+            .run_until_stored(context, &renewed, services, stop, operation)
+            .await;
+        self.release(&renewed, stored).await
+    }
+
+    /// Like [`Self::run`], but leaves the end of the lease to the caller.
+    pub async fn run_until_stored(
+        &self,
+        context: &OperationContext,
+        renewed: &RenewedLease,
+        services: &dyn OperationServices,
+        stop: &Shutdown,
+        operation: impl Future<Output = Outcome>,
+    ) -> StoredAttempt {
         let lease = &renewed.lease;
         let session = match stop.run_until(Box::pin(self.begin(context, lease, services))).await {
             Some(Ok(session)) => session,
-            Some(Err(error)) => return self.release(lease, Outcome::Failed(error)).await,
-            None => return self.release(lease, Outcome::Cancelled).await,
+            Some(Err(error)) => return StoredAttempt::with_lease(Outcome::Failed(error)),
+            None => return StoredAttempt::with_lease(Outcome::Cancelled),
         };
         let _blueprint = match stop.run_until(self.pull_blueprint(context)).await {
             None => None,
@@ -158,7 +178,7 @@ impl Workdirs {
         outcome: Outcome,
         is_uninstall: bool,
         services: &dyn OperationServices,
-    ) -> Outcome {
+    ) -> StoredAttempt {
         let purpose = match lease.has_task {
             true => Purpose::Result(json!(outcome).to_string()),
             false => Purpose::Final,
@@ -169,7 +189,7 @@ impl Workdirs {
         drop(session);
         self.used.notify_one();
         let Some(step) = conclusion.remaining else {
-            return conclusion.outcome;
+            return StoredAttempt::without_lease(conclusion.outcome);
         };
         if lease.has_task && step != Delivery::Record {
             lease.logs.flush().await;
@@ -184,8 +204,8 @@ impl Workdirs {
             }
         }
         match step {
-            Delivery::RecordIfOpen => Outcome::Cancelled,
-            _ => self.release(lease, conclusion.outcome).await,
+            Delivery::RecordIfOpen => StoredAttempt::without_lease(Outcome::Cancelled),
+            _ => StoredAttempt::with_lease(conclusion.outcome),
         }
     }
 
@@ -195,12 +215,39 @@ impl Workdirs {
         must_stop.map_err(database_error)
     }
 
-    async fn release(&self, lease: &Lease, outcome: Outcome) -> Outcome {
+    /// Ends an attempt's lease if it still exists, and returns the attempt's outcome.
+    pub async fn release(&self, renewed: &RenewedLease, attempt: StoredAttempt) -> Outcome {
+        let lease = &renewed.lease;
         let release = || self.shared.store.directory_release(lease.deployment, &lease.token_hash);
-        if let Err(error) = retry_on_unavailable(release).await {
+        if attempt.has_lease
+            && let Err(error) = retry_on_unavailable(release).await
+        {
             tracing::warn!(%error, "failed to release a deployment's directories; the lease will expire");
         }
-        outcome
+        attempt.outcome
+    }
+}
+
+/// An attempt that has no processes and no files left to store.
+pub struct StoredAttempt {
+    pub outcome: Outcome,
+    /// False if the lease was revoked, or has ended with the commit of the files.
+    pub has_lease: bool,
+}
+
+impl StoredAttempt {
+    fn with_lease(outcome: Outcome) -> Self {
+        Self {
+            outcome,
+            has_lease: true,
+        }
+    }
+
+    fn without_lease(outcome: Outcome) -> Self {
+        Self {
+            outcome,
+            has_lease: false,
+        }
     }
 }
 
@@ -216,8 +263,10 @@ impl Inherited {
     /// Continues as [`Workdirs::run`] does after the start of the operation.
     pub async fn run(self, services: &dyn OperationServices, operation: impl Future<Output = Outcome>) -> Outcome {
         let outcome = with_checkpoints(&self.session, operation).await;
-        self.workdirs
+        let stored = self
+            .workdirs
             .finish(self.session, &self.renewed.lease, outcome, self.is_uninstall, services)
-            .await
+            .await;
+        self.workdirs.release(&self.renewed, stored).await
     }
 }

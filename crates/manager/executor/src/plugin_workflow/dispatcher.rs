@@ -12,6 +12,7 @@ use conclave_workflow::{OperationTask, Settings, report};
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, mpsc};
 
+use crate::central::LeaseMode;
 use crate::data::DeploymentData;
 use crate::events::task_event;
 use crate::handle::Executor;
@@ -108,7 +109,7 @@ impl OperationDispatcher {
                 .is_some_and(|stored| stored.state == OperationState::Started),
             handover: self.new_owner.clone(),
         };
-        let AttemptResult { outcome, receipt } = attempt.run(stop.clone(), &self.mask).await;
+        let AttemptResult { outcome, receipt } = attempt.run(stop.clone(), &self.mask, LeaseMode::Separate).await;
         if outcome == Outcome::Cancelled {
             return Ok(None);
         }

@@ -88,7 +88,7 @@ impl ResourceTree {
         let migrate = |storage: &Storage| {
             let heads = storage.query(|| storage.store.directory_heads(None))?;
             let mut unmigrated = heads.iter().filter(|head| !head.mirror.is_migrated);
-            unmigrated.try_for_each(|head| storage.find_head(&storage.node, &head.tenant, &head.id).map(drop))
+            unmigrated.try_for_each(|head| storage.finish_migration(&head.tenant, &head.id))
         };
         self.storage.run(migrate).await
     }

@@ -108,6 +108,18 @@ impl Storage {
         result
     }
 
+    /// Marks a deployment as migrated, also if it had nothing to migrate, unless the manifest is still a mirror.
+    pub(crate) fn finish_migration(&self, tenant: &str, id: &str) -> Result<()> {
+        let is_mirrored = self.announce()?;
+        while let Some(head) = self.find_head(&self.node, tenant, id)? {
+            if is_mirrored || head.mirror.is_migrated {
+                break;
+            }
+            self.record(&head, decode_tree(&head.tree)?, None)?;
+        }
+        Ok(())
+    }
+
     /// Records that this node is upgraded, and catches up with the manifest. Returns whether it is still a mirror.
     pub(crate) fn announce(&self) -> Result<bool> {
         if !self.may_be_mirrored() {
@@ -129,6 +141,10 @@ impl Storage {
         let roots = remaining_roots(&manifest, &key)?;
         if head.mirror.is_migrated {
             self.discard_unmigrated(&key)?;
+            return Ok(true);
+        }
+        // A deployment that has never been in the manifest has nothing to migrate.
+        if !is_mirrored && roots.is_empty() && head.mirror.mirrored.is_null() {
             return Ok(true);
         }
         let mut in_manifest = Entries::new();
