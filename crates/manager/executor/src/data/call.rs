@@ -112,6 +112,19 @@ pub(super) fn call(
     })
 }
 
+/// Returns the runtime properties of a composition node's instance, if its settings may contain an attribute.
+pub(super) fn properties_for_protection(cache: &EvaluationCache<'_>, task: &OperationTask) -> Option<Value> {
+    if !task.function.starts_with(COMPOSITION_OPERATIONS) || task.relationship.is_some() {
+        return None;
+    }
+    let stored = &cache.row(&task.instance).ok()?.runtime_properties;
+    let has_stored_setting = ["resource_config", "secrets"]
+        .iter()
+        .any(|name| stored.get(name).is_some());
+    let has_read_attribute = !cache.attributes_read().is_empty() || !cache.capabilities.is_empty();
+    (has_stored_setting || has_read_attribute).then(|| stored.clone())
+}
+
 /// Returns an input and a property of this name, with references in place of private and hidden secrets.
 fn with_references(
     name: &str,
@@ -187,6 +200,7 @@ pub(super) fn instance_with_node(
         },
         instance: InstanceView {
             id: row.id.clone(),
+            state: Some(row.state.clone()),
             version: row.version,
             index: row.index,
             host_id: row.host_id.clone(),

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from conclave_connections import share_connections
 from conclave_retries import make_retries_safe
+from conclave_worker import route_to_worker
 
 # The interval between health checks, and the timeout of each. `timeout_scale` multiplies it.
 HEALTH_CHECK_SECONDS = 3
@@ -109,6 +110,7 @@ class ManagerFailover:
 
 def install() -> None:
     """Patches the HTTP clients that Cloudify's library has imported."""
+    route_to_worker()
     make_retries_safe(getattr(sys.modules.get("cloudify.cluster"), "ClusterHTTPClient", None))
     requests = sys.modules.get("requests")
     if requests is not None:

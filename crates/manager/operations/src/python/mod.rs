@@ -1,9 +1,10 @@
 //! Runs plugin functions and Python scripts through the `cloudify.dispatch` module of their Python environment.
 //!
 //! `server` runs a function, and `exit_result` interprets its exit code and output. Workflow code submits operations to
-//! the manager through `workflow_link`.
+//! the manager through `workflow_link`. Operations reach their worker through `operation_link`.
 
 mod exit_result;
+mod operation_link;
 mod server;
 mod workflow_link;
 
@@ -18,7 +19,7 @@ use conclave_runtime::{Shutdown, Tasks};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::call::{OperationCall, OperationContext};
+use crate::call::{OperationCall, OperationContext, Subject};
 use crate::context;
 use crate::directories::{DirectoryName, TEMP_DIR, create_dir_with_mode};
 use crate::environment::Environments;
@@ -33,6 +34,8 @@ pub use workflow_link::{SubmittedOperation, WorkflowChannels, WorkflowMessage};
 
 /// The environment variable that gives a workflow process the address of this manager.
 const LINK_VARIABLE: &str = "CONCLAVE_WORKFLOW";
+/// The environment variable that gives an operation the address of its management worker.
+const WORKER_VARIABLE: &str = "CONCLAVE_WORKER";
 /// The file with the CA certificates that verify the manager.
 const CERTIFICATES_FILE: &str = "certificates.pem";
 
@@ -72,6 +75,12 @@ struct Inner {
     servers: ForkServerPool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FunctionKind {
+    Operation,
+    Workflow,
+}
+
 /// The reason why an operation has no result.
 enum Stopped {
     Error(OperationError),
@@ -95,6 +104,7 @@ const MODULES: &[(&str, &str)] = &[
     ("cloudify_agent/__init__.py", ""),
     ("cloudify_agent/installer/script.py", include_str!("agent_script.py")),
     ("conclave_hook.py", include_str!("conclave_hook.py")),
+    ("conclave_worker.py", include_str!("conclave_worker.py")),
     ("conclave_retries.py", include_str!("conclave_retries.py")),
     ("conclave_connections.py", include_str!("conclave_connections.py")),
     ("conclave_failover.py", include_str!("conclave_failover.py")),
@@ -177,14 +187,16 @@ impl From<Result<Value, Stopped>> for Outcome {
 }
 
 impl Inner {
-    /// Starts the process for a function. If there is a `link`, the function is a workflow.
+    /// Starts the process for a function.
     async fn start(
         &self,
         call: &OperationCall,
         services: &dyn OperationServices,
+        kind: FunctionKind,
         link: Option<&Link>,
         shutdown: &Shutdown,
     ) -> Result<ForkedProcess, Stopped> {
+        let is_workflow = kind == FunctionKind::Workflow;
         let provided = self.options.environments.provide(&call.plugin, services);
         let environment = shutdown.run_until(provided).await.ok_or(Stopped::Cancelled)??;
         let directory = self
@@ -192,7 +204,7 @@ impl Inner {
             .deployment_directory(&call.context)
             .map_err(|error| local_error(&error))?;
         let mut hosts = self.options.api.hosts();
-        if link.is_some() {
+        if is_workflow {
             // Only the manager that started a workflow accepts its writes.
             hosts = call
                 .context
@@ -205,11 +217,12 @@ impl Inner {
         let mut variables = self.variables(call, &api, &environment.python, &directory);
         if let Some(link) = link {
             let address = link.address().map_err(|error| local_error(&error))?;
-            variables.insert(LINK_VARIABLE.into(), address);
+            let name = if is_workflow { LINK_VARIABLE } else { WORKER_VARIABLE };
+            variables.insert(name.into(), address);
         }
         let request = ForkRequest {
             module: module(&call.context.task_name).to_owned(),
-            input: context::input(call, &environment.plugin, &api, link.is_some()),
+            input: context::input(call, &environment.plugin, &api, is_workflow),
             environment: variables,
             log: directory.join("operations.log"),
             file_access: self
@@ -220,7 +233,7 @@ impl Inner {
             cwd: directory,
             // Modules may read environment variables at import time, so custom variables need a new interpreter.
             fresh: !call.context.execution_env.is_empty(),
-            workflow: link.is_some(),
+            workflow: is_workflow,
         };
         let deployment = DirectoryName::of_deployment(&call.context);
         let forked = self.servers.fork(&environment.python, deployment.tenant(), request);
@@ -236,7 +249,9 @@ impl Inner {
         shutdown: &Shutdown,
     ) -> Result<Value, Stopped> {
         let link = Link::open().await.map_err(|error| local_error(&error))?;
-        let mut process = self.start(&call, services, Some(&link), shutdown).await?;
+        let mut process = self
+            .start(&call, services, FunctionKind::Workflow, Some(&link), shutdown)
+            .await?;
         if let Some(processes) = services.processes() {
             processes.started(process.id(), process.ids());
         }
@@ -265,7 +280,35 @@ impl Inner {
         services: &dyn OperationServices,
         shutdown: &Shutdown,
     ) -> Result<Value, Stopped> {
-        let mut process = self.start(&call, services, None, shutdown).await?;
+        let is_central = matches!(self.options.worker, Worker::Manager(_));
+        let mut link = None;
+        if is_central && !matches!(call.subject, Subject::Deployment) {
+            link = Some(Link::open().await.map_err(|error| local_error(&error))?);
+        }
+        let process = self
+            .start(&call, services, FunctionKind::Operation, link.as_ref(), shutdown)
+            .await?;
+        let serving = async {
+            if let Some(link) = link
+                && let Err(error) = operation_link::serve(link, &call, services).await
+            {
+                tracing::debug!(%error, "the connection of a Python operation has failed");
+            }
+            std::future::pending().await
+        };
+        // The link stays open during a kill, so that the process can still store its properties.
+        tokio::select! {
+            result = Self::supervise(process, &call, services, shutdown) => result,
+            never = serving => never,
+        }
+    }
+
+    async fn supervise(
+        mut process: ForkedProcess,
+        call: &OperationCall,
+        services: &dyn OperationServices,
+        shutdown: &Shutdown,
+    ) -> Result<Value, Stopped> {
         let timeout_secs = call.context.timeout;
         let deadline = async {
             match timeout_secs {

@@ -63,7 +63,7 @@ struct Handshake {
 
 type Lines = Framed<TcpStream, LinesCodec>;
 
-/// A listener that accepts the connection of one workflow process.
+/// A listener that accepts the connection of one workflow or operation process.
 pub(super) struct Link {
     listener: TcpListener,
     secret: Credential,
@@ -116,7 +116,7 @@ impl Link {
     }
 
     /// Accepts connections until a client sends the correct secret.
-    async fn accept(self) -> Lines {
+    pub(super) async fn accept(self) -> Lines {
         loop {
             let Ok((stream, _)) = self.listener.accept().await else {
                 // Accepting can fail temporarily, for example if no file descriptors are free.

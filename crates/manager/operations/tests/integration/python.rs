@@ -1,5 +1,6 @@
 //! Tests that run real Python functions through Cloudify's library in a fork server.
 
+mod worker;
 mod workflows;
 
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@ from cloudify import ctx
 from cloudify.exceptions import HttpException, NonRecoverableError
 from cloudify_rest_client.exceptions import CloudifyClientError
 
-from cloudify_types._manager import Json, Manager, delete_unless_used, if_exists, labels_of, remember
+from cloudify_types._manager import Json, Manager, delete_unless_used, if_exists, labels_of
 
 ARCHIVE_EXTENSIONS = (".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2")
 YAML_EXTENSIONS = (".yaml", ".yml")
@@ -52,9 +52,12 @@ class Blueprint:
         versions = _known_versions()
         if self.source and self._version not in versions:
             versions.append(self._find_version())
-        remember(VERSIONS, versions)
+        if ctx.instance.runtime_properties.get(VERSIONS) != versions:
+            ctx.instance.runtime_properties[VERSIONS] = versions
         existing = if_exists(self.manager.client.blueprints.get, name, _include=["state"])
         if not existing or existing["state"] == "invalid":
+            # The version is stored before its upload, so that an uninstall finds it.
+            ctx.instance.update()
             self._publish(name)
         record = {
             "id": name,

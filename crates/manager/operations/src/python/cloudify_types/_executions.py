@@ -12,6 +12,7 @@ from typing import Any, Optional
 from cloudify import ctx, logs, utils
 from cloudify.exceptions import NonRecoverableError, OperationRetry
 from cloudify_rest_client.exceptions import CloudifyClientError
+from conclave_worker import send_lines
 
 from cloudify_types._manager import Json, Manager, if_exists, is_rejection
 
@@ -76,6 +77,7 @@ class Progress:
         note = own_instance().runtime_properties.get(NOTES, {}).get(self.key, {})
         self.note: Json = dict(note) if note.get("target", "") == target else {}
         self.target = target
+        self._just_started: Optional[Json] = None
 
     def __enter__(self) -> "Progress":
         return self
@@ -97,7 +99,10 @@ class Progress:
 
     def own_execution(self) -> Optional[Json]:
         """Returns the last execution that this operation has started, once it has ended."""
-        execution = self.has_started() and if_exists(self.manager.client.executions.get, self.note["id"])
+        execution = self._just_started
+        self._just_started = None
+        if not execution and self.has_started():
+            execution = if_exists(self.manager.client.executions.get, self.note["id"])
         if not execution:
             return None
         if execution["status"] == "cancelled" and self._was_cancelled_with_parent():
@@ -129,6 +134,7 @@ class Progress:
         execution = self.manager.client._client.post("/executions", data=body, expected_status_code=201)
         # Cloudify's own manager chooses the ID itself.
         self.note["id"] = execution["id"]
+        self._just_started = execution
         ctx.logger.info("Started %s", describe(execution))
 
     def follow_update(self, update: Json) -> None:
@@ -136,7 +142,9 @@ class Progress:
         ctx.logger.info("Started the update of deployment %s", update["deployment_id"])
 
     def _note_execution(self, execution_id: str, workflow: str) -> None:
-        self.note = {"id": execution_id, "workflow": workflow, "is_restart": self.note.get("is_restart", False)}
+        # The timeout starts at the next whole second, because a fraction may be stored inexactly.
+        is_restart = self.note.get("is_restart", False)
+        self.note = {"id": execution_id, "workflow": workflow, "is_restart": is_restart, "since": int(time.time()) + 1}
         self._save()
 
     def _save(self) -> None:
@@ -179,6 +187,8 @@ def copy_logs(manager: Manager, execution: str) -> None:
     messages = [_copied_message(line, context) for line in lines]
     for start in range(0, len(messages), LINES_PER_REQUEST):
         batch = messages[start : start + LINES_PER_REQUEST]
+        if send_lines(batch):
+            continue
         manager.local.events.create(logs=batch, execution_id=ctx.execution_id, manager_name=utils.get_manager_name())
     if len(lines) == COPIED_LINES_MAX:
         ctx.logger.info("See execution %s for the rest of its log", execution)
