@@ -233,6 +233,7 @@ declare_keys! {
         proxy_address: NODE,
         never_primary: NODE,
         verify_interval: NODE,
+        large_wal_segments: NODE,
     }
 }
 
@@ -316,6 +317,7 @@ declare_keys! {
         user: NODE,
         password_file: NODE,
         ca_file: NODE,
+        certificate_name: NODE,
     }
 }
 

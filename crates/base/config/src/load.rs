@@ -77,11 +77,8 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
     }
     validate_network(config)?;
     if let Some(external) = &config.external_database {
-        if config.backup.is_some() {
-            return Err(
-                "backup: cannot be used with external_database; back up the external database with its own tools"
-                    .into(),
-            );
+        if external.certificate_name.is_some() && external.ca_file.is_none() {
+            return Err("external_database.certificate_name: needs external_database.ca_file".into());
         }
         if !external.password_file.is_absolute() {
             return Err("external_database.password_file: must be an absolute path".into());
@@ -227,12 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn backup_is_rejected_with_external_database() {
+    fn external_database_allows_backups_and_needs_an_absolute_password_file() {
         let external = "external_database: {host: db, user: m, name: m, password_file: /secret}\n";
         let text = format!("{MINIMAL}{external}");
         let config = from_text(&text, Path::new("node.yaml")).unwrap();
         assert_eq!(config.external_database.unwrap().port, 5432);
-        assert!(from_text(&format!("{text}backup: {{target: /b}}\n"), Path::new("node.yaml")).is_err());
+        assert!(from_text(&format!("{text}backup: {{target: /b}}\n"), Path::new("node.yaml")).is_ok());
         assert!(from_text(&text.replace("/secret", "secret"), Path::new("node.yaml")).is_err());
     }
 

@@ -328,6 +328,9 @@ pub struct DatabaseSection {
     /// Seconds between two verifications of the checksums of all pages in this node's copy of the database. With 0,
     /// only the pages that PostgreSQL reads are verified.
     pub verify_interval: u64,
+    /// Creates the database of a new cluster with WAL segments of 16 MiB instead of 1 MiB. Bulk writes are then faster,
+    /// and failovers are slower. Only the first start of the first node uses this key.
+    pub large_wal_segments: bool,
 }
 
 impl Default for DatabaseSection {
@@ -337,6 +340,7 @@ impl Default for DatabaseSection {
             proxy_address: None,
             never_primary: false,
             verify_interval: 86_400,
+            large_wal_segments: false,
         }
     }
 }
@@ -382,7 +386,8 @@ pub struct ExternalDatabaseSection {
     pub port: u16,
     /// The manager's database role, which must own the database.
     pub user: String,
-    /// Absolute path of a file with that role's password. Only the manager should be able to read it.
+    /// Absolute path of a file with that role's password, which is read for each new connection. Only the manager
+    /// should be able to read it.
     pub password_file: PathBuf,
     /// Name of the database.
     pub name: String,
@@ -390,6 +395,9 @@ pub struct ExternalDatabaseSection {
     /// is not used.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
+    /// The name in the server's certificate, if that is not `host`. Cloud SQL uses `PROJECT:INSTANCE`.
+    #[serde(default)]
+    pub certificate_name: Option<String>,
 }
 
 fn default_postgres_port() -> u16 {

@@ -13,10 +13,11 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::database_tls::database_client;
 use crate::dialer::Dialer;
 use crate::identity::identity_name;
 use crate::server::MAX_FRAME_BYTES;
-use crate::tls::{external_client, joining_client, peer_client};
+use crate::tls::{joining_client, peer_client};
 use crate::{AddressBook, NetError, NodeIdentity, host_port, split_host_port};
 
 /// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
@@ -187,28 +188,28 @@ async fn connect(connector: &TlsDialer, server_name: &str, address: &str) -> Res
     }
 }
 
-/// A TLS connector for servers outside the cluster. It verifies their certificates.
+/// A TLS connector for an external database. It verifies the server's certificate.
 #[derive(Clone)]
 pub struct ExternalConnector {
     tls: TlsConnector,
 }
 
 impl ExternalConnector {
-    /// Creates a connector that trusts only the CAs in `file` (PEM).
+    /// Creates a connector that trusts only the CAs in `file` (PEM), and expects a certificate for `name`.
     ///
     /// # Errors
     /// Fails if the file cannot be read or contains no valid certificate.
-    pub fn trusting_file(file: &Path) -> Result<Self, NetError> {
-        let pem = std::fs::read(file).map_err(|source| NetError::File {
+    pub async fn trusting_file(file: &Path, name: &str) -> Result<Self, NetError> {
+        let pem = tokio::fs::read(file).await.map_err(|source| NetError::File {
             path: file.to_owned(),
             source,
         })?;
         Ok(Self {
-            tls: TlsConnector::from(Arc::new(external_client(Some(&pem))?)),
+            tls: TlsConnector::from(Arc::new(database_client(&pem, name)?)),
         })
     }
 
-    /// Performs a TLS handshake with `host`, whose certificate must include that name or address.
+    /// Performs a TLS handshake with `host`.
     ///
     /// # Errors
     /// Fails if the server does not support TLS or its certificate cannot be verified.

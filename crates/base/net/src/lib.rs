@@ -16,6 +16,7 @@ mod certificate_authority;
 mod client;
 mod connection_limit;
 mod credentials;
+mod database_tls;
 mod dialer;
 mod download;
 mod drain_body;
