@@ -1,5 +1,8 @@
 //! Tests the proxy and status monitoring for an external PostgreSQL, which the test itself starts and manages.
 
+mod connector;
+mod failover;
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -65,23 +68,27 @@ fn identity(dir: &Path) -> NodeIdentity {
     NodeIdentity::load(&identity_dir(dir)).unwrap()
 }
 
-async fn start_external(
-    postgres: &TestPostgres,
-    identity: &NodeIdentity,
-    ca_file: Option<&Path>,
-    tasks: &Tasks,
-) -> (ExternalDatabase, u16) {
-    let proxy = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let port = proxy.local_addr().unwrap().port();
-    let options = ExternalOptions {
+fn options(dir: &Path, port: u16, ca_file: Option<&Path>) -> ExternalOptions {
+    let password_file = dir.join("password");
+    if !password_file.exists() {
+        std::fs::write(&password_file, TestPostgres::PASSWORD).unwrap();
+    }
+    ExternalOptions {
         host: "127.0.0.1".into(),
-        port: postgres.port,
+        port,
         user: TestPostgres::USER.into(),
-        password: TestPostgres::PASSWORD.into(),
+        password_file,
         database: TestPostgres::DATABASE.into(),
         ca_file: ca_file.map(Path::to_owned),
-    };
-    (ExternalDatabase::start(options, identity, proxy, tasks).unwrap(), port)
+        certificate_name: None,
+    }
+}
+
+async fn start_external(options: ExternalOptions, identity: &NodeIdentity, tasks: &Tasks) -> (ExternalDatabase, u16) {
+    let proxy = bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let port = proxy.local_addr().unwrap().port();
+    let database = ExternalDatabase::start(options, identity, proxy, Duration::from_secs(15), tasks).unwrap();
+    (database, port)
 }
 
 fn wait_for_status(
@@ -101,7 +108,7 @@ async fn external_database_is_proxied_and_monitored() {
     let ca_file = enable_tls(&postgres, dir.path()).await;
     let tasks = Tasks::new("test");
     let identity = identity(dir.path());
-    let (database, port) = start_external(&postgres, &identity, Some(&ca_file), &tasks).await;
+    let (database, port) = start_external(options(dir.path(), postgres.port, Some(&ca_file)), &identity, &tasks).await;
     let status = wait_for_status(&database, "the first health check", |status| status.cause.is_none());
     assert!(
         status.writable && status.tls && status.latency_ms.is_some(),
@@ -145,24 +152,32 @@ async fn external_database_is_proxied_and_monitored() {
         "{status:?}"
     );
 
+    wait_until("the proxy to leave the server", || client.is_closed());
+    assert!(connect(port).await.is_err());
+
     // Connections fail with the wrong CA, and without TLS when the server requires it.
     let other = dir.path().join("other.pem");
     let ca = CertificateAuthority::create("another").unwrap();
     std::fs::write(&other, ca.certificate_pem()).unwrap();
-    let (wrong_ca, _) = start_external(&postgres, &identity, Some(&other), &tasks).await;
-    let (plain, _) = start_external(&postgres, &identity, None, &tasks).await;
+    let (wrong_ca, _) = start_external(options(dir.path(), postgres.port, Some(&other)), &identity, &tasks).await;
+    let (plain, _) = start_external(options(dir.path(), postgres.port, None), &identity, &tasks).await;
     let rejected = |status: &ExternalPostgres| {
         status
             .cause
             .as_ref()
             .is_some_and(|cause| !cause.contains("not been checked"))
     };
-    assert!(!wait_for_status(&wrong_ca, "the refused certificate", rejected).writable);
-    assert!(!wait_for_status(&plain, "the refused plain connection", rejected).writable);
+    for (database, expected) in [(wrong_ca, "invalid peer certificate"), (plain, "no pg_hba.conf entry")] {
+        let status = wait_for_status(&database, expected, rejected);
+        assert!(
+            !status.writable && status.cause.as_ref().unwrap().contains(expected),
+            "{status:?}"
+        );
+    }
 
     drop(postgres);
     let status = wait_for_status(&database, "the loss of the database", |status| {
-        status.latency_ms.is_none()
+        status.cause.as_ref().is_some_and(|cause| cause.contains("refused"))
     });
     assert!(!status.writable && status.cause.is_some(), "{status:?}");
     tasks.stop(Duration::from_secs(5)).await;

@@ -93,6 +93,10 @@ pub trait ClusterView: Send + Sync {
     fn rolling_restart(&self) -> Option<RollingRestart>;
     /// Starts a rolling restart, which continues while this node restarts.
     async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError>;
+    /// Returns the host of the database, unless the nodes run it themselves.
+    fn external_database_host(&self) -> Option<String> {
+        None
+    }
     /// Returns the database backups, newest first.
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError>;
     /// Creates an invitation that lets one node join.
@@ -113,7 +117,7 @@ impl Session {
                 name.to_owned(),
                 LocalService {
                     status,
-                    is_remote: false,
+                    is_remote: name == "PostgreSQL" && self.cluster.external_database_host().is_some(),
                     extra_info: JsonObject::new(),
                 },
             )
@@ -156,10 +160,15 @@ impl Session {
             is_external: false,
             nodes: nodes.into_iter().map(service_node).collect(),
         };
+        let named_service = |name: &str| {
+            let mut service = service.clone();
+            service.is_external = name == "db" && self.cluster.external_database_host().is_some();
+            (name.to_owned(), service)
+        };
         let names = ["manager", "db", "broker"].into_iter().filter(|_| !options.summary);
         Status {
             status,
-            services: names.map(|name| (name.into(), service.clone())).collect(),
+            services: names.map(named_service).collect(),
         }
     }
 
@@ -231,6 +240,14 @@ impl Session {
     }
 
     pub async fn database_nodes(&self) -> Result<List<DatabaseNode>> {
+        if let Some(host) = self.cluster.external_database_host() {
+            let external = DatabaseNode {
+                name: host.clone(),
+                host,
+                is_external: true,
+            };
+            return Ok(List::complete(vec![external]));
+        }
         let node = |node: NodeView| DatabaseNode {
             name: node.name,
             host: node.address,

@@ -2,20 +2,22 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
 use conclave_net::NodeIdentity;
-use conclave_postgres::{Database, DatabaseOptions, ExternalDatabase, ExternalOptions};
+use conclave_postgres::{Database, DatabaseOptions, ExternalDatabase, SegmentSize};
 use conclave_runtime::account::Account;
 use conclave_runtime::{Tasks, WaitTimer};
 use conclave_status::details::PostgresDetails;
 use conclave_status::{CauseCode, Problem};
+use conclave_store::Store;
 use conclave_types::Credential;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::backup;
+use crate::external_database::{connection_options, unfinished_restore_file};
 use crate::settings::LiveSettings;
 
 /// A managed or an external database.
@@ -52,6 +54,14 @@ impl DatabaseLogin {
     }
 }
 
+/// Adapts a store to the external database, if the configuration has one.
+pub(crate) fn configure_store(store: Store, config: &NodeConfig) -> Result<Store> {
+    match &config.external_database {
+        Some(external) => Ok(store.with_external_database(external.password_file.clone())?),
+        None => Ok(store),
+    }
+}
+
 impl DatabaseBackend {
     /// Starts the database. The returned router must be served on the peer port (8300 by default).
     pub(crate) fn start(
@@ -66,15 +76,13 @@ impl DatabaseBackend {
         let config = settings.current();
         let login = DatabaseLogin::new(&config, identity)?;
         if let Some(external) = &config.external_database {
-            let options = ExternalOptions {
-                host: external.host.clone(),
-                port: external.port,
-                user: external.user.clone(),
-                password: login.password.clone(),
-                database: external.name.clone(),
-                ca_file: external.ca_file.clone(),
-            };
-            let database = ExternalDatabase::start(options, identity, proxy, control_plane)?;
+            ensure!(
+                !unfinished_restore_file(&config).try_exists()?,
+                "the restore of this node is unfinished: run `conclave backup restore` again, or wipe data_dir"
+            );
+            let options = connection_options(external);
+            let client_wait = config.database.client_wait();
+            let database = ExternalDatabase::start(options, identity, proxy, client_wait, control_plane)?;
             return Ok((Self::External(database), login, axum::Router::new()));
         }
         let options = DatabaseOptions {
@@ -83,6 +91,10 @@ impl DatabaseBackend {
             account: Account::for_children(&config.accounts.postgres)?,
             identity: identity.clone(),
             archive_timeout: settings.live(backup::max_segment_age),
+            segment_size: match config.database.large_wal_segments {
+                true => SegmentSize::LARGE,
+                false => SegmentSize::SMALL,
+            },
             verify_interval: Some(Duration::from_secs(config.database.verify_interval)).filter(|time| !time.is_zero()),
             disk_wait,
             proxy,

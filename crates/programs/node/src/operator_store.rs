@@ -7,7 +7,7 @@ use conclave_config::NodeConfig;
 use conclave_net::NodeIdentity;
 use conclave_store::{Store, StoreOptions};
 
-use crate::database::DatabaseLogin;
+use crate::database::{DatabaseLogin, configure_store};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -28,5 +28,5 @@ pub fn open_store(config: &NodeConfig, identity: &NodeIdentity) -> Result<Store>
         timeout: TIMEOUT,
         pause,
     })?;
-    Ok(store)
+    configure_store(store, config)
 }

@@ -29,7 +29,7 @@ const REVIEWED_FILES: &[&str] = &[
     "crates/manager/messaging/src/connection.rs",
     // These files connect to servers outside the cluster.
     "cluster/consul-api/src/prober/probe.rs",
-    "cluster/postgres/src/external.rs",
+    "cluster/postgres/src/external/connector.rs",
     "crates/base/net/src/egress_filter.rs",
     "crates/base/net/src/proxy.rs",
     // These connections stay on one machine, and each accept loop sleeps after an error.

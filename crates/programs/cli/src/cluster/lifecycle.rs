@@ -14,6 +14,8 @@ use conclave_consensus::{
     BootstrapOptions, BootstrappedCluster, DataLoss, JoinOptions, bootstrap_cluster_with_key, identity_dir,
 };
 use conclave_net::NodeIdentity;
+use conclave_node::ExternalConnection;
+use conclave_store::DatabaseIdentity;
 use conclave_types::Credential;
 use serde_json::json;
 
@@ -74,8 +76,16 @@ pub(super) fn with_default_port(peer: &str) -> String {
 }
 
 /// Creates the first node's identity, and returns the cluster and the administrator's password.
-pub(super) fn create_cluster(config: &NodeConfig) -> Result<(BootstrappedCluster, String)> {
+pub(super) async fn create_cluster(config: &NodeConfig) -> Result<(BootstrappedCluster, String)> {
     ensure_no_orphaned_data(&config.data_dir)?;
+    if let Some(section) = &config.external_database
+        && ExternalConnection::open(section).await?.identity != DatabaseIdentity::Empty
+    {
+        eprintln!(
+            "warning: the external database has the data of a cluster, so a new cluster will refuse it. Use an empty \
+             database, join that cluster, or restore it with `conclave backup restore`"
+        );
+    }
     prepare_data_dir(config)?;
     let password = new_secret(crate::admin::PASSWORD_LENGTH);
     let cluster_key = conclave_net::ClusterKey::generate()?;
@@ -96,8 +106,8 @@ pub(super) fn create_cluster(config: &NodeConfig) -> Result<(BootstrappedCluster
     Ok((created, password))
 }
 
-pub(super) fn init(node: &NodeArgs) -> Result<()> {
-    let (created, password) = create_cluster(&node.load()?)?;
+pub(super) async fn init(node: &NodeArgs) -> Result<()> {
+    let (created, password) = create_cluster(&node.load()?).await?;
     let value = json!({
         "cluster_id": created.cluster_id, "ca_certificate": created.ca_certificate,
         "admin": {"username": "admin", "password": password},
@@ -115,6 +125,10 @@ pub(super) fn init(node: &NodeArgs) -> Result<()> {
 /// Obtains this node's identity from the member at `peer`.
 pub(super) async fn join_through(config: &NodeConfig, token: Credential, peer: &str) -> Result<NodeIdentity> {
     ensure_no_orphaned_data(&config.data_dir)?;
+    if let Some(section) = &config.external_database {
+        // The check comes first, because joining uses up the token.
+        ExternalConnection::open(section).await?;
+    }
     prepare_data_dir(config)?;
     let identity = join(&JoinOptions {
         data_dir: config.data_dir.clone(),
@@ -153,8 +167,7 @@ pub(super) async fn leave(node: &NodeArgs) -> Result<()> {
         admin.make_active(&successor).await?;
     }
     super::virtual_ip::wait_until_moved_from(&config, &local.name).await?;
-    let warning = super::local_data::warning(&config).await;
-    admin.remove(&local, DataLoss::Refuse).await?;
+    let warning = admin.remove(&local, DataLoss::Refuse).await?.warning(usize::MAX);
     let mut text = format!(
         "{} has left the cluster and is stopping; wipe {} before it joins a cluster again",
         local.name,
@@ -179,11 +192,12 @@ pub(super) async fn remove(node: &NodeArgs, name: &str, accepts_data_loss: bool)
     } else {
         DataLoss::Refuse
     };
-    admin.remove(other, data_loss).await?;
-    node.print_result(
-        &json!({"removed": name, "id": other.id}),
-        &format!("{name} has been removed from the cluster; its certificate is no longer accepted"),
-    );
+    let warning = admin.remove(other, data_loss).await?.warning(usize::MAX);
+    let mut text = format!("{name} has been removed from the cluster; its certificate is no longer accepted");
+    if let Some(warning) = &warning {
+        text += &format!("\nwarning: {warning}");
+    }
+    node.print_result(&json!({"removed": name, "id": other.id, "warning": warning}), &text);
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Checks whether a machine and its network can run a node. It works before and after the installation, and without
 //! quorum.
 
+mod database;
 mod links;
 mod machine;
 mod network;
@@ -76,6 +77,9 @@ pub async fn examine(config: &NodeConfig, peers: &[String], program: &Path) -> R
     checks.extend(machine::certificate(config));
     checks.extend(network::ports(config, is_running).await);
     checks.extend(machine::programs(config));
+    if let Some(section) = &config.external_database {
+        checks.push(database::examine(section, own_identity.as_ref()).await);
+    }
     checks.extend(machine::disk(config));
     checks.push(machine::clock());
     checks.extend(machine::sandbox(config, program));

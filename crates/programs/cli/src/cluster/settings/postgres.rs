@@ -12,6 +12,9 @@ use serde_json::json;
 use crate::cluster::{NodeArgs, fetch_status};
 
 pub(super) fn validate(config: &NodeConfig, name: &str, value: Option<&str>) -> Result<()> {
+    if config.external_database.is_some() && value.is_some() {
+        bail!("{name}: this cluster uses an external database, so set PostgreSQL's parameters with its own tools");
+    }
     // Without a value, only the name needs to be validated.
     check(name, value.unwrap_or("1000"))?;
     value.map_or(Ok(()), |value| validate_with_postgres(config, name, value))

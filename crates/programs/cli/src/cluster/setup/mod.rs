@@ -189,7 +189,7 @@ impl Setup {
             self.record(format!("joined cluster {} as {node}", identity.cluster_id));
             return self.check_token_ca(config, &identity);
         }
-        let (created, password) = lifecycle::create_cluster(config)?;
+        let (created, password) = lifecycle::create_cluster(config).await?;
         self.record(format!("created cluster {} with {node}", created.cluster_id));
         if !self.command.node.is_json() {
             print_line(format!("user admin, password {password} (shown only once)"));
