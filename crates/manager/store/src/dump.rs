@@ -7,15 +7,15 @@ use futures::{Stream, TryStreamExt};
 
 use crate::connection_manager::Object;
 use crate::tables::TABLES;
-use crate::{Store, StoreError};
+use crate::{SchemaRelease, Store, StoreError};
 
-/// Selects the tables that are not in `$1`, with the tables that they reference and their columns.
+/// Selects the tables of the manager's schema, with the tables that they reference and their columns.
 const SELECT_TABLES: &str = "SELECT t.relname::text, quote_ident(t.relname),
         ARRAY(SELECT DISTINCT p.relname::text FROM pg_constraint k JOIN pg_class p ON p.oid = k.confrelid
             WHERE k.conrelid = t.oid AND k.contype = 'f' AND p.oid <> t.oid),
         ARRAY(SELECT a.attname::text FROM pg_attribute a
             WHERE a.attrelid = t.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' ORDER BY a.attnum)
-    FROM pg_class t WHERE t.relnamespace = 'public'::regnamespace AND t.relkind = 'r' AND t.relname <> ALL($1)
+    FROM pg_class t WHERE t.relnamespace = quote_ident(current_schema())::regnamespace AND t.relkind IN ('r', 'p')
     ORDER BY t.relname";
 
 /// The name, columns and foreign key targets of a table.
@@ -52,24 +52,47 @@ const SELECT_FILE_OWNERS: &str = "SELECT 'blueprints', tenant_name, id, row_id F
     UNION ALL SELECT 'deployments', tenant_name, id, row_id FROM deployments
     UNION ALL SELECT 'plugins', tenant_name, id::text, 0 FROM plugins";
 
-/// Returns the tables that a dump contains, each after the tables that it references.
-pub(crate) async fn tables(client: &tokio_postgres::Client) -> Result<Vec<TableSchema>, StoreError> {
-    // A table that a newer release has added is not in the list, and is dumped.
-    let omitted = TABLES.iter().filter(|table| !table.is_in_snapshots);
-    let omitted: Vec<&str> = omitted.map(|table| table.name).collect();
-    let rows = client.query(SELECT_TABLES, &[&omitted]).await;
+/// Returns all tables of the manager's schema, including those of other applications.
+pub(crate) async fn existing_tables(client: &tokio_postgres::Client) -> Result<Vec<TableSchema>, StoreError> {
+    let rows = client.query(SELECT_TABLES, &[]).await.map_err(StoreError::from_read)?;
     let table_from_row = |row: &tokio_postgres::Row| TableSchema {
         name: row.get(0),
         quoted: row.get(1),
         parents: row.get(2),
         columns: row.get(3),
     };
-    parents_first(
-        rows.map_err(StoreError::from_read)?
-            .iter()
-            .map(table_from_row)
-            .collect(),
-    )
+    Ok(rows.iter().map(table_from_row).collect())
+}
+
+pub(crate) fn is_declared(name: &str) -> bool {
+    TABLES.iter().any(|table| table.name == name)
+}
+
+/// Returns the tables that a dump contains, each after the tables that it references. Fails if one is missing.
+pub(crate) async fn tables(client: &tokio_postgres::Client) -> Result<Vec<TableSchema>, StoreError> {
+    let existing = existing_tables(client).await?;
+    let is_rolled_back = schema_version(client).await? > SchemaRelease::current().last_migration();
+    parents_first(select_tables(existing, is_rolled_back)?)
+}
+
+fn select_tables(mut existing: Vec<TableSchema>, is_rolled_back: bool) -> Result<Vec<TableSchema>, StoreError> {
+    let in_snapshots = TABLES.iter().filter(|table| table.is_in_snapshots);
+    let required: Vec<&str> = in_snapshots.map(|table| table.name).collect();
+    let mut missing = required.clone();
+    missing.retain(|name| !existing.iter().any(|table| table.name == *name));
+    if !missing.is_empty() {
+        return Err(StoreError::Illegal(format!(
+            "these tables are missing from the manager's schema: {}. Move them back, or restore the database",
+            missing.join(", ")
+        )));
+    }
+    // After a rollback, a restore would lose the rows of a newer release's tables together with their parents.
+    let is_from_newer_release = |table: &TableSchema| {
+        let has_required_parent = table.parents.iter().any(|parent| required.contains(&parent.as_str()));
+        is_rolled_back && has_required_parent && !is_declared(&table.name)
+    };
+    existing.retain(|table| required.contains(&table.name.as_str()) || is_from_newer_release(table));
+    Ok(existing)
 }
 
 fn parents_first(mut remaining: Vec<TableSchema>) -> Result<Vec<TableSchema>, StoreError> {
@@ -121,8 +144,8 @@ impl Store {
         // The connection is detached from the pool, so that no other caller gets a connection with an open transaction.
         let client = Object::take(self.pooled_client().await?);
         // The transaction is idle while the snapshot's files are copied.
-        let begin =
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0";
+        let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
+            SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL statement_timeout = 0";
         client.batch_execute(begin).await.map_err(StoreError::from_read)?;
         // The first query fixes the transaction's snapshot.
         let schema = schema_version(&client).await?;
@@ -163,7 +186,7 @@ impl DumpReader {
     /// Returns all tables except the cluster-specific ones.
     ///
     /// # Errors
-    /// Fails if the database cannot be read.
+    /// Fails if the database cannot be read, or if a table is missing.
     pub async fn tables(&self) -> Result<Vec<TableSchema>, StoreError> {
         tables(&self.client).await
     }
@@ -209,6 +232,23 @@ mod tests {
             quoted: name.into(),
             parents: parents.iter().map(|name| (*name).to_owned()).collect(),
         }
+    }
+
+    #[test]
+    fn a_dump_needs_every_declared_table_and_omits_unrelated_ones() {
+        let in_snapshots = TABLES.iter().filter(|declared| declared.is_in_snapshots);
+        let required: Vec<_> = in_snapshots.map(|declared| table(declared.name, &[])).collect();
+        for index in 0..required.len() {
+            let mut existing = required.clone();
+            let removed = existing.remove(index);
+            let error = select_tables(existing, false).unwrap_err().to_string();
+            assert!(error.contains(&format!(": {}.", removed.name)), "{error}");
+        }
+        let newer = table("newer", &["tenants"]);
+        let mut existing = required.clone();
+        existing.extend([newer.clone(), table("invoices", &[]), table("snapshots", &["tenants"])]);
+        assert_eq!(select_tables(existing.clone(), false).unwrap(), required);
+        assert_eq!(select_tables(existing, true).unwrap()[required.len()..], [newer]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::{Store, StoreError, WritableTenant};
 pub type FileReferences = BTreeMap<String, Option<String>>;
 
 /// A snapshot that is still being created has no archive yet, and would overwrite a finished one.
-const REFERENCES_SQL: &str = "
+pub(crate) const REFERENCES_SQL: &str = "
     SELECT concat_ws('/', area, tenant_name, id), archive_digest
         FROM blueprints, unnest(ARRAY['blueprints', 'uploaded-blueprints']) area WHERE state <> 'invalid'
     UNION ALL SELECT concat_ws('/', area, tenant_name, id), NULL

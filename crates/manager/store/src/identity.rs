@@ -93,7 +93,7 @@ async fn read_row(client: &Client) -> Result<Option<IdentityRow>, tokio_postgres
 }
 
 /// Reads the identity of a database with any schema. A marked database needs one round trip.
-async fn read_identity(client: &Client) -> Result<DatabaseIdentity, tokio_postgres::Error> {
+pub(crate) async fn read_identity(client: &Client) -> Result<DatabaseIdentity, tokio_postgres::Error> {
     if let Some(row) = read_row(client).await? {
         return Ok(DatabaseIdentity::Marked(row));
     }

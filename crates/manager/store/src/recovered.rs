@@ -4,8 +4,12 @@
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use crate::connector::external_session_settings;
 use crate::encrypted_values::EncryptedValue;
-use crate::{EncryptedValueKind, EncryptedValueLocation, StoreError};
+use crate::file_references::REFERENCES_SQL;
+use crate::identity::read_identity;
+use crate::sessions::APPLICATION_NAME;
+use crate::{DatabaseIdentity, EncryptedValueKind, EncryptedValueLocation, FileReferences, StoreError};
 
 const HOLD_SCHEMA_SQL: &str = include_str!("../migrations/V53__restore_hold.sql");
 /// Snapshots and log bundles affect only this cluster, and a snapshot's restore must finish. They are not held.
@@ -18,7 +22,7 @@ pub(crate) const HOLD_EXECUTIONS_SQL: &str = concat!(
     ON CONFLICT DO NOTHING"
 );
 
-/// A superuser's connection to the manager's database in a recovered server.
+/// A superuser's connection to the manager's database in a recovered server, or the owner's to an external database.
 pub struct RecoveredStore(pub Client);
 
 /// Treats a table or column that the database's release did not have yet as empty.
@@ -31,6 +35,52 @@ pub(crate) fn or_empty<T: Default>(result: Result<T, tokio_postgres::Error>) -> 
 }
 
 impl RecoveredStore {
+    /// Configures a direct connection to an external database.
+    pub async fn external(client: Client) -> Result<Self, StoreError> {
+        let settings = format!("{}; SET lock_timeout = '30s'", external_session_settings());
+        client.batch_execute(&settings).await.map_err(StoreError::from_read)?;
+        Ok(Self(client))
+    }
+
+    /// Reads the database's evidence of its cluster.
+    pub async fn identity(&self) -> Result<DatabaseIdentity, StoreError> {
+        read_identity(&self.0).await.map_err(StoreError::from_read)
+    }
+
+    /// Returns every path of the file store that belongs to a row.
+    pub async fn file_references(&self) -> Result<FileReferences, StoreError> {
+        let rows = self.0.query(REFERENCES_SQL, &[]).await.map_err(StoreError::from_read)?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+
+    /// Returns the nodes whose managers have started a statement in the last 15 seconds. A server can keep the sessions
+    /// of a lost machine for hours, so a session alone proves nothing.
+    pub async fn active_managers(&self) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT DISTINCT substr(application_name, length($1::text) + 2) FROM pg_stat_activity
+            WHERE datname = current_database() AND starts_with(application_name, $1)
+                AND query_start > now() - interval '15 seconds' ORDER BY 1";
+        let rows = self
+            .0
+            .query(sql, &[&APPLICATION_NAME])
+            .await
+            .map_err(StoreError::from_read)?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+
+    /// Holds an external database like [`Self::hold`]. It first ends the sessions of lost managers, and so their locks.
+    pub async fn hold_external(&self) -> Result<(), StoreError> {
+        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+            WHERE datname = current_database() AND usename = current_user AND starts_with(application_name, $1)";
+        self.0
+            .execute(terminate, &[&APPLICATION_NAME])
+            .await
+            .map_err(StoreError::from_read)?;
+        let hold = format!(
+            "{HOLD_SCHEMA_SQL} INSERT INTO recovery.hold DEFAULT VALUES ON CONFLICT DO NOTHING; {HOLD_EXECUTIONS_SQL}"
+        );
+        self.0.batch_execute(&hold).await.map_err(StoreError::from_write)
+    }
+
     /// Returns at most `limit` encrypted values of one kind, sorted by tenant and name and starting after `after`.
     ///
     /// # Errors

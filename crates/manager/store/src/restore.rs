@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio_postgres::error::SqlState;
 
 use crate::connection::Transaction;
-use crate::dump::{TableSchema, schema_version, tables};
+use crate::dump::{TableSchema, existing_tables, is_declared, schema_version, tables};
 use crate::execution_states::INACTIVE;
 use crate::{SnapshotJob, Store, StoreError};
 
@@ -68,6 +68,7 @@ impl Store {
             )));
         }
         let table_schemas = tables(&client).await?;
+        let existing = existing_tables(&client).await?;
         let transaction = client.transaction().await?;
         let before = lock_for_restore(&transaction, job, &table_schemas).await?;
         for table in table_schemas.iter().rev() {
@@ -80,6 +81,10 @@ impl Store {
                 copy_rows_in(&transaction, table, rows).await?;
             }
             advance_sequences(&transaction, table).await?;
+        }
+        // Version 0.4 also dumped the tables of other applications. Those keep their current rows.
+        for unrelated in existing.iter().filter(|table| !is_declared(&table.name)) {
+            dump.remove(&unrelated.name);
         }
         if let Some(name) = dump.keys().next() {
             return Err(StoreError::Illegal(format!(
@@ -165,7 +170,10 @@ async fn lock_for_restore(
     // `users` is not locked, because logins update it. A login only has to wait for its own user's row.
     let names = table_schemas.iter().filter(|table| table.name != "users");
     let names: Vec<&str> = names.map(|table| table.quoted.as_str()).collect();
-    let lock = format!("LOCK TABLE {} IN EXCLUSIVE MODE", names.join(", "));
+    let lock = format!(
+        "SET LOCAL statement_timeout = 0; LOCK TABLE {} IN EXCLUSIVE MODE",
+        names.join(", ")
+    );
     transaction.batch_execute(&lock).await.map_err(StoreError::from_read)?;
     let keep = format!(
         "SELECT to_jsonb(e), (SELECT max(owner_epoch) FROM executions),

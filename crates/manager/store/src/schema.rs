@@ -55,12 +55,17 @@ impl SchemaRelease {
     /// # Errors
     /// Fails if the migration cannot be named.
     pub fn successor(mut self, migration: &str, final_migration: &str) -> Result<Self, StoreError> {
-        let last = self.migrations.iter().map(Migration::version).max().unwrap_or(0);
+        let last = self.last_migration();
         let next = Migration::unapplied(&format!("V{}__successor", last + 1), migration);
         self.migrations.push(next.map_err(|error| migration_error(&error))?);
         self.version += 1;
         self.final_migrations.push((self.version, final_migration.to_owned()));
         Ok(self)
+    }
+
+    /// Returns the version of the release's last migration.
+    pub(crate) fn last_migration(&self) -> i32 {
+        self.migrations.iter().map(Migration::version).max().unwrap_or(0)
     }
 
     /// Returns the newest cluster version that the release supports.

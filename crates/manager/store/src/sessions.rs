@@ -1,7 +1,5 @@
 //! Ends the open transactions of managers that hang. Their locks would block the managers that take over.
 
-use tokio_postgres::NoTls;
-
 use crate::{Store, StoreError};
 
 /// Starts the `application_name` of a manager's sessions. The node's name follows after a space.
@@ -20,8 +18,7 @@ impl Store {
         if self.is_distrusted() {
             return Err(StoreError::Unavailable("the database is not current".into()));
         }
-        let connected = self.config().connect(NoTls).await;
-        let (client, connection) = connected.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        let (client, connection) = self.connector().connect().await?;
         let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
             WHERE datname = current_database() AND xact_start IS NOT NULL AND wait_event_type = 'Client'
                 AND state_change < now() - interval '1 second'

@@ -1,5 +1,7 @@
 //! Tests dumping and restoring the database against a real PostgreSQL server.
 
+mod external;
+
 use conclave_model::SnapshotId;
 use conclave_store::{
     ListQuery, NewBlueprint, NewExecution, NewSnapshot, NewSnapshotJob, Resource, SnapshotJob, SnapshotTask, Store,
